@@ -1,5 +1,5 @@
-//! `disco destroy` in a folder of the machine's node: ends the folder's projects, and the node with
-//! its last one.
+//! `disco destroy` for a folder that uses this machine's node: removes the folder's projects, and
+//! destroys the node if no other project is left.
 
 use super::{everyday::prepare, selection};
 use crate::{
@@ -21,7 +21,8 @@ use proto::{
 };
 use std::collections::BTreeSet;
 
-/// Without flags, these are all that the folder has started.
+/// Returns the projects to destroy on this machine's node. Without flags, these are all that the
+/// folder has started.
 pub fn of(context: &Context) -> Vec<ProjectName> {
     let owners = match Machine::of_user() {
         Ok(machine) if context.is_for_machine() => machine.owners(),
@@ -52,6 +53,7 @@ pub async fn run(
         project: None,
         ..global.clone()
     };
+
     let is_other = |name: &str| projects.iter().all(|project| project.name() != name);
     // A folder that has used `disco connect` is no owner, so only the node knows all projects.
     let is_needed = async || {
@@ -68,6 +70,8 @@ pub async fn run(
         "`disco --dir {} destroy` ends the node with ALL its projects",
         machine.folder.display()
     );
+
+    // Keep the node if other projects still need it.
     if Context::new(&home)?.cluster()?.is_some()
         && is_needed().await.map_err(|failure| failure.hint(way))?
     {
@@ -78,13 +82,15 @@ pub async fn run(
     } else {
         destroy::run(&home, out, spawner, yes).await?;
     }
+
     projects
         .iter()
         .try_for_each(|project| machine.release(project.name(), &folder))
         .map(|()| Exit::Done)
 }
 
-/// `external`: the volumes that other folders may want, even if none uses them now.
+/// Removes the projects and their volumes, and leaves the node running. Volumes in `external` are
+/// kept, because other folders may need them later.
 async fn remove(
     mut session: ClusterSession,
     projects: &[ProjectName],
@@ -96,6 +102,8 @@ async fn remove(
         projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and ");
     let what = format!("cannot destroy project {names}");
     let mut status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+
+    // Keep the volumes that are external, or that another project uses.
     let is_own =
         |name: &String| !name.starts_with('/') && projects.iter().any(|project| project.owns(name));
     let (going, shared): (Vec<_>, Vec<_>) =
@@ -103,6 +111,7 @@ async fn remove(
             volume.used_by.iter().all(is_own)
                 && !external.contains(&*ProjectName::of(&volume.name).short_name(&volume.name))
         });
+
     let data: String =
         going.iter().map(|volume| format!(", {}", volumes::sentence(volume, &status))).collect();
     if !ask(out, yes, &format!("Destroy project {names}{data}?")).await? {
@@ -111,6 +120,7 @@ async fn remove(
     shared
         .iter()
         .for_each(|volume| out.say(format!("{} stays", volumes::sentence(volume, &status))));
+
     // The record of a mounted folder goes too. Its files stay.
     let is_only_ours = |volume: &&v1::Volume| {
         volume.name.starts_with('/')
@@ -127,6 +137,7 @@ async fn remove(
         .map(|project| write_of(project, Change::Remove(v1::ProjectRemove {})))
         .chain(volumes);
     session.client.write_all(writes.collect()).await.map_err(|e| e.failure(what))?;
+
     status.services.retain(|service| is_own(&service.name));
     selection::until_ended(&mut session, &status, |status| selection::ending_tasks(status, is_own))
         .await?;

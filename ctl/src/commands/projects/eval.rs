@@ -48,7 +48,7 @@ pub fn to_json(printed: String) -> Result<Value, Failure> {
     }
 }
 
-/// The value, as the leader prints it.
+/// Evaluates the expression on the leader, and returns its printed value.
 ///
 /// # Errors
 /// The expression throws, cluster.js does not load, or no leader answers.

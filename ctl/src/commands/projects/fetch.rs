@@ -37,13 +37,13 @@ use std::{
 
 pub(super) const CANNOT: &str = "cannot fetch the project";
 
-/// What comes back of a folder.
+/// The files of a stored version, and what cannot be recovered from it.
 #[derive(Debug, Default)]
 struct Fetched {
     files: BTreeMap<String, String>,
-    /// The paths that do not, each with what it is.
+    /// The paths that cannot be recovered, each with the reason.
     missing: BTreeMap<String, &'static str>,
-    /// What else an apply needs to declare the same.
+    /// What else the user needs to reproduce the version, such as flags and variables.
     notes: Vec<String>,
 }
 
@@ -61,6 +61,8 @@ pub(super) async fn run(
     let broken = |name: &str, error: io::Error| {
         Failure::error(format!("cannot write {}", plain(name))).caused_by(&error)
     };
+
+    // Check all files before writing any, and ask before replacing one.
     let mut replaced = Vec::new();
     let mut same = Vec::new();
     for (name, text) in &files {
@@ -77,6 +79,7 @@ pub(super) async fn run(
         return Err(Failure::negative("nothing was written")
             .hint("`--to FOLDER` writes the files into another folder"));
     }
+
     files.retain(|name, _| !same.contains(name));
     for (name, text) in &files {
         write(&folder.join(name), text).map_err(|e| broken(name, e))?;
@@ -85,11 +88,13 @@ pub(super) async fn run(
     if args.to.is_none() {
         version::note_seen(&mut session.client, &session.context, out, project, Some(number)).await;
     }
+
     missing.retain(|path, _| !folder.join(path).exists());
     for (path, what) in &missing {
         out.say(format!("warning: {} does not come back: {what}", plain(path)));
     }
     notes.iter().for_each(|note| out.say(format!("warning: {}", plain(note))));
+
     if out.json {
         out.document(&json!({
             "project": project.to_string(), "version": number, "written": Vec::from_iter(files.keys()),
@@ -131,7 +136,8 @@ pub(in crate::commands) async fn write_missing(
     Ok(())
 }
 
-/// `number`: `None` for the version in force, or the newest if none is.
+/// Reads the files of version `number`. The default is the deployed version, or the newest if none
+/// is deployed.
 pub(super) async fn read(
     session: &mut ClusterSession,
     project: &ProjectName,
@@ -156,16 +162,20 @@ pub(super) async fn read(
 }
 
 impl Fetched {
-    /// `folder`: the name that a stack gets from the project folder.
+    /// Reconstructs a project folder from a stored version. `folder` is the default stack name that
+    /// the project folder gives.
     fn of(stored: v1::VersionFiles, project: &ProjectName, folder: &str) -> Fetched {
         let mut modules: BTreeMap<String, String> = stored.modules.into_iter().collect();
         let sources = Sources::unpack(&stored.sources);
         let mut found = Fetched::default();
+
+        // Take out the modules that `disco` generated itself.
         let mounted = FileList::of(&modules);
         modules.remove(LIST);
         modules.remove(disco_script::LOCAL_RUN);
         let scope = VersionScope::parse(&modules.remove(scope::MODULE).unwrap_or_default());
         let exports = modules.remove(CALLERS_ENV).unwrap_or_default();
+
         for (name, text) in modules {
             if !is_compose(&name) {
                 found.add(name, text);
@@ -177,6 +187,7 @@ impl Fetched {
                 found.add(name + ".js", text);
             }
         }
+
         let Sources { files, mut variables, flags, folder: named } = sources.unwrap_or_default();
         for (path, text) in files {
             match text {
@@ -187,6 +198,8 @@ impl Fetched {
                 None => _ = found.missing.insert(path, "it has variables or secrets"),
             }
         }
+
+        // Mounted files and the sources of images are not part of the stored text.
         let sent =
             mounted.found.into_iter().filter(|(_, it)| *it != LocalPathContent::Folder(None));
         found.missing.extend(
@@ -199,6 +212,8 @@ impl Fetched {
         for path in stored.images.iter().filter_map(|name| name.strip_prefix(&prefix)) {
             found.missing.insert(format!("./{path}"), "an image is made from it");
         }
+
+        // Record how the version was applied.
         variables.extend(exports.lines().filter_map(|line| Some(line.split(' ').nth(2)?.into())));
         found.note("it took these variables from the shell:", variables, ", ");
         found.note("it was applied with", flags, " ");
@@ -227,8 +242,9 @@ impl Fetched {
     }
 }
 
-/// Whoever may apply the project has chosen the path. So it must not lead out of the folder, or to
-/// what runs on this machine: client.js, or the hooks in `.git`.
+/// Whether a stored path is safe to write. Anyone who can deploy the project chooses these paths,
+/// so they must not lead out of the folder or to code that runs on this machine: client.js, or the
+/// hooks in `.git`.
 fn may_write(path: &str) -> bool {
     let is_allowed = |part: &str| {
         !["", ".", "..", ".git", guard::OWN].iter().any(|other| part.eq_ignore_ascii_case(other))

@@ -33,6 +33,8 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
         session.out.document(&versions.into_iter().map(object).collect())?;
         return Ok(Exit::Done);
     }
+
+    // Show the COMMIT column only if some version has a commit.
     let commits = usize::from(versions.iter().any(|version| version.commit.is_some()));
     let mut table = Table::new(
         &[&["VERSION", "APPLIED", "BY", "STATE"], &["COMMIT"][..commits], &["CHANGES"]].concat(),
@@ -63,6 +65,7 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
         );
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
+
     for (number, why) in
         versions.iter().filter_map(|version| Some((version.number, version.failure.as_ref()?)))
     {
@@ -74,6 +77,8 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
     Ok(Exit::Done)
 }
 
+/// Returns the project's stored versions.
+///
 /// # Errors
 /// No node answers, or the cluster runs an earlier release.
 pub async fn read(

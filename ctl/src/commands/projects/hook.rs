@@ -29,6 +29,7 @@ pub async fn run(mut session: ClusterSession, command: HookCommand) -> Result<Ex
         let failure = Failure::negative(CANNOT).because("the cluster has an earlier release");
         failure.hint("run `disco upgrade`")
     })?;
+
     let out = session.out;
     match command {
         HookCommand::Ls if out.json => out.document(&(1..).zip(&hooks).map(document).collect())?,

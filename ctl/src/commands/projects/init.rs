@@ -79,6 +79,7 @@ pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> 
              save it outside of this folder; run `disco connect FILE`, then `disco apply`",
         ));
     }
+
     let (own, next) = match provider {
         "aws" => (
             AWS,
@@ -119,6 +120,7 @@ pub fn write(
             Failure::error(format!("cannot make the folder {}", folder.display())).caused_by(&e)
         })?;
     }
+
     let context = Context::new(global)?;
     let own: Vec<(&str, String)> = own
         .iter()
@@ -132,6 +134,7 @@ pub fn write(
     };
     let files: Vec<(&str, &str)> = files.into_iter().filter(|(name, _)| !stays(name)).collect();
     let paths: Vec<PathBuf> = files.iter().map(|(name, _)| context.folder.join(name)).collect();
+
     // Check all files before writing the first one, so that a folder in use stays unchanged.
     if let Some(there) = paths.iter().find(|p| p.symlink_metadata().is_ok()) {
         if context.node.is_some() {
@@ -152,6 +155,7 @@ pub fn write(
             ),
         ));
     }
+
     for ((_, text), path) in files.iter().zip(&paths) {
         let write = || -> io::Result<()> {
             OpenOptions::new().write(true).create_new(true).open(path)?.write_all(text.as_bytes())
@@ -160,6 +164,7 @@ pub fn write(
             Failure::error(format!("cannot write {}", path.display())).caused_by(&e)
         })?;
     }
+
     out.say(format!(
         "wrote {} in {}",
         files.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "),
@@ -185,8 +190,8 @@ fn with_types(name: &str, text: String) -> String {
     typed
 }
 
-/// The example for AWS has ARM machines, which cost least. A user who has no `discod` for them gets
-/// another instance type.
+/// Changes the AWS example's instance type if the user has no `discod` for it. The example uses ARM
+/// machines, which cost least.
 fn for_own_programs(context: &Context, name: &str, text: &str) -> String {
     let option = |kind: &str| format!("instance_type: \"{kind}\"");
     match type_with_program(context) {

@@ -65,7 +65,8 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     Ok(Exit::Changes)
 }
 
-/// Scripts count the items, so a concern without a line of its own goes with the first one.
+/// Builds the output of `plan --json`. Scripts count its items, so a concern without a line of its
+/// own is attached to the first item.
 fn document(plan: &Plan, concerns: &[Concern]) -> Value {
     let describe =
         |it: &Concern| json!({ "code": it.guard, "level": it.level, "message": it.message.text() });

@@ -1,7 +1,7 @@
-//! Follows a new value of `disco secret set` to the services that use it.
+//! Waits until a value from `disco secret set` has reached the services that use it.
 //!
-//! The cluster gives it to each secret that has a place for it. Where none has, only another deploy
-//! can bring it: a project from git gets one, and for any other the command fails.
+//! The cluster substitutes the value into every secret that refers to it. Any other use needs a new
+//! deploy. A project from git is redeployed; for other projects, the command fails.
 
 use super::deploy::{command::until_settled, requests};
 use crate::{
@@ -28,7 +28,8 @@ use proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// `names` have just been set. `secrets`: all that the project has now.
+/// Reports unused secrets and, with `wait`, waits for the services to get the new values. `names`
+/// are the secrets that were just set, and `secrets` are all of the project's secrets.
 ///
 /// # Errors
 /// A running service does not get a value, or fails with it.
@@ -43,6 +44,8 @@ pub async fn follow(
     let declared = session.declared().variables;
     let (client, out) = (&mut session.client, session.out);
     let set = || secrets.iter().filter(|secret| names.contains(&secret.name));
+
+    // Find the values that the cluster cannot deliver without a new deploy.
     let mut unreached = unreached(client, project, before, secrets, names).await?;
     // If an earlier release has applied the project, only the folder tells which variables it has.
     if let Some(stored) = variables::stored(client, project).await.map_err(cannot)?
@@ -56,6 +59,7 @@ pub async fn follow(
         unreached
             .extend(names.iter().filter(is_variable).map(|name| (name.clone(), Obstacle::Unset)));
     }
+
     for secret in set().filter(|secret| secret.used_by.is_empty()) {
         if !secret.name.starts_with(REGISTRY)
             && unreached.iter().all(|(name, _)| *name != secret.name)
@@ -63,12 +67,15 @@ pub async fn follow(
             say_unused(client, out, project, &secret.name, secrets).await?;
         }
     }
+
     if !wait {
         return Ok(());
     }
     let users = set().flat_map(|secret| &secret.used_by).map(|name| project.full_name(name));
     let users: BTreeSet<String> = users.collect();
     until_replaced(client, out, before, &users, names).await?;
+
+    // A deploy service may pass the secret on to the project that it deploys.
     for user in &users {
         if let Some(deployed) = user.strip_prefix(SERVICE_PREFIX).and_then(ProjectName::parse)
             && runs(before, &deployed)
@@ -77,6 +84,8 @@ pub async fn follow(
             until_deployed(client, out, &deployed).await?;
         }
     }
+
+    // Redeploy, or explain why a value has not been delivered.
     let worst = unreached.into_iter().max_by_key(|(_, obstacle)| *obstacle);
     match worst {
         Some((name, obstacle)) if runs(before, project) => {
@@ -86,6 +95,8 @@ pub async fn follow(
     }
 }
 
+/// Checks that each name stands for only one value in each stack.
+///
 /// # Errors
 /// The files of one stack have several values under one of these names, like two passwords.
 pub async fn check_unambiguous(
@@ -123,7 +134,8 @@ async fn manifest(client: &mut Client, project: &ProjectName) -> Result<Option<M
     Ok(variables::stored(client, project).await.map_err(cannot)?.as_ref().and_then(Manifest::of))
 }
 
-/// Those of `names` that a Compose file of the project uses where the cluster cannot put them.
+/// Returns those of `names` that a Compose file uses where the cluster cannot substitute them, each
+/// with the reason.
 async fn unreached(
     client: &mut Client,
     project: &ProjectName,
@@ -135,6 +147,7 @@ async fn unreached(
         return Ok(Vec::new());
     };
     let manifest = Manifest::of(&stored);
+
     let mut found = Vec::new();
     for name in names.iter().filter(|name| stored.by_hand.contains_key(*name)) {
         // `STACK-NAME` has no variables if a person or an earlier release has set it.
@@ -150,6 +163,7 @@ async fn unreached(
             };
             !stored.composed.contains(&secret.name) && secret.used_by.iter().any(is_of_stack)
         };
+
         let is_variable = manifest
             .as_ref()
             .is_none_or(|manifest| manifest.entries.iter().any(|entry| entry.name == *name));
@@ -201,6 +215,7 @@ async fn until_replaced(
             .cause()
             .is_some_and(|cause| cause.reason.is_obstacle() && !cause.message.is_empty())
     };
+
     let is_awaited = |now: &&v1::Service| {
         let Some(old) = rollout::scope::find(before, &now.name) else { return false };
         // A service that does not run, and lacks another secret too, is no fault of this one.
@@ -215,6 +230,7 @@ async fn until_replaced(
         return Ok(());
     }
     awaited.extend(rollout::scope::restarted_with(&status, &awaited));
+
     let progress = Progress::new(out);
     let hint = format!(
         "if the previous value is not back yet, `disco secret rollback {}` brings it back",
@@ -223,7 +239,8 @@ async fn until_replaced(
     let status = rollout::until_rolled(client, &awaited, |words| progress.line(words))
         .await
         .map_err(|e| e.hint(&hint))?;
-    // It may have gone back before the wait began.
+
+    // A service may have been rolled back before the wait began.
     let went_back = |service: &&v1::Service| {
         awaited.contains(&service.name) && !service.roll_problem.is_empty()
     };
@@ -283,7 +300,8 @@ async fn until_deployed(
     .hint(format!("`disco deploy {flag} --project {project}` deploys it")))
 }
 
-/// Deploys a project from git again, if that helps. Otherwise fails with the way out.
+/// Redeploys a project from git if that delivers the value. Otherwise fails with a hint on what to
+/// do.
 async fn overcome(
     client: &mut Client,
     out: Out,

@@ -1,4 +1,4 @@
-//! The services that a command is about, and what several commands do with them.
+//! Selects the services that a command acts on, and provides the operations that commands share.
 
 use crate::{
     cluster::{
@@ -26,7 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The status with only the typed services, or else with those of the project.
+/// Returns the status, limited to the named services or else to the project's services.
 pub async fn status(
     session: &mut ClusterSession,
     typed: &[String],
@@ -37,7 +37,7 @@ pub async fn status(
     Ok(status)
 }
 
-/// Like [`status`]. The project also has what `disco run --detach` has started.
+/// Like [`status`], but also includes the services that `disco run --detach` has started.
 pub async fn with_runs(
     session: &mut ClusterSession,
     typed: &[String],
@@ -48,10 +48,12 @@ pub async fn with_runs(
         session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
     session.remember(&status).await;
     session.shorten_names(&status);
+
     let mut names = Vec::new();
     for name in typed {
         names.push(find(&status.services, &session.service_name(name).await?)?.name.clone());
     }
+
     let own = scope::of_project(&status, &project);
     let files = session
         .context
@@ -69,6 +71,7 @@ pub async fn with_runs(
         let is_run = is_detached(name) && project.owns(name);
         (own.contains(name) || is_run) && is_in_files(single_of(name).unwrap_or(name))
     };
+
     status.services.retain(|service| {
         if typed.is_empty() { is_own(&service.name) } else { names.contains(&service.name) }
     });
@@ -114,7 +117,7 @@ pub fn timeout_writes(status: &v1::Status, timeout: Option<Duration>) -> Result<
     Ok(writes(&names(status), change))
 }
 
-/// Fails for a flag that an earlier release would ignore.
+/// Fails if the cluster runs an earlier release that would ignore `flag`.
 pub fn must_know(status: &v1::Status, flag: &str) -> Result<(), Failure> {
     if status.kinds_allowed >= kinds::COMPOSE_RULES {
         return Ok(());
@@ -136,7 +139,7 @@ pub fn ending_tasks(status: &v1::Status, counts: impl Fn(&String) -> bool) -> us
     status.ending_services.iter().filter(|name| counts(name)).count() + unnamed_ending_tasks(status)
 }
 
-/// Waits until `left` counts none of the tasks of `before`.
+/// Waits for the tasks in `before` to stop. `left` counts the remaining tasks in a status.
 ///
 /// # Errors
 /// A task lives on long after its node should have killed it.
@@ -152,6 +155,7 @@ pub async fn until_ended(
     let all = tasks().count() as u64;
     let mut fewest = usize::MAX;
     let mut moved = Instant::now();
+
     loop {
         let status = watch
             .next(&mut session.client)
@@ -172,6 +176,7 @@ pub async fn until_ended(
             meter.show("stopping", Some((all.saturating_sub(left as u64), all)));
             continue;
         }
+
         for task in tasks().filter(|task| is_cut_off(task, status)) {
             session.out.say(format!(
                 "warning: {} may run until the lost node {} is back",

@@ -109,11 +109,13 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("--workdir -w", "working_dir", Text),
 ];
 
-/// `words`: the whole line.
+/// Writes a Compose file for the `docker run` command in `words`, and adds it to cluster.js if
+/// there is one.
 pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let here = std::env::current_dir().unwrap_or_else(|_| context.folder.clone());
     let (name, document) = as_compose(words, &context.folder, &here)?;
+
     let has_script = Modules::are_there(&context);
     let is_first = !has_script && default_file(&context.folder).is_none();
     let file = if is_first { "compose.yaml".into() } else { format!("{name}.yaml") };
@@ -124,6 +126,7 @@ pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Fai
     }
     fs::write(&path, yaml(&document))
         .map_err(|e| Failure::error(format!("cannot write {file}")).caused_by(&e))?;
+
     let at_localhost = has_script && context.is_for_machine();
     let given =
         ComposeFiles { first: path.display().to_string(), at_localhost, ..Default::default() };
@@ -141,6 +144,8 @@ pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Fai
             )));
         }
     };
+
+    // Validate the new file by reading it back, and delete it on any failure.
     let added = super::reading(&context, &given)
         .and_then(|reading| modules::stack(&context, &file, &reading))
         .and_then(|_| {
@@ -161,7 +166,8 @@ pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Fai
     })
 }
 
-/// For a `disco run` that has failed, because it was given an image in place of a service.
+/// Adds a hint to a failed `disco run` if it seems to have been given an image instead of a
+/// service.
 pub fn hint_at_images(global: &GlobalFlags, name: &str, failure: Failure) -> Failure {
     let Ok(context) = Context::new(global) else { return failure };
     let is_empty = !Modules::are_there(&context)
@@ -175,7 +181,8 @@ pub fn hint_at_images(global: &GlobalFlags, name: &str, failure: Failure) -> Fai
     failure
 }
 
-/// The name of the service, and the file. `here`: the current folder.
+/// Converts a `docker run` command into a service name and a Compose document. `here` is the
+/// current directory.
 fn as_compose(words: &[String], folder: &Path, here: &Path) -> Result<(String, Value), Failure> {
     let words = Vec::from_iter(words.iter().map(String::as_str));
     let rest = match words.strip_prefix(&["sudo"]).unwrap_or(&words) {
@@ -186,6 +193,8 @@ fn as_compose(words: &[String], folder: &Path, here: &Path) -> Result<(String, V
                 .hint("for `docker compose up`, run `disco up` beside the Compose file"));
         }
     };
+
+    // Read flags up to the image. The words after the image are the command.
     let mut line = Line { folder, here, service: json!({ "restart": "no" }), top: json!({}) };
     let mut rest = rest.iter().copied();
     let image = loop {
@@ -196,6 +205,7 @@ fn as_compose(words: &[String], folder: &Path, here: &Path) -> Result<(String, V
             image => break image,
         }
     };
+
     let Line { mut service, mut top, .. } = line;
     service["image"] = text(image);
     let command = Vec::from_iter(rest.map(text));
@@ -228,7 +238,8 @@ struct Line<'a> {
 }
 
 impl Line<'_> {
-    /// `word`: like `--name=a`, `--name`, or `-dp80:80`.
+    /// Parses one argument with flags, like `--name=a`, `--name` or `-dp80:80`. A separate value is
+    /// taken from `rest`.
     fn read_flags<'w>(
         &mut self,
         word: &'w str,
@@ -266,6 +277,7 @@ impl Line<'_> {
                 rest.next().ok_or_else(|| Failure::error(format!("`{flag}` needs a value")))?
             }
         };
+
         let wrong = || Failure::error(plain(&format!("`{flag}` cannot be `{value}`")));
         match form {
             Ignored => {}
@@ -292,7 +304,8 @@ impl Line<'_> {
         path.split('.').fold(&mut self.service, |map, name| &mut map[name])
     }
 
-    /// `None`: the value is wrong, or Compose has nothing like it.
+    /// Sets a field whose value needs its own conversion. Returns `None` if the value is invalid or
+    /// Compose has no equivalent.
     fn add_special(&mut self, field: &str, value: &str) -> Option<()> {
         match field {
             "entrypoint" if value.is_empty() => *self.field(field) = json!([]),
@@ -355,7 +368,8 @@ impl Line<'_> {
         Some(mount)
     }
 
-    /// Declares a volume, with the name that Docker gives it.
+    /// Converts a mount's source. A named volume is also declared, under the name that Docker gives
+    /// it.
     fn source(&mut self, source: &str) -> String {
         if source.starts_with('~') {
             source.into()
@@ -367,7 +381,8 @@ impl Line<'_> {
         }
     }
 
-    /// The shell has made `$PWD/data` a path of this machine. As `./data`, it works on a server too.
+    /// Makes a path inside the project folder relative. The shell has expanded `$PWD/data` to a
+    /// local path, but `./data` also works on a server.
     fn path(&self, typed: &str) -> String {
         let path = plain_path(&self.here.join(typed));
         match path.strip_prefix(self.folder) {
@@ -414,7 +429,7 @@ fn find(flag: &str) -> Result<(&'static str, Form), Failure> {
     })
 }
 
-/// The shell has replaced its variables already, so Compose must not.
+/// Escapes `$`, because the shell has already expanded variables and Compose must not do so again.
 fn text(value: &str) -> Value {
     value.replace('$', "$$").into()
 }

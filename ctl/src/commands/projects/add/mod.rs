@@ -150,6 +150,7 @@ pub fn write_with_stack(
     let context = Context::new(global)?;
     // Leave out the example's own service, because the Compose file replaces it.
     files.retain(|(name, _)| *name != "server.js");
+
     let addition = Addition::new(&context, out, given, eject, "")?;
     for (_, text) in files.iter_mut().filter(|(name, _)| *name == ENTRY) {
         let head = text
@@ -172,6 +173,7 @@ pub fn write_with_stack(
             .unwrap_or(empty),
         };
     }
+
     let done = init::write(global, out, &files, next)?;
     name_secrets(out, &addition);
     Ok(done)
@@ -195,7 +197,8 @@ impl Addition {
         })
     }
 
-    /// `text`: the current content of cluster.js.
+    /// Reads the Compose file, and prepares the code that imports it. `text` is the current content
+    /// of cluster.js.
     fn new(
         context: &Context,
         out: Out,
@@ -208,6 +211,7 @@ impl Addition {
             return Err(Failure::negative(format!("cannot use {}", plain(&file)))
                 .because("its name must end with .yaml or .yml, or be Dockerfile"));
         }
+
         let reading = reading(context, given)?;
         let stack = modules::stack(context, &file, &reading)?;
         if let Some((_, why)) = stack.unprotected.first() {
@@ -215,12 +219,14 @@ impl Addition {
                 .because(why.clone())
                 .hint(modules::DO_WITHOUT));
         }
-        // `disco up` goes on, and says them then.
+
+        // `disco up` prints these warnings itself later.
         if !given.at_localhost {
             for warning in &stack.warnings {
                 out.say(format!("warning: {}", plain(warning)));
             }
         }
+
         let name = identifier(&stack.name, text);
         if !eject {
             let import = format!(
@@ -230,6 +236,8 @@ impl Addition {
             );
             return Ok(Addition { stack, name, import, module: None });
         }
+
+        // With `--eject`, generate a JavaScript module that replaces the Compose file.
         let module = format!("{}.js", stack.name);
         let text = format!(
             "// The services of {}.\nexport function {name}(cluster) {{\n{}}}\n",

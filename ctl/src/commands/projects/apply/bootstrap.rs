@@ -21,6 +21,8 @@ const STEP: &str = "load cluster.js";
 const KEEPS: &str = "the cluster keeps its services; `disco plan` shows what this folder's \
                      cluster.js would change, `disco apply` changes it";
 
+/// Sends the folder's modules if necessary, and waits for their services.
+///
 /// # Errors
 /// The script fails (the error names file and line), or a declared service does not run. The
 /// cluster itself keeps running.
@@ -31,11 +33,13 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     else {
         return Ok(());
     };
+
     let context = folder.context.clone();
     let complete = variables::modules(folder.cluster_client()?, &context, &project).await;
     let modules = complete.as_ref().unwrap_or(modules);
     let runs_modules = rollout::script_of(&status, &project).version != 0;
     let pushed = folder.context.pushed()?;
+
     // After a takeover or a restore, the cluster runs services that this folder did not send. The
     // user must see the difference before `disco` replaces these services.
     let mut is_new = !runs_modules || pushed.as_deref() != Some(modules.digest().as_str());
@@ -47,6 +51,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
         folder.progress.line(KEEPS);
         return Ok(());
     }
+
     if is_new {
         // The leader's word is not enough, because a compromised leader may claim that the cluster
         // has no modules.
@@ -60,6 +65,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
             })?
             .is_some();
     }
+
     let loaded = wait(folder, &project, modules, is_new).await;
     loaded.map_err(|failure| {
         if folder.cluster_client().is_ok_and(|client| client.is_overloaded()) {
@@ -93,7 +99,8 @@ fn has_modules(status: &v1::Status) -> bool {
     status.script_version != 0 || status.projects.iter().any(|project| project.version != 0)
 }
 
-/// Returns the log index of the version, unless the user has refused it.
+/// Plans and sends the modules. Returns the new version's log index, or `None` if the user
+/// declines.
 async fn push(folder: &mut Folder, caller: Caller, is_first: bool) -> Result<Option<u64>, Failure> {
     let session = &mut session_of(folder)?;
     let draft = session.draft().await?;
@@ -118,8 +125,8 @@ async fn push(folder: &mut Folder, caller: Caller, is_first: bool) -> Result<Opt
     Ok(settled.send(session).await?.index)
 }
 
-/// If `new` is true, the modules were just sent, and a service that does not run is an error.
-/// Otherwise `disco` only prints a line about such a service.
+/// Waits for the declared services. A service that does not run is an error if the modules were
+/// just sent (`new`). Otherwise it is only reported.
 async fn wait(
     folder: &mut Folder,
     project: &ProjectName,

@@ -1,5 +1,5 @@
-//! `disco apply`, and the steps of each command that changes what a project declares: a [`Planner`]
-//! gathers a plan and settles its concerns, the settled plan is sent, and the command waits.
+//! `disco apply`, and the steps shared by all commands that deploy: a [`Planner`] builds a plan and
+//! gets it confirmed ("settled"), the plan is sent, and the command waits for the rollout.
 
 pub mod bootstrap;
 mod gather;
@@ -38,7 +38,7 @@ pub async fn run(
     .await
 }
 
-/// All steps, once. Call it inside of [`until_current`].
+/// Makes one attempt to plan, confirm, send and wait. Call it inside [`until_current`].
 pub async fn run_with(
     session: &mut ClusterSession,
     draft: Draft,
@@ -49,8 +49,8 @@ pub async fn run_with(
     settled.send(session).await?.wait(session, &mut wait).await.map(|()| Exit::Done)
 }
 
-/// `disco apply --rollback`: brings back the version with this number, or else the one that was in
-/// force before the present one.
+/// `disco apply --rollback`: redeploys the version with this number, by default the previous
+/// version.
 pub async fn rollback(
     mut session: ClusterSession,
     number: Option<u32>,

@@ -1,5 +1,5 @@
-//! The question of `disco apply` about changed files that would replace what a service has written.
-//! `--yes` does not answer it.
+//! Asks before `disco apply` replaces files that a service has written. `--yes` does not answer
+//! this question.
 //!
 //! Only the node can compare the files, which it does when a task starts. So it starts the task
 //! without the changes, and reports them.
@@ -22,7 +22,8 @@ use disco_model::{
 use disco_pki::random_bytes;
 use proto::v1;
 
-/// What the project's services lack.
+/// Returns the changed files that nodes have withheld from the project's services, once for each
+/// path.
 fn of(project: &ProjectName, status: &v1::Status) -> Vec<v1::HeldFiles> {
     let services = status.services.iter().filter(|service| project.owns(&service.name));
     let mut held: Vec<v1::HeldFiles> =
@@ -40,8 +41,8 @@ fn describe(held: &v1::HeldFiles) -> String {
     .to_string()
 }
 
-/// Asks for each path, and applies the version again with the answers. The wait `first` has ended
-/// with `rolled` and `status`. Returns the final status.
+/// Asks whether to overwrite each withheld path, and applies the version again with the answers.
+/// `rolled` and `status` are the outcome of the earlier wait, `first`. Returns the final status.
 ///
 /// # Errors
 /// The user keeps some of the service's files, or a service fails.
@@ -60,6 +61,7 @@ pub async fn settle(
         held.iter().for_each(|held| session.out.say(format!("warning: {}", describe(held))));
         return rolled;
     };
+
     // A service may have failed just because it lacks its new files.
     if let Err(failure) = rolled {
         session.out.say(format!("warning: {}", failure.in_one_line()));
@@ -76,6 +78,7 @@ pub async fn settle(
             kept.push(held.path);
         }
     }
+
     let refusal = Failure::negative(format!(
         "your changes in {} have not reached the services",
         plain(&kept.join(", "))
@@ -94,6 +97,7 @@ pub async fn settle(
     {
         return Err(stale(project));
     }
+
     session.out.say(if before.kinds_allowed >= kinds::WITHDRAWN_UPLOADS {
         format!("the service's versions stay in {REPLACED}/, at the top of their volume")
     } else {

@@ -1,4 +1,5 @@
-//! Settles the concerns of a plan, and sends that very plan unless the project has changed since.
+//! Gets a plan confirmed ("settled"), and sends exactly that plan unless the project has changed
+//! since.
 
 use super::{
     gather::{CANNOT_RETURN, Planner, nameless_volumes},
@@ -33,11 +34,12 @@ use disco_model::{
 use proto::v1::{self, project_write::Change};
 
 pub const CANNOT: &str = "cannot apply";
-/// Of commands that start together, one wins each round.
+/// How often to try if the plan keeps becoming stale. Of several concurrent commands, one succeeds
+/// in each round.
 const ATTEMPTS_MAX: u32 = 20;
 
-/// Repeats an attempt whose plan has become stale. It must read the folder anew, because the
-/// variables and the orphans depend on the version in force.
+/// Runs `attempt`, and retries if its plan has become stale. Each attempt must read the folder
+/// again, because the variables and the orphans depend on the deployed version.
 pub async fn until_current<T>(
     out: Out,
     mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
@@ -62,9 +64,10 @@ pub struct Settled {
 /// A settled plan after it was sent.
 pub struct Sent {
     settled: Settled,
-    /// Of the write. `None`: no version was stored.
+    /// The log index of the write, or `None` if no version was stored.
     pub index: Option<u64>,
-    /// This is a commit, and the version in force was that of one which has not been deployed.
+    /// This deploy comes from git, and replaces the version of a commit whose deploy did not
+    /// complete.
     pub(super) follows_attempt: bool,
 }
 
@@ -81,7 +84,8 @@ impl Planner {
         self.try_settle(session).await?.ok_or_else(|| Failure::negative(declined))
     }
 
-    /// `None`: the caller does not agree.
+    /// Builds a plan and asks for any confirmation that it needs. Returns `None` if the caller
+    /// declines.
     pub async fn try_settle(
         mut self,
         session: &mut ClusterSession,
@@ -93,16 +97,19 @@ impl Planner {
             if *first_base.get_or_insert(plan.reply.base) != plan.reply.base && stores {
                 return Err(stale(&self.project));
             }
+
             // A build may have taken minutes.
             if stores && !plan.reply.local_images.is_empty() {
                 self.check_current(session).await?;
             }
+
             let concerns = review(&plan, &self.draft, &self.intent);
             self.consent.check(&concerns)?;
             if self.keeps_a_tag(session.out, &plan).await? {
                 self.intent.skips_builds |= !plan.awaits_build;
                 continue;
             }
+
             if stores && plan.lines.is_empty() && plan.reply.error.is_empty() && !plan.awaits_build
             {
                 match self.intent.command {
@@ -112,9 +119,13 @@ impl Planner {
                     _ => session.out.say("nothing to change; loading the script again"),
                 }
             }
+
             if !self.consent.settle(concerns, &question(&plan, &self.draft, &self.intent)).await? {
                 return Ok(None);
             }
+
+            // If the caller has just allowed a build, the next round runs it and completes the
+            // plan.
             if !plan.awaits_build {
                 return Ok(Some(Settled { planner: self, plan }));
             }
@@ -135,7 +146,8 @@ impl Planner {
         Ok(is_harmless.then_some(Settled { planner: self, plan }))
     }
 
-    /// Returns whether the person has turned a newer image down.
+    /// Asks about each tag that points to a newer image. Returns true as soon as the user declines
+    /// one, after pinning that tag in the draft.
     async fn keeps_a_tag(&mut self, out: Out, plan: &Plan) -> Result<bool, Failure> {
         for (tag, concern) in guards::moved_tags(plan, &self.intent) {
             let policies = &mut self.draft.scope.pull_policies;
@@ -152,8 +164,8 @@ impl Planner {
         Ok(false)
     }
 
-    /// Fails if the project has changed since the draft was read. The leader checks only from the
-    /// last plan on, and that of an earlier release not at all.
+    /// Fails if the project has changed since the draft was read. The leader only detects changes
+    /// since the latest plan, and leaders of earlier releases detect none.
     pub async fn check_current(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
         let project = &self.project;
         let outline = |status: &v1::Status| {
@@ -189,7 +201,7 @@ impl Settled {
         &self.plan
     }
 
-    /// Removes these services, so that the version makes them anew.
+    /// Removes these services, so that the new version recreates them.
     pub async fn without(
         mut self,
         session: &mut ClusterSession,
@@ -205,6 +217,7 @@ impl Settled {
         Ok(self)
     }
 
+    /// Uploads the folder's files, prepares the provider's resources, and stores the new version.
     pub async fn send(mut self, session: &mut ClusterSession) -> Result<Sent, Failure> {
         let Settled { planner, plan } = &mut self;
         let files = std::mem::take(&mut planner.files);
@@ -290,7 +303,7 @@ impl Settled {
         Err(failure)
     }
 
-    /// Lets the plan hold for the project as it is now, after this command has changed the project.
+    /// Rebases the plan on the project's current state, after this command has changed the project.
     /// The caller must then check that nobody else has changed it.
     async fn renew_base(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
         let Planner { project, draft, .. } = &self.planner;

@@ -23,8 +23,8 @@ use proto::v1::{self, project_write::Change};
 #[derive(Default)]
 pub struct WaitOptions {
     pub skips: bool,
-    /// The command waits for these services and for those that they need, beside what it changes.
-    /// `None`: for all that the draft concerns.
+    /// The services to wait for, in addition to their dependencies and all changed services. `None`
+    /// means all services that the draft selects.
     pub named: Option<Vec<String>>,
     /// Whether failed services that this apply leaves unchanged get one more attempt.
     pub retries: bool,
@@ -32,6 +32,7 @@ pub struct WaitOptions {
 }
 
 impl Sent {
+    /// Waits for the rollout unless `options` skips that, and prints the result.
     pub async fn wait(
         &mut self,
         session: &mut ClusterSession,
@@ -49,6 +50,7 @@ impl Sent {
             _ if options.skips => (summary.clone(), format!("sent {summary} to the cluster")),
             _ => (summary, "applied".into()),
         };
+
         // A failed plan has no list of open ports.
         if options.skips && self.plan().reply.error.is_empty() {
             retry_ports(session, self.planner(), &self.planner().before).await?;
@@ -64,6 +66,7 @@ impl Sent {
                 words += &rollout::restored::exceptions(&status, &self.planner().project);
             }
         }
+
         if intent.is_step {
             return Ok(());
         }
@@ -73,13 +76,15 @@ impl Sent {
                 .out
                 .document(&serde_json::json!({ "index": self.index, "changes": changes }));
         }
-        // There, `up` ends with its services.
+
+        // In compact output, `up` prints its list of services instead.
         if !(compact::is_on() && matches!(intent.command, Command::Up | Command::FirstUp)) {
             session.out.say(words);
         }
         Ok(())
     }
 
+    /// Waits until the version is loaded and its services run. Returns the final status.
     async fn until_running(
         &mut self,
         session: &mut ClusterSession,
@@ -89,11 +94,14 @@ impl Sent {
         let project = &self.planner().project.clone();
         let progress = Progress::new(session.out);
         let tell = |words: &str| progress.line(words);
+
+        // Without a new version, there is nothing to load.
         let Some(mut index) = self.index else {
             let wait = self.awaited(options, &self.planner().before);
             let settled = rollout::until_settled(&mut session.client, &wait, tell);
             return options.deadline.limit(settled).await;
         };
+
         let is_rollback = self.planner().intent.command == Command::Rollback;
         if is_rollback {
             let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
@@ -110,9 +118,11 @@ impl Sent {
         if !is_rollback && self.names_place() {
             backup_file::offer_passphrase(&mut session.client, session.out).await;
         }
+
         let wait = Wait { version: Some((project, index)), ..self.awaited(options, &status) };
         let deadline = &mut options.deadline;
         let rolled = deadline.limit(rollout::until_settled(&mut session.client, &wait, tell)).await;
+
         // Repair the provider's resources after the rollout, even if that has failed.
         provider::repair_or_warning(&session.context, session.out);
         let status = match &rolled {
@@ -123,9 +133,12 @@ impl Sent {
                 deadline.limit(status).await.map_err(|_| failure.clone())?
             }
         };
+
+        // If the version has failed, return to the ports that the cluster now wants open.
         if rollout::script_of(&status, project).failed.is_some() {
             provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
         }
+
         let status =
             overwritten_files::settle(session, self, status, rolled, &wait, deadline).await?;
         warn_of_the_rest(session.out, project, &status);
@@ -144,7 +157,7 @@ impl Sent {
             && self.plan().changes().any(|it| matches!(it, PlannedChange::CopiesChanged { .. }))
     }
 
-    /// `status`: with the new version in force.
+    /// Decides which services to wait for. `status` must already show the new version.
     fn awaited(&self, options: &WaitOptions, status: &v1::Status) -> Wait<'static> {
         let Planner { project, draft, intent, before, .. } = self.planner();
         let mut names = match &options.named {
@@ -168,7 +181,7 @@ impl Sent {
     }
 }
 
-/// Waits for the end of the services that the project has lost between the two statuses.
+/// Waits until the services that were removed between `before` and `status` have stopped.
 async fn until_removed(
     session: &mut ClusterSession,
     project: &ProjectName,
@@ -187,8 +200,8 @@ async fn until_removed(
     selection::until_ended(session, &removed, left).await
 }
 
-/// What a commit answers for beside its changes: what a commit that has failed or was cut short has
-/// left behind. Any other service that was broken before is not its fault.
+/// Returns the services that a failed or interrupted deploy has left unfinished. A deploy from git
+/// must wait for these too, but not for other services that were already broken.
 fn unfinished(project: &ProjectName, before: &v1::Status, follows_attempt: bool) -> Vec<String> {
     let in_force = rollout::script_of(before, project).number;
     // After an undo, a service may have stayed at the failed version.
@@ -198,7 +211,7 @@ fn unfinished(project: &ProjectName, before: &v1::Status, follows_attempt: bool)
     unproven.map(|service| service.name.clone()).collect()
 }
 
-/// Names the project's troubles that have not made the command fail.
+/// Warns about the project's problems that did not make the command fail.
 fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
     crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
     for problem in ports_in_use(project, status) {
@@ -222,7 +235,7 @@ fn ports_in_use(project: &ProjectName, status: &v1::Status) -> impl Iterator<Ite
     )
 }
 
-/// A node that has found a public port in use tries it again only when a person asks.
+/// Asks the nodes to bind the public ports that were in use. Nodes retry only at a user's request.
 async fn retry_ports(
     session: &mut ClusterSession,
     planner: &Planner,

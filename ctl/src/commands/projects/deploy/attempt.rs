@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-/// Has the keys of the cluster, beside the files of the commit. So they are in no build context.
+/// Holds the cluster's keys next to the commit's folder, so that they are in no build context.
 const WORK: &str = "/work";
 const FILES: &str = "/work/commit";
 /// Mounted files keep their owner, and many images expect that of a person's checkout.
@@ -42,11 +42,12 @@ const USER: u32 = 1000;
 /// The exit code of `disco-git` for a commit that another attempt would not fetch either.
 const UNUSABLE: i32 = 3;
 const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
-/// The codes of errors for which the commit is not to blame.
+/// The codes of transient errors, which are not the commit's fault.
 const PASSING: [&str; 6] =
     ["stale", "interrupted", "unanswered", "unavailable", "busy", "unlisted"];
 
-/// Returns `None` if the services run as the commit declares.
+/// Fetches and applies a commit. Returns the fault, or `None` if the services run as the commit
+/// declares.
 pub async fn run(
     source: &DeploySource,
     commit: &str,
@@ -79,7 +80,7 @@ fn clean() {
     let _ = fs::remove_dir_all(WORK);
 }
 
-/// Returns the commit's author and subject, each on a line.
+/// Checks out the commit, and returns its author and subject, each on a line.
 async fn fetch(
     source: &DeploySource,
     commit: &str,
@@ -128,8 +129,8 @@ fn prepare(source: &DeploySource, access: &Access) -> Result<PathBuf, Failure> {
     Ok(folder)
 }
 
-/// The script for a Compose file or a Dockerfile. The stack is named after the project, so that no
-/// commit renames its volumes.
+/// Generates a cluster.js for a Compose file or a Dockerfile, or returns `None` if the commit's own
+/// cluster.js is used. The stack is named after the project, so that no commit renames its volumes.
 fn script_for(
     source: &DeploySource,
     commit: &str,
@@ -147,6 +148,8 @@ fn script_for(
             ));
         }
     };
+
+    // A Dockerfile's service gets its variables and public name from the deploy's settings.
     let mut changes = json!({});
     if file.as_ref().is_some_and(is_dockerfile) {
         let service = &mut changes[DOCKERFILE_SERVICE];
@@ -169,6 +172,7 @@ fn script_for(
             "its {ENTRY} says what is public: take `public` out of cluster.deploy()"
         ));
     }
+
     let attributes =
         ReadOptions { traefik: true, ..ReadOptions::default() }.attributes(&stack_name(project));
     Ok(file.map(Value::from).map(|file| {
@@ -179,7 +183,8 @@ fn script_for(
     }))
 }
 
-/// What the app can learn about itself. A variable of the same name in `env` replaces each.
+/// Returns the variables that tell the app its commit and address. A variable of the same name in
+/// `env` takes precedence.
 fn own_variables(source: &DeploySource, commit: &str) -> [(&'static str, String); 4] {
     let (label, name) = match &source.preview {
         Some(site) => (site.label.clone(), site.host_of(SITE_SERVICE)),
@@ -214,6 +219,8 @@ async fn apply(
         .current_dir(folder)
         .uid(USER)
         .gid(USER);
+
+    // Build the environment from scratch, so that the project cannot read git's variables.
     let given = || {
         env::vars()
             .filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)))
@@ -245,6 +252,8 @@ async fn apply(
     let names = given().map(|(name, _)| name).collect::<Vec<_>>().join(" ");
     command.envs(source.preview.as_ref().map(|_| (SECRETS_VARIABLE, names)));
     command.envs([AUTHOR_VARIABLE, SUBJECT_VARIABLE].into_iter().zip(about.lines()));
+
+    // Run it, and separate its JSON error from the lines for the log.
     let mut error = Value::Null;
     let applying =
         programs::run(command, Stdio::null(), |line| match serde_json::from_str::<Value>(line) {

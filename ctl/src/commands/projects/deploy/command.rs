@@ -40,6 +40,7 @@ pub async fn run(
     wait: bool,
 ) -> Result<Exit, Failure> {
     let (project, mut deploy) = find(&mut session).await?;
+
     // The commit for which this command answers, unless it follows the branch.
     let mut own = None;
     if let Some(request) = request {
@@ -57,6 +58,7 @@ pub async fn run(
             Step::Retry(_) => pinned,
             _ => None,
         };
+
         let index = send(&mut session.client, &project, step)
             .await
             .map_err(|e| e.failure("cannot deploy"))?;
@@ -75,6 +77,7 @@ pub async fn run(
         let previews = preview_rows(&mut session, &deploy).await;
         session.out.data(to_text(&project, &deploy, previews))?;
     }
+
     if let Some(commit) = &own
         && deploy.deployed != own
         && deploy.wanted != own
@@ -89,8 +92,8 @@ pub async fn run(
     })
 }
 
-/// The project that a command means. In the first project, which declares the deploys, that is the
-/// only one that is deployed.
+/// Finds the project that the command refers to, and its deploy state. From the first project,
+/// which declares the deploys, it picks the only project that is deployed from git.
 ///
 /// # Errors
 /// There is none, or there are several.
@@ -127,8 +130,8 @@ pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Depl
     })
 }
 
-/// The last lines of each commit that the status names as failed. They are not part of it, because
-/// monitoring may read no logs.
+/// Returns the last log lines of each commit that the status lists as failed. The status omits
+/// them, because monitoring certificates may not read logs.
 pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String {
     let mut text = String::new();
     for coded in &status.problem_codes {
@@ -143,7 +146,8 @@ pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String 
     text
 }
 
-/// A git server knows a commit only by its whole id.
+/// Expands an abbreviated commit id from the project's history, because a git server needs the full
+/// id.
 async fn whole_id(
     client: &mut Client,
     project: &ProjectName,
@@ -167,7 +171,8 @@ async fn whole_id(
     })
 }
 
-/// Also ends as soon as the project is to get another commit than `own`.
+/// Waits until no poll or deploy is pending. Also returns if another commit supersedes `own`, or if
+/// the deploy task stays down.
 pub async fn until_settled(
     client: &mut Client,
     project: &ProjectName,
@@ -237,6 +242,7 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) ->
     } else {
         None
     };
+
     let rows = [
         ("project", Some(project.to_string())),
         ("git", Some(deploy.git.clone())),
@@ -265,6 +271,7 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) ->
             }),
         ),
     ];
+
     let previews = previews.into_iter().map(|row| ("preview", Some(row)));
     let lines = rows
         .into_iter()

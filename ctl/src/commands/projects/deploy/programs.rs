@@ -1,4 +1,4 @@
-//! Runs the programs of a deploy, and keeps the end of what they say.
+//! Runs the subprocesses of a deploy, and keeps the end of their output.
 
 use super::refs::{self, Found};
 use crate::terminal::message::ProgramError;
@@ -18,7 +18,7 @@ use std::{
 pub const HOME: &str = "/var/lib/deploy";
 /// `disco-git head` leaves the key of an SSH login here.
 pub const SSH_KEY: &str = "/var/lib/deploy/head/key";
-/// And the references here. A pipe would fill up while `run` reads the errors.
+/// `disco-git head` writes the references here. A pipe would fill up while `run` reads stderr.
 const REFS: &str = "/var/lib/deploy/head/refs";
 const TIMES: &str = "/var/lib/deploy/times/list";
 const POLL_MAX: Duration = Duration::from_secs(30);
@@ -46,7 +46,7 @@ impl Tail {
     }
 }
 
-/// See scripts/builder/disco-git.
+/// Builds a command that runs `disco-git` for this repository. See scripts/builder/disco-git.
 pub fn git(source: &DeploySource, arguments: &[&str]) -> Command {
     let mut command = Command::new("disco-git");
     command.args(arguments).env("HOME", HOME).env("DEPLOY_GIT", &source.git);

@@ -19,7 +19,7 @@ pub struct Found {
     pub branches: BTreeMap<String, String>,
 }
 
-/// How the names of the references that matter begin.
+/// Returns the prefixes of the git references that a poll must list.
 pub fn prefixes(source: &DeploySource) -> Vec<String> {
     let start = |pattern: &str| pattern.split('*').next().unwrap_or_default().to_owned();
     let main = match (&source.tag, source.branch.as_str()) {
@@ -32,7 +32,8 @@ pub fn prefixes(source: &DeploySource) -> Vec<String> {
 }
 
 impl Found {
-    /// What the cluster knows. `None`: no poll has worked, or the last one has failed.
+    /// Returns the last poll's result as the cluster has stored it. `None` if no poll has
+    /// succeeded, or the last one has failed.
     pub fn reported(deploy: &v1::Deploy) -> Option<Found> {
         if deploy.git_error.is_some() {
             return None;
@@ -70,6 +71,8 @@ impl Found {
                 _ => {}
             }
         }
+
+        // Choose the commit to deploy: the highest matching tag, or the head of the branch.
         let below = |prefix: &'static str| {
             commits.iter().filter_map(move |(name, id)| Some((name.strip_prefix(prefix)?, *id)))
         };
@@ -98,6 +101,8 @@ impl Found {
             }
             format!("the repository has no {what}: push it, or name another one")
         })?;
+
+        // Collect the branches that get previews.
         let is_previewed = |name: &str| {
             source.previews.as_ref().is_some_and(|one| matches(&one.branches, name))
                 && Some(name) != main
@@ -123,7 +128,8 @@ impl Found {
     }
 }
 
-/// `v*` does not mean `v2.0.0-rc1`, but `v*-rc*` does.
+/// Whether `tag` matches `pattern`. Pre-releases must be asked for: `v*` does not match
+/// `v2.0.0-rc1`, but `v*-rc*` does.
 fn is_release(pattern: &str, tag: &str) -> bool {
     let Some((start, rest)) = pattern.split_once('*') else { return pattern == tag };
     let is_early = |version: &str| {

@@ -1,4 +1,4 @@
-//! `disco __follow`: polls a repository, and deploys its new commits. It ends when nothing is left
+//! `disco __follow`: polls a repository, and deploys its new commits. It exits when nothing is left
 //! to do, and `wait` starts it again.
 //!
 //! It remembers nothing that the cluster does not know. So it fails on any trouble with the cluster,
@@ -51,17 +51,17 @@ pub(super) const CANNOT: &str = "cannot go on deploying";
 /// How often a manager is asked for people's requests during an attempt. A node serves too few
 /// `Watch` streams to give each project one.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// However often the webhook is called.
+/// The minimum time between polls, however often the webhook is called.
 pub(super) const POLL_GAP: Duration = Duration::from_secs(1);
-/// After a failed poll, even if `every` is longer.
+/// The delay before retrying a failed poll, even if `every` is longer.
 const POLL_AGAIN: Duration = Duration::from_secs(30);
 
 /// The newest commits that the cluster knows.
 const REPORTED: &str = "/var/lib/deploy/reported";
-/// How long a connection to the webhook gets until the next look at whether it has ended.
+/// How often an otherwise idle process checks whether the webhook's connections have closed.
 const CALLER_WAIT: Duration = Duration::from_millis(50);
 
-/// What the last poll has come to. The values are exit codes that mean nothing else.
+/// The result of the last poll. The values are exit codes that are not used for anything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Polled {
     Not = 10,
@@ -79,12 +79,12 @@ impl Polled {
     }
 }
 
-/// What this process gets to know of the earlier ones.
+/// The state that `wait` passes to each new `__follow` process.
 #[derive(Clone, Copy)]
 pub(super) struct Wake {
     pub poll_in: Duration,
     pub last: Polled,
-    /// Only the time has come, and the cluster has asked for nothing.
+    /// The process was started by the timer alone, not by a request from the cluster.
     pub is_routine: bool,
 }
 
@@ -151,7 +151,7 @@ fn at_home() -> GlobalFlags {
     GlobalFlags { dir: Some(HOME.into()), ..GlobalFlags::default() }
 }
 
-/// Ends the process with the code of a [`Polled`].
+/// Polls and deploys until idle, then exits with the code of a [`Polled`].
 ///
 /// # Errors
 /// The cluster does not answer, or refuses the task.
@@ -171,7 +171,8 @@ pub fn run() -> Result<Infallible, Failure> {
     process::exit(block_on(spawner.0.run(Box::pin(work)))? as i32)
 }
 
-/// `expects_news`: the next poll goes to git at once.
+/// Polls and deploys until nothing is left to do. With `expects_news`, the next poll skips the
+/// quick check and runs git.
 async fn until_idle(
     source: DeploySource,
     spawner: &Spawner,
@@ -189,11 +190,13 @@ async fn until_idle(
         last: wake.last,
         running: None,
     };
+
     // Without news, no leader is needed.
     match follower.stale().await {
         Some(seen) => follower.known = seen,
         None => follower.refresh().await?,
     }
+
     let mut looked = Instant::now();
     let mut polled: Option<Instant> = None;
     let mut due = looked + wake.poll_in;
@@ -203,6 +206,8 @@ async fn until_idle(
             (polled, due) = (Some(Instant::now()), Instant::now() + follower.last.pause(every));
         }
         follower.follow(spawner).await?;
+
+        // Return when idle, and save the known commits for the next process.
         let is_idle = !expects_news && !follower.has_work();
         if is_idle && webhook.is_idle() {
             // Without the file, the next poll only asks the cluster too.
@@ -210,6 +215,8 @@ async fn until_idle(
             let _ = fs::write(REPORTED, serde_json::to_vec(&known).unwrap_or_default());
             return Ok(polled.map_or(Polled::Not, |_| follower.last));
         }
+
+        // Wait for the running attempt to finish, for the timer, or for the webhook.
         let time = async {
             let next = if is_idle { Instant::now() + CALLER_WAIT } else { looked + LOOK_EVERY };
             Timer::at(next.min(due)).await;
@@ -268,13 +275,15 @@ impl Follower {
         read(&mut self.session.client, &self.source.project(), true).await.ok()
     }
 
-    /// Troubles the leader only if something seems to have changed.
+    /// Checks for changes with a stale read, and queries the leader only if something seems to have
+    /// changed.
     async fn look(&mut self) -> Result<(), Failure> {
         let seen = self.stale().await;
         if seen.is_some_and(|seen| seen == self.known) { Ok(()) } else { self.refresh().await }
     }
 
-    /// Returns the log index. `None`: somebody has asked for something else meanwhile.
+    /// Reports a step to the cluster, and returns its log index. Returns `None` if another request
+    /// has superseded it.
     async fn report(&mut self, step: Step) -> Result<Option<u64>, Failure> {
         let index = match send(&mut self.session.client, &self.source.project(), step).await {
             Err(CallError::Refused { coded, .. }) if coded.code == "stale" => None,
@@ -283,9 +292,10 @@ impl Follower {
         self.refresh().await.map(|()| index)
     }
 
-    /// Only news enter the log.
+    /// Polls the repository, and reports changes to the cluster. An unchanged result is written
+    /// only if a poll was requested.
     async fn poll(&mut self, expects_news: bool) -> Result<(), Failure> {
-        // An error may say after how many milliseconds it came.
+        // Compare errors without their digits, because they may include a duration.
         let words = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
         let has_worked = self.last == Polled::Worked;
         let found = match Found::reported(&self.known) {
@@ -296,6 +306,7 @@ impl Follower {
             }
             _ => programs::poll(&self.source).await.map_err(String::from),
         };
+
         // Only a whole list can remove a preview.
         if let Ok(found) = &found {
             let known = self.known.branches.iter().map(|branch| (&branch.name, &branch.commit));
@@ -305,6 +316,8 @@ impl Follower {
                 self.report(Step::Branches(list)).await?;
             }
         }
+
+        // Report a new head commit or a new error.
         let found = found.map(|found| found.head);
         let known = &self.known;
         self.head = found.clone().ok();
@@ -334,8 +347,8 @@ impl Follower {
         self.report(step).await.map(drop)
     }
 
-    /// A poll that finds several new branches cannot tell which was pushed last. If they compete for
-    /// the previews, the times of their commits decide.
+    /// Adds commit times if several new branches compete for the limited previews. A poll alone
+    /// cannot tell which was pushed last.
     async fn add_times(&mut self, branches: &mut [v1::DeployBranch]) -> Result<(), Failure> {
         let is_new = |branch: &&v1::DeployBranch| {
             let mut known = self.known.branches.iter();
@@ -356,7 +369,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Ends the attempt that the cluster has called off, and begins the one that is next.
+    /// Stops the running attempt if the cluster has cancelled it, and starts the next one.
     async fn follow(&mut self, spawner: &Spawner) -> Result<(), Failure> {
         let out = self.session.out;
         if let Some(running) = self.running.take_if(|running| running.attempt != self.known.attempt)
@@ -370,6 +383,7 @@ impl Follower {
         let Some(commit) = self.next().cloned() else {
             return Ok(());
         };
+
         let status = self.session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
         self.session.remember(&status).await;
         let Some(attempt) = self
@@ -379,6 +393,8 @@ impl Follower {
         else {
             return Ok(());
         };
+
+        // Run the attempt in the background, after a delay that grows with each retry.
         let source = self.source.clone();
         let access = Access::of(&self.session.context)?;
         let id = commit.clone();

@@ -1,8 +1,8 @@
 //! Finds out without git that a repository has nothing new.
 //!
-//! Most polls find nothing new, and git with curl or ssh takes more memory than a whole node. So
-//! they send just one request, `ls-refs` (gitprotocol-v2(5)). Whatever else than the known commits
-//! comes of it, git decides, and explains errors.
+//! Most polls find nothing new, and git with curl or ssh takes more memory than a whole node. So a
+//! poll first sends just one request, `ls-refs` (gitprotocol-v2(5)). On any answer other than the
+//! known commits, it falls back to git, which also explains errors.
 
 use super::{
     programs::SSH_KEY,
@@ -101,7 +101,8 @@ async fn over_ssh(source: &DeploySource, request: String) -> Option<String> {
     Some(output.ok()?.stdout)
 }
 
-/// User, host, port and path. `None` for the rare forms that need git's own quoting.
+/// Splits an SSH URL into user, host, port and path. Returns `None` for the rare forms that need
+/// git's own quoting.
 fn ssh_parts(url: &str) -> Option<(&str, &str, u16, &str)> {
     let (server, port, path) = match url.strip_prefix("ssh://") {
         Some(rest) => {

@@ -28,7 +28,8 @@ use std::{
 /// Without signals, the child asks the cluster this often.
 const REST_MAX: Duration = Duration::from_secs(60);
 
-/// Call it before any thread starts, which would not block the signal.
+/// Starts a child whenever a poll is due or requested. Call this before starting any thread,
+/// because an existing thread would not block the signal.
 ///
 /// # Errors
 /// The child has failed, and has said why. The task then starts again, with a new briefing.
@@ -62,7 +63,7 @@ pub fn run() -> Result<Infallible, Failure> {
     }
 }
 
-/// The child gets the webhook's socket as its standard input.
+/// Runs `disco __follow` until it exits. The child gets the webhook's socket as its standard input.
 fn work(wake: Wake, listener: Option<&TcpListener>) -> io::Result<ExitStatus> {
     let socket = listener.map(TcpListener::try_clone).transpose()?;
     Command::new("/proc/self/exe")
@@ -73,7 +74,8 @@ fn work(wake: Wake, listener: Option<&TcpListener>) -> io::Result<ExitStatus> {
         .status()
 }
 
-/// Up to a tenth shorter, so that tasks which start together do not poll together.
+/// Adds jitter: shortens the pause by up to a tenth, so that tasks which start together do not poll
+/// together.
 fn spread(pause: Duration) -> Duration {
     let [chance] = disco_pki::random_bytes();
     pause - pause / 2560 * u32::from(chance)

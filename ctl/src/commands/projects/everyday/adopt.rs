@@ -1,5 +1,5 @@
-//! A folder takes a project that the machine's node has already: after a restore, or from another
-//! folder. The project must keep its data and its backups.
+//! Lets a folder adopt a project that already exists on this machine's node, after a restore or
+//! from another folder. The project must keep its data and its backups.
 
 use crate::{
     args::GlobalFlags,
@@ -23,8 +23,8 @@ use std::{
     path::Path,
 };
 
-/// `home`: the folder of the machine's node. `wants_script`: the folder gets the project's
-/// cluster.js, which says where its backups go, unless it has one.
+/// Prepares the folder to adopt `project`. `home` is the folder of the machine's node. With
+/// `wants_script`, a folder without a cluster.js gets the project's, which says where backups go.
 pub(super) async fn project(
     home: &Path,
     context: &Context,
@@ -39,6 +39,8 @@ pub(super) async fn project(
     if !status.projects.iter().any(|known| known.name == project.name() && known.version > 0) {
         return Ok(());
     }
+
+    // Ask before leaving data behind in a bind mount of the previous folder.
     let stored = BTreeMap::from_iter(fetch::read(&mut session, project, None).await?.modules);
     for (path, old) in FileList::of(&stored).on_node {
         let new = plain_path(&context.folder.join(&path));
@@ -56,6 +58,7 @@ pub(super) async fn project(
             return Err(Failure::negative(format!("nothing was changed: {left}")).hint(plain(&way)));
         }
     }
+
     if wants_script && has_own_script(&stored) && !Modules::are_there(context) {
         fetch::write_missing(&mut session, project, context).await?;
     }

@@ -27,6 +27,8 @@ pub async fn run(
         ));
         return Err(failure.hint("name some of them: `disco logs -f web db`"));
     }
+
+    // Each service gets its own connection. With `-f`, the readers run concurrently.
     let executor = smol::LocalExecutor::new();
     let ClusterSession { out, context, .. } = session;
     let mut readers = Vec::new();
@@ -43,6 +45,7 @@ pub async fn run(
         };
         if wanted.follow { readers.push(executor.spawn(reader)) } else { is_whole &= reader.await }
     }
+
     for reader in readers {
         is_whole &= executor.run(reader).await;
     }

@@ -47,7 +47,7 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// For services that expect to come back after a boot.
+/// Suggests `disco autostart` if the cluster has local nodes and no unit is installed.
 pub fn suggest(context: &Context, out: Out) {
     if unit_of(context).is_some_and(|unit| !unit.exists()) {
         out.say(if compact::is_on() {
@@ -59,7 +59,7 @@ pub fn suggest(context: &Context, out: Out) {
     }
 }
 
-/// Where the unit belongs. `None`: the folder has made no local nodes.
+/// Returns the path of the systemd unit, or `None` if the folder has created no local nodes.
 pub fn unit_of(context: &Context) -> Option<PathBuf> {
     let cluster = context.own_cluster().ok()?.filter(|cluster| cluster.provider == "local")?;
     let folder = if effective_uid() == 0 {
@@ -84,6 +84,7 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
     ];
     let quoted =
         words.map(|word| serde_json::Value::from(word.to_string_lossy()).to_string()).join(" ");
+
     let is_root = effective_uid() == 0;
     let line = quoted.replace('%', "%%").replace('$', "$$");
     let text = format!(
@@ -94,13 +95,15 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
          target\n",
         if is_root { "multi-user" } else { "default" }
     );
+
     let written = unit
         .parent()
         .map_or(Ok(()), fs::create_dir_all)
         .and_then(|()| replace_file(unit, text.as_bytes(), 0o644));
     written
         .map_err(|e| Failure::error(format!("cannot write {}", unit.display())).caused_by(&e))?;
-    // Without that, a user's units run only during a login.
+
+    // Without lingering, a user's units run only while the user is logged in.
     let lingers =
         if is_root { Ok(()) } else { succeed(Command::new("loginctl").arg("enable-linger")) };
     lingers.and_then(|()| systemctl("enable", unit)).map_err(|failure| {
@@ -109,6 +112,8 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
     })
 }
 
+/// Disables and deletes the unit, if it exists.
+///
 /// # Errors
 /// The unit exists, and cannot be removed.
 pub fn remove(unit: &Path) -> Result<(), Failure> {

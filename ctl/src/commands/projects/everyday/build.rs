@@ -28,6 +28,7 @@ pub async fn run(
     let names =
         args.services.iter().map(|name| first.service(name)).collect::<Result<Vec<_>, _>>()?;
     let is_built = |name: &String| first.needs.get(name).is_none_or(|needs| needs.builds);
+
     // Only the plan knows the services of cluster.js.
     let may_build = if names.is_empty() {
         !first.has_stacks || first.needs.keys().any(is_built)
@@ -39,6 +40,8 @@ pub async fn run(
         return Ok(Exit::Done);
     }
     prepare::cluster(&global, out, spawner, Default::default(), args.yes).await?;
+
+    // Remember `--build-arg` for these services, replacing the arguments of their last build.
     let built: Vec<String> =
         if names.is_empty() { first.needs.keys().cloned().collect() } else { names.clone() };
     let context = Context::new(&global)?;
@@ -57,6 +60,7 @@ pub async fn run(
     draft.asked_build = Some(BuildFlags { pull: args.pull, no_cache: args.no_cache });
     draft.scope.keeps_images = true;
     draft.scope.published.clear();
+
     let intent = Intent::new(Command::Build, Caller::detect(args.yes));
     let settled = Planner::new(&mut session, draft, intent).await?.settle(&mut session).await?;
     out.say(if settled.plan().reply.local_images.is_empty() {
@@ -67,8 +71,8 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// As in Compose, an image keeps the `--build-arg` of its build until the next build that a person
-/// asks for.
+/// Clears the stored `--build-arg` values. As in Compose, an image keeps them until the user next
+/// asks for a build.
 pub fn forget_arguments(context: &Context) -> Result<(), Failure> {
     context.write_build_arguments(&modules::project(context)?, &Default::default())
 }

@@ -20,12 +20,14 @@ pub fn run(global: &GlobalFlags, out: Out, choice: ConfigOutput) -> Result<Exit,
         );
         global.project.get_or_insert("/".into());
     }
+
     let modules = modules::Modules::collect(&Context::new(&global)?)?;
     modules.warn(out);
     if modules.stacks.is_empty() {
         return Err(Failure::negative("cluster.js imports no Compose file")
             .hint("`disco plan` checks its services"));
     }
+
     let mut texts = Vec::new();
     for Stack { name, document, profiles, .. } in &modules.stacks {
         let entries = |section: &str| document[section].as_object().into_iter().flatten();

@@ -15,7 +15,8 @@ use crate::{
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::time::Duration;
 
-/// `must_ask`: also if no data is lost.
+/// Removes the services, and their private volumes if `with_volumes` is set. With `must_ask`, it
+/// asks for confirmation even if no data is lost.
 pub async fn run(
     mut session: ClusterSession,
     typed: &[String],
@@ -31,17 +32,21 @@ pub async fn run(
         // Only the Compose files say which volumes are meant.
         Modules::outline(&session.context)?;
     }
+
     let status = selection::with_runs(&mut session, typed, false).await.map_err(|failure| {
         let way = "`disco service ls` lists the services; for the volumes of a removed one, use \
                    `disco volume ls` and `disco volume rm`";
         if with_volumes && failure.is_not_found() { failure.hint(way) } else { failure }
     })?;
     let names = selection::names(&status);
+
+    // Decide which volumes go to the trash and which stay.
     let is_concerned = |volume: &&v1::Volume| {
         volume.used_by.iter().any(|user| names.contains(user))
             || typed.is_empty() && !volume.name.starts_with('/') && project.owns(&volume.name)
     };
-    // What a restore still lacks begins empty only after a yes that names it.
+
+    // `--yes` alone does not discard a volume whose data a restore has yet to bring back.
     let is_awaited = |volume: &v1::Volume| yes && lacks_data(&status, &volume.name);
     let goes = |volume: &&v1::Volume| {
         with_volumes
@@ -83,6 +88,7 @@ pub async fn run(
     if !going.is_empty() {
         crate::commands::projects::from_docker::warn_of_older_data(&mut session).await;
     }
+
     doubts.iter().for_each(|doubt| out.say(doubt));
     let question = if must_ask && !names.is_empty() {
         let names = shown(&names.join(", "));
@@ -103,12 +109,14 @@ pub async fn run(
     }));
     let written = session.client.write_all(writes).await;
     let reply = written.map_err(|e| e.failure("cannot remove the services"))?;
+
     // An earlier `down` may have been interrupted.
     let is_meant = |name: &String| names.contains(name) || typed.is_empty() && project.owns(name);
     selection::until_ended(&mut session, &status, |status| {
         selection::ending_tasks(status, is_meant)
     })
     .await?;
+
     if !names.is_empty() {
         out.say(format!(
             "removed {}, including any files outside of volumes",
@@ -137,7 +145,7 @@ pub async fn run(
     session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")
 }
 
-/// `disco rm`. `stops`: running services go too.
+/// `disco rm`: removes stopped services. With `stops`, it also removes running services.
 pub async fn remove_stopped(
     mut session: ClusterSession,
     typed: &[String],

@@ -1,4 +1,5 @@
-//! What the flags of `up` mean for images, and what a user of Compose must know about them.
+//! Applies the image flags of `up`, and warns where Disco picks a different image than Compose
+//! would.
 
 use crate::{
     args::{
@@ -18,9 +19,10 @@ use disco_model::{
 use proto::{v1, with_timeout};
 use std::{process::Command, time::Duration};
 
-/// A Docker that hangs must not hold `up`.
+/// The time limit for querying Docker, so that a hung daemon does not block `up`.
 const DOCKER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
+/// Applies `--build`, `--no-build` and `--pull` to the draft.
 pub fn follow_flags(
     draft: &mut Draft,
     args: &UpArgs,
@@ -32,6 +34,8 @@ pub fn follow_flags(
         draft.scope.published.clear();
         draft.asked_build = Some(Default::default());
     }
+
+    // With `--no-build`, a service that has never been built uses its published image.
     if args.no_build {
         let has_build = |name: String| {
             status.images.iter().any(|image| image.name == project.image_name(&name))
@@ -45,6 +49,7 @@ pub fn follow_flags(
         );
         draft.scope.published.extend(published);
     }
+
     let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
@@ -59,7 +64,8 @@ pub fn follow_flags(
     draft.scope.keeps_images = true;
 }
 
-/// For those who ask for a pull: Compose would take the `image` beside a `build` from its registry.
+/// Warns that services with both `image` and `build` are not pulled, although Compose would pull
+/// them.
 pub fn warn_of_builds(draft: &Draft, out: Out) {
     for image in draft.concerned_images().filter(|image| draft.is_built(&image.service)) {
         if let (Some(name), Some(_)) = (&image.name, &image.build) {
@@ -72,7 +78,8 @@ pub fn warn_of_builds(draft: &Draft, out: Out) {
     }
 }
 
-/// Compose would run what `docker build` has made of a name since it was pushed to the cluster.
+/// Warns if Docker has a newer build of an image that was pushed to the cluster. Compose would run
+/// that newer build.
 pub async fn warn_of_newer_ones_in_docker(draft: &Draft, status: &v1::Status, out: Out) {
     let unbuilt = draft.concerned_images().filter(|image| !draft.is_built(&image.service));
     let names = Vec::from_iter(unbuilt.filter_map(|image| image.name.as_deref().map(full_name)));

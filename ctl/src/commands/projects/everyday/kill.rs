@@ -22,7 +22,8 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let status = selection::with_runs(&mut session, typed, false).await?;
     let mut reply = v1::WriteReply::default();
-    // Otherwise the cluster would start them again.
+
+    // Mark the services as stopped first, or the cluster would restart the killed tasks.
     if signal == SIGKILL {
         let mut names = selection::names(&status);
         // A stop would remove a run before the signal reaches it.
@@ -32,6 +33,7 @@ pub async fn run(
         names.retain(|name| !(is_detached(name) && runs(name)));
         reply = selection::change(&mut session, &names, Change::ServicesStop).await?;
     }
+
     for task in
         status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.pid != 0)
     {
@@ -45,6 +47,7 @@ pub async fn run(
     if signal != SIGKILL {
         return Ok(Exit::Done);
     }
+
     let names = selection::names(&status);
     start_stop::until_stopped(&mut session, &status).await?;
     session.changed(&reply, format!("stopped {}", names.join(", ")))

@@ -28,6 +28,7 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     if Path::new(DATA_DIR).exists() {
         clusters.insert(LocalCluster { uid: 0, folder: DATA_DIR.into() });
     }
+
     let mut table = Table::new(&["TASK", "IMAGE", "STATE", "PORTS", "USER", "FOLDER"]);
     let mut document = Vec::new();
     let mut exit = Exit::Done;
@@ -50,6 +51,7 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
             }
         }
     }
+
     if out.json {
         out.document(&document.into())?;
     } else {
@@ -58,7 +60,8 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     Ok(exit)
 }
 
-/// It writes nothing to the cluster's folder, which may be another user's.
+/// Returns the cluster's services, with their tasks on this machine. Writes nothing to the
+/// cluster's folder, which may belong to another user.
 async fn services_here(
     cluster: &LocalCluster,
     spawner: &Spawner,

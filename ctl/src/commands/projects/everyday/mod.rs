@@ -36,7 +36,8 @@ use crate::{
     },
 };
 
-/// Adds what Compose takes from its environment, and from the command.
+/// Completes the Compose flags: takes the project's name from the environment, and decides whether
+/// the command leaves orphans alone.
 pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
     use EverydayCommand::{Down, Ps};
     let name = std::env::var(PROJECT_NAME)
@@ -63,8 +64,8 @@ pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
         && !matches!(command, Command::Everyday(Ps(_) | Down { orphans: true, .. }));
 }
 
-/// As in Compose, these commands succeed in a folder that has never been started. `None`: this is
-/// another case.
+/// Handles `down`, `ps`, `stop`, `rm` and `kill` in a folder that has never been started, where
+/// they succeed as in Compose. Returns `None` if the command must run normally.
 pub fn before_first_up(
     global: &GlobalFlags,
     out: Out,
@@ -81,6 +82,7 @@ pub fn before_first_up(
     if context.node.is_some() || !context.is_for_machine() || context.call.directory.is_none() {
         return Ok(None);
     }
+
     if let Some(name) = &global.compose.name
         && let Some(owner) =
             Machine::of_user().ok().and_then(|machine| machine.owners().remove(name))
@@ -91,6 +93,7 @@ pub fn before_first_up(
             "run this there, without -p; if that folder is gone, an empty one of that name will do",
         ));
     }
+
     let modules = Modules::collect(&context)?;
     // The name may be that of a container that runs for another folder.
     for name in search::names_in(command) {
@@ -98,6 +101,7 @@ pub fn before_first_up(
             return Err(modules.no_service(name));
         }
     }
+
     out.say("this folder has no services yet; `disco up` fetches their images and starts them");
     if out.json {
         out.document(&if matches!(command, Command::Everyday(Ps(_))) {
@@ -110,8 +114,8 @@ pub fn before_first_up(
 }
 
 pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Result<Exit, Failure> {
-    // Such a folder stands for the cluster's first project, which is not what its Compose file
-    // describes.
+    // A folder without cluster.js defaults to the cluster's first project, which is not what its
+    // Compose file describes. Refuse to stop that whole project.
     if let EverydayCommand::Down { services, .. }
     | EverydayCommand::Rm { services, .. }
     | EverydayCommand::Kill { services, .. }
@@ -130,6 +134,7 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
              project",
         ));
     }
+
     match command {
         EverydayCommand::Down { services, volumes, timeout, yes, .. } => {
             // A person could take a server for this machine.

@@ -25,7 +25,8 @@ use crate::{
 use proto::Spawner;
 use std::{fs, io::IsTerminal as _, time::Duration};
 
-/// `remembered`: the files that a new cluster.js imports. Returns whether the cluster is new.
+/// Makes sure that the folder has a running cluster, and returns whether the cluster is new. If a
+/// cluster.js is written, it imports the files in `remembered`.
 pub async fn cluster(
     global: &GlobalFlags,
     out: Out,
@@ -33,7 +34,7 @@ pub async fn cluster(
     remembered: ComposeFiles,
     yes: bool,
 ) -> Result<bool, Failure> {
-    // Its drop erases the last step, before a builder or a task writes to the terminal.
+    // Dropping the bar erases its last step, before a builder or a task writes to the terminal.
     let _meter = ProgressBar::default();
     let context = Context::new(global)?;
     if !context.is_for_machine() {
@@ -44,27 +45,32 @@ pub async fn cluster(
         return Err(Failure::negative("--project needs a cluster")
             .hint("run `disco connect` first, or leave it out for this machine's node"));
     }
+
     let mut chosen = global.clone();
     chosen.compose.add(&remembered);
     let wanted = Context::new(&chosen)?;
     if wanted.call.directory.is_none() && !Modules::are_there(&wanted) {
-        // With the file as a flag, its fault is an error.
+        // Pass the file as a flag, so that an error in it is reported.
         chosen
             .compose
             .files
             .push(default_file(&wanted.folder).ok_or_else(|| no_file(&wanted.folder))?);
         Context::new(&chosen)?;
     }
-    // A faulty file must create nothing.
+
+    // Validate the files before creating anything.
     if wanted.node.is_some() {
         Modules::outline(&wanted)?;
     } else {
         Modules::collect(&wanted)?;
     }
     local::check_containers()?;
+
     let machine = Machine::of_user()?;
     let project = modules::project(&wanted)?;
     let _lock = machine.lock()?;
+
+    // Ask before taking the project over from another folder.
     if let Some(Owner { directory, .. }) = machine.owners().get(project.name())
         && Context::new(&chosen).is_ok_and(|now| now.node.is_none())
     {
@@ -94,6 +100,8 @@ pub async fn cluster(
             return Err(Failure::negative(format!("nothing was changed: the {taken}")).hint(way));
         }
     }
+
+    // If the machine already has a node, the project may exist there with data.
     let home = machine_folder(global, &machine)?;
     let mut is_new = None;
     if wanted.node.is_none() && home.cluster()?.is_some() {
@@ -103,6 +111,7 @@ pub async fn cluster(
         let wants_script = is_restored && !global.compose.choose_files();
         adopt::project(&home.folder, &wanted, out, spawner, &project, wants_script).await?;
     }
+
     write_script(
         global,
         &context,
@@ -127,13 +136,15 @@ pub async fn cluster(
             ));
         }
     }
+
     match is_new {
         Some(is_new) => Ok(is_new),
         None => start(home, out, spawner, yes).await,
     }
 }
 
-/// The folder of the machine's node, with its client.js. The caller holds the machine's lock.
+/// Returns the folder of the machine's node, and writes its client.js if that is missing. The
+/// caller must hold the machine's lock.
 pub fn machine_folder(global: &GlobalFlags, machine: &Machine) -> Result<Context, Failure> {
     let home = GlobalFlags {
         dir: Some(machine.folder.clone()),
@@ -163,8 +174,8 @@ pub fn machine_folder(global: &GlobalFlags, machine: &Machine) -> Result<Context
     Context::new(&home)
 }
 
-/// Writes a cluster.js for the Compose file if the folder has none. `on_machine`: its project on
-/// the machine's node.
+/// Writes a cluster.js for the Compose file if the folder has none. `on_machine` is the project's
+/// name if it runs on the machine's node.
 fn write_script(
     global: &GlobalFlags,
     context: &Context,
@@ -175,6 +186,7 @@ fn write_script(
     if Modules::are_there(context) {
         return Ok(());
     }
+
     let names_file = !given.first.is_empty() || !global.compose.files.is_empty();
     let of_env_file = if names_file { None } else { files_of_env_file(&context.folder) };
     // The cluster.js of a local run would hold for the server too.
@@ -187,6 +199,7 @@ fn write_script(
         }
         return Ok(());
     }
+
     if let Some(files) = of_env_file {
         let env_files = if given.env_files.is_empty() { files.env_files } else { given.env_files };
         given = ComposeFiles { at_localhost: given.at_localhost, env_files, ..files };
@@ -194,6 +207,7 @@ fn write_script(
     if given.first.is_empty() {
         given.first = default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?;
     }
+
     let global = GlobalFlags {
         project: on_machine.map(str::to_owned).or(global.project.clone()),
         ..global.clone()
@@ -239,7 +253,7 @@ pub async fn start(
     admission::regain(&mut project).await.map(|()| false)
 }
 
-/// Whether the cluster is missing or unfinished, or has ended with this machine.
+/// Whether the cluster is missing, is only partly set up, or has local nodes that are down.
 async fn needs_bootstrap(context: &Context, spawner: &Spawner) -> Result<bool, Failure> {
     if context.socket.is_some() || !Script::is_there(context) {
         return Ok(false);

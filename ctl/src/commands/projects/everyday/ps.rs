@@ -20,13 +20,15 @@ pub async fn run(session: &mut ClusterSession, args: &PsArgs) -> Result<Exit, Fa
     let declared = session.declared();
     let mut status = selection::with_runs(session, &args.services, stale).await?;
     let out = session.out;
+
     if !args.states.is_empty() {
         status.services.iter_mut().for_each(|service| {
             service.tasks.retain(|task| args.states.iter().any(|state| state == state_of(task)))
         });
         status.services.retain(|service| !service.tasks.is_empty());
     }
-    // As the Compose file has it.
+
+    // The service's name in the Compose file, without the stack's prefix.
     let short = |service: &v1::Service| {
         let name = project.short_name(&service.name);
         plain(
@@ -37,6 +39,7 @@ pub async fn run(session: &mut ClusterSession, args: &PsArgs) -> Result<Exit, Fa
                 .unwrap_or(&name),
         )
     };
+
     if args.names {
         status.services.retain(|service| !is_detached(&service.name));
         out.data(status.services.iter().map(|service| short(service) + "\n").collect::<String>())?;
@@ -80,7 +83,7 @@ pub async fn run(session: &mut ClusterSession, args: &PsArgs) -> Result<Exit, Fa
     Ok(Exit::Done)
 }
 
-/// Docker's word.
+/// Returns the task's state in Docker's terms.
 pub fn state_of(task: &v1::Task) -> &'static str {
     match task.pid {
         1.. => "running",

@@ -38,6 +38,7 @@ pub async fn run(
     if context.is_for_machine() && context.node.is_none() && context.call.directory.is_some() {
         prepare::cluster(&global, out, spawner, Default::default(), false).await?;
     }
+
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let project = session.project()?;
     let has_files = Modules::are_there(&session.context) || session.context.call.project.is_some();
@@ -78,6 +79,7 @@ pub async fn run(
         let written = session.client.change(&project, Change::ImagesPulled(pulled)).await;
         written.map_err(|e| e.failure("cannot keep the images for the next `disco up`"))?;
     }
+
     let mut document = Vec::new();
     for (name, newest) in found {
         let words = match newest.is_new {
@@ -92,6 +94,7 @@ pub async fn run(
         }
         document.push(json!({ "service": name, "image": newest.name, "digest": newest.digest, "newer": newest.is_new }));
     }
+
     if out.json {
         out.document(&document.into())?;
     } else if document.is_empty() && exit == Exit::Done && !is_quiet {
@@ -100,8 +103,9 @@ pub async fn run(
     Ok(exit)
 }
 
-/// By the full name of the service. A tag in the Compose file counts, even if it does not run yet.
-/// One that cannot be found does not hold up the others, but sets the exit status.
+/// Looks up the newest image of each service, keyed by the service's full name. This includes tags
+/// in the Compose file that are not deployed yet. If such a tag is not found, the other lookups
+/// continue and the exit code reports the failure.
 async fn look_up_all(
     session: &mut ClusterSession,
     declared: &Draft,
@@ -113,6 +117,8 @@ async fn look_up_all(
     };
     let mut failed = Vec::new();
     let mut found = BTreeMap::new();
+
+    // First look up the tags in the Compose files that differ from the deployed ones.
     for image in declared.concerned_images().filter(|image| !declared.is_built(&image.service)) {
         let full = project.full_name(&image.service);
         let runs = services.iter().find(|service| service.name == full).map(|it| &it.image_name);
@@ -137,6 +143,8 @@ async fn look_up_all(
             }
         }
     }
+
+    // Then look up the deployed tags of the remaining services.
     for v1::Service { name, image_name, .. } in services {
         if is_pulled(image_name) && !found.contains_key(name) && !failed.contains(name) {
             let cannot = format!("cannot look for a newer image of `{name}`");
@@ -158,8 +166,8 @@ async fn is_replaced(
     Ok(planned.error.is_empty() && !planned.images.contains_key(name))
 }
 
-/// The digest of a tag that no service runs. A plan for this image alone asks with the project's
-/// login, and no other fault of the folder can stop it.
+/// Returns the digest of a tag that no service runs. It requests a plan for this image alone, so
+/// the lookup uses the project's registry login and is unaffected by other errors in the folder.
 async fn look_up(
     session: &mut ClusterSession,
     service: &str,

@@ -75,7 +75,7 @@ impl Edits {
         Some(Edits { settled: settled?, services })
     }
 
-    /// Returns `None` if somebody has changed the project since the plan.
+    /// Sends the edits. Returns `None` if somebody has changed the project since the plan.
     pub async fn send(self, session: &mut ClusterSession) -> Result<Option<SentEdits>, Failure> {
         let Edits { settled, services } = self;
         let sent = match settled.send(session).await {
@@ -93,8 +93,8 @@ impl Edits {
 }
 
 impl SentEdits {
-    /// Takes back the edits that would replace files which a service has written, and says which
-    /// edits have arrived. Only the node can tell, and only when the task starts.
+    /// Reverts the edits that would replace files written by a service, and reports which edits
+    /// were delivered. Only the node can detect such a conflict, and only when the task starts.
     pub async fn finish(mut self, session: &mut ClusterSession) -> Result<(), Failure> {
         let status = session
             .client

@@ -1,5 +1,5 @@
-//! Finds the project for a command that is typed outside of its folder, and refuses one that another
-//! user runs. Otherwise `disco stop` would find nothing, and succeed.
+//! Finds the project when a command is run outside the project's folder, and refuses to act on
+//! another user's project. Otherwise `disco stop` would find nothing, and succeed.
 
 use crate::{
     args::{
@@ -41,6 +41,8 @@ pub fn find_project(
     if is_given || !(looks_upward(command) || is_destroy) || is_project(&here) {
         return Ok(());
     }
+
+    // Search the parent folders first, and then the projects on this machine's node.
     let has_dockerfile = default_file(&here).is_some();
     let Some((above, file)) = here.ancestors().skip(1).find_map(|it| Some((it, project_file(it)?)))
     else {
@@ -49,6 +51,7 @@ pub fn find_project(
         }
         return Ok(());
     };
+
     let shown = above.display();
     // Anybody can put a Compose file into /tmp.
     let me = effective_uid();
@@ -59,6 +62,7 @@ pub fn find_project(
         Command::Up(args) => args.services.iter().all(|name| name == DOCKERFILE_SERVICE),
         _ => stranger.is_some() && reads_files(command),
     };
+
     let way = format!("`disco --dir {shown} …` means that one");
     if has_dockerfile && runs_dockerfile {
         out.say(format!(
@@ -88,7 +92,7 @@ pub fn find_project(
     Ok(())
 }
 
-/// The commands that need the folder's files, and no running service.
+/// Whether the command needs the folder's files rather than a running service.
 fn reads_files(command: &Command) -> bool {
     matches!(
         command,
@@ -114,7 +118,8 @@ fn is_for_cluster(command: &Command) -> bool {
     )
 }
 
-/// Those of Compose, and some that only read.
+/// Whether the command searches parent folders for its project. Compose's commands do, and so do
+/// some read-only commands.
 fn looks_upward(command: &Command) -> bool {
     use Command::*;
     reads_files(command)
@@ -125,7 +130,8 @@ fn looks_upward(command: &Command) -> bool {
         )
 }
 
-/// What makes a folder above the current one a project. Programs for Node.js have a cluster.js too.
+/// Returns the file that marks a parent folder as a project. cluster.js does not count, because
+/// Node.js programs also use that name.
 fn project_file(folder: &Path) -> Option<PathBuf> {
     let compose = default_file(folder).filter(|file| !is_dockerfile(file)).map(PathBuf::from);
     let own = [OWN, "disco.d.ts"].map(|name| folder.join(name));
@@ -145,8 +151,8 @@ fn owner_of(path: &Path) -> Option<u32> {
     Some(path.symlink_metadata().ok()?.uid())
 }
 
-/// Far from any project, `-p` or the name of a container says which one of the machine's node is
-/// meant.
+/// Selects a project on the machine's node by `-p` or by a container's name. Used when no parent
+/// folder has a project.
 fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) -> Result<(), Failure> {
     let Ok(machine) = Machine::of_user() else { return Ok(()) };
     let owners = machine.owners();
@@ -165,6 +171,7 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) -> Result<()
         }
         Some(flags)
     };
+
     let names = names_in(command);
     let has_containers = |flags: &GlobalFlags| {
         let Ok(modules) = Context::new(flags).and_then(|it| Modules::outline(&it)) else {
@@ -188,10 +195,13 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) -> Result<()
             if all.len() == 1 { all.pop() } else { None }
         }
     };
+
     if let Some(flags) = found {
         *global = flags;
         return Ok(());
     }
+
+    // Nothing matched. Point to other users' nodes, or turn a plain `ps` into `ls`.
     let others = of_other_users();
     if !names.is_empty() || global.compose.name.is_some() || global.project.is_some() {
         if let Some(first) = others.first() {
@@ -235,6 +245,8 @@ pub(super) fn names_in(command: &Command) -> Vec<&str> {
     }
 }
 
+/// Checks that the folder's services belong to the current user.
+///
 /// # Errors
 /// The folder's services are those of another user.
 pub fn check_user(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
@@ -257,6 +269,7 @@ pub fn check_user(global: &GlobalFlags, command: &Command) -> Result<(), Failure
     if needs_no_services || global.socket.is_some() {
         return Ok(());
     }
+
     // The command itself reports a wrong folder.
     let Ok(context) = Context::new(global) else { return Ok(()) };
     let own = context.folder.join(OWN);
@@ -276,6 +289,7 @@ pub fn check_user(global: &GlobalFlags, command: &Command) -> Result<(), Failure
     if context.has_own_cluster() {
         return Ok(());
     }
+
     // `sudo -E` keeps HOME. Root must not start that user's node, or leave its own files there.
     let may_start_node = reads_files(command)
         || matches!(command, Destroy { .. } | Bootstrap { .. } | Restore(_) | Autostart(_));

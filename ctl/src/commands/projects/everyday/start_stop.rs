@@ -160,6 +160,8 @@ async fn follow(
     if names.is_empty() {
         return Err(selection::none());
     }
+
+    // Add the services that the cluster has started or restarted along with the named ones.
     let status =
         session.client.status(false).await.map_err(|e| e.failure("cannot list the services"))?;
     let progress = Progress::new(session.out);

@@ -1,5 +1,5 @@
-//! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`, for all
-//! services or for some.
+//! `disco up`: runs whichever steps of `disco init`, `disco bootstrap` and `disco apply` are still
+//! needed, for all services or the named ones.
 
 use super::{all_logs, build, images, prepare, ps, start_stop, up_missing, watch};
 use crate::commands::projects::selection;
@@ -64,7 +64,8 @@ pub async fn run(
     adjustments.overrides.extend(args.scale.iter().map(|(name, count)| {
         (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))
     }));
-    // A service whose end is awaited must not start again.
+
+    // If the command waits for a service to exit, that service must not restart.
     let awaited = args.exit_code_from.clone().or(args.aborts.then(|| "*".to_owned()));
     adjustments
         .overrides
@@ -77,7 +78,8 @@ pub async fn run(
         super::autostart::suggest(&session.context, out);
         return Ok(Exit::Done);
     }
-    // The tags of a stack from Docker move only with a pull.
+
+    // A stack that was taken over from Docker keeps its images until an explicit pull.
     if args.pull == Some(Pull::Always) && !from_docker::records(&mut session).await?.is_empty() {
         super::pull::run(&global, Out { json: false, ..out }, spawner, &args.services, false)
             .await?;
@@ -85,6 +87,7 @@ pub async fn run(
     if args.rebuilds {
         build::forget_arguments(&session.context)?;
     }
+
     let project = session.project()?;
     let intent = Intent {
         skips_builds: args.no_build,
@@ -110,12 +113,15 @@ pub async fn run(
             follow().await.and(std::future::pending::<Result<_, _>>().await)
         }
     };
+
+    // Wait for a service to exit, then stop the others and pass on its exit code.
     if awaited.is_some() {
         let named =
             args.exit_code_from.as_ref().map(|name| draft.modules.service(name)).transpose()?;
         let code = until_one_ends(open()?, &project, &draft, named).or(follow_for_ever()).await?;
         return start_stop::stop(open()?, &shown, None, true).await.map(|_| code);
     }
+
     let sums_up = has_news || !compact::is_on();
     if sums_up && draft.modules.restarts {
         super::autostart::suggest(&session.context, out);
@@ -123,6 +129,7 @@ pub async fn run(
     if sums_up && !out.json {
         ps::run(&mut session, &PsArgs::default()).await?;
     }
+
     if args.watches {
         return watch::run(&open, &draft, intent.caller).or(follow_for_ever()).await;
     }
@@ -135,8 +142,8 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Plans, applies and waits, once. `is_new`: this command has made the cluster. Also returns
-/// whether there was anything to change or to wait for.
+/// Makes one attempt to plan, apply and wait. Returns the draft, and whether there was anything to
+/// change or to wait for. `is_new` means that this command has created the cluster.
 async fn start(
     mut session: ClusterSession,
     args: &UpArgs,
@@ -151,6 +158,7 @@ async fn start(
     let draft = draft(&mut session, args, intent, &before).await?;
     let modules = &draft.modules;
     modules.warn(session.out);
+
     let typed =
         args.services.iter().map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
     let named = Some(typed).filter(|names| !names.is_empty());
@@ -162,8 +170,9 @@ async fn start(
             .map(|()| (draft, true));
     }
     wait.skips = args.exit_code_from.is_some() || args.aborts;
-    // A test that has ended begins anew. As an update, its failure would be taken back, and its old
-    // lines would show.
+
+    // Remove and recreate an awaited service that has already exited, such as a test. If it were
+    // updated instead, a failure would be rolled back, and its old log lines would show.
     let is_awaited = |name: &str| match &args.exit_code_from {
         Some(typed) => modules.service(typed).is_ok_and(|awaited| awaited == name),
         None => args.aborts && draft.concerns(name) && modules.needs.contains_key(name),
@@ -174,6 +183,7 @@ async fn start(
             && is_awaited(&project.short_name(&service.name))
     });
     let ended: Vec<String> = ended.map(|service| service.name.clone()).collect();
+
     let mut chosen = selection::names(&before);
     chosen.retain(|name| draft.concerns(&project.short_name(name)));
     let mut recreated = chosen.clone();
@@ -189,7 +199,8 @@ async fn start(
     let settled = Planner::new(session, draft, intent).await?.settle(session).await?;
     let mut sent = settled.without(session, &ended).await?.send(session).await?;
     let index = sent.index.unwrap_or_default();
-    // Before the wait, because a service may fail for the files in its container.
+
+    // Recreate containers before waiting, because their old files may make a service fail.
     if !recreated.is_empty() {
         let status = wait
             .deadline
@@ -202,7 +213,10 @@ async fn start(
         let due: Vec<String> = due.map(|service| service.name.clone()).collect();
         selection::change(session, &due, Change::ServicesRecreate).await?;
     }
+
     sent.wait(session, &mut wait).await?;
+
+    // The skipped wait would have retried unchanged services that had failed, so do that here.
     if wait.skips {
         let progress = Progress::new(session.out);
         let status = wait
@@ -218,6 +232,7 @@ async fn start(
         let failed: Vec<String> = failed.map(|service| service.name.clone()).collect();
         rollout::retry(&mut session.client, &failed, |words| progress.line(words)).await?;
     }
+
     let was_ready = |service: &v1::Service| {
         !chosen.contains(&service.name) || matches!(service.condition(), Condition::Ready)
     };
@@ -227,7 +242,8 @@ async fn start(
     Ok((sent.planner().draft.clone(), !is_unchanged))
 }
 
-/// The folder's modules, with the scope of this command. `before`: the project's services.
+/// Reads the folder's modules, and limits the draft to the services that this command selects.
+/// `before` is the project's current status.
 async fn draft(
     session: &mut ClusterSession,
     args: &UpArgs,
@@ -239,6 +255,8 @@ async fn draft(
     for name in args.scale.iter().map(|(name, _)| name).chain(&args.exit_code_from) {
         draft.modules.stack_service(name)?.ok_or_else(|| draft.modules.no_service(name))?;
     }
+
+    // Decide what happens to deployed services that the active Compose files do not declare.
     let of_stacks =
         before.services.iter().filter(|service| draft.modules.is_of_stack(&project, service));
     let existing: Vec<String> =
@@ -253,6 +271,8 @@ async fn draft(
             draft.scope.removed.insert(name);
         }
     }
+
+    // Select the named services and, without `--no-deps`, their dependencies.
     if !is_whole {
         let mut names = args
             .services
@@ -278,6 +298,7 @@ async fn draft(
                 .collect::<Result<_, _>>()?
         };
     }
+
     images::follow_flags(&mut draft, args, &project, before, session.out);
     images::warn_of_newer_ones_in_docker(&draft, before, session.out).await;
     for orphan in
@@ -292,7 +313,7 @@ async fn draft(
     Ok(draft)
 }
 
-/// Whether the apply has left the service a container that it had before.
+/// Whether the service still has a container from before the apply.
 fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
     let is_old = |task: &v1::Task| {
         before.services.iter().flat_map(|old| &old.tasks).any(|old| old.id == task.id)
@@ -304,8 +325,8 @@ fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
             .any(|task| task.wanted && task.version == service.version && is_old(task))
 }
 
-/// Returns the exit code of the service of `--exit-code-from`, or else of the first that ends. Jobs
-/// that others wait for do not count.
+/// Waits for the service of `--exit-code-from` to exit, or else for any service, and returns its
+/// exit code. Jobs that other services wait for count only if named.
 async fn until_one_ends(
     mut session: ClusterSession,
     project: &ProjectName,
@@ -319,6 +340,7 @@ async fn until_one_ends(
             .next(&mut session.client)
             .await
             .map_err(|e| e.failure("cannot see whether the services have ended"))?;
+
         let mut codes = Vec::new();
         let mut failure = None;
         for service in rollout::scope::declared(status, project) {
@@ -348,6 +370,7 @@ async fn until_one_ends(
                 _ => {}
             }
         }
+
         // Of services that end together, a success must not hide a failure.
         if let Some(code) = codes.into_iter().max() {
             async_io::Timer::after(LAST_LINES).await;

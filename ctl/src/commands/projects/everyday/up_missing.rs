@@ -17,7 +17,7 @@ use crate::{
 use disco_model::projects::plan_line::PlannedChange;
 use proto::v1::{self, project_write::Change, write_request::Op};
 
-/// `before`: the project's services.
+/// Runs `up --no-recreate`. `before` is the project's current status.
 pub async fn run(
     mut session: ClusterSession,
     mut draft: Draft,
@@ -29,10 +29,12 @@ pub async fn run(
     let project = session.project()?;
     draft.scope.keeps_images = true;
     let intent = Intent { is_step: true, ..intent };
+
     // Only the plan knows the services of cluster.js.
     let mut planner = Planner::new(&mut session, draft.clone(), intent).await?;
     let mut whole = planner.request(&mut session).await?;
     planner.inspect(&mut session, &mut whole).await;
+
     let mut missing = Vec::new();
     let mut orphans = Vec::new();
     for change in whole.changes().cloned() {
@@ -45,7 +47,8 @@ pub async fn run(
             _ => {}
         }
     }
-    // What happens without a version: services start as they are, and orphans may go.
+
+    // First review the changes that need no new version: starting services and removing orphans.
     let Plan { mut lines, reply, shared_folders, second_writer, .. } = whole;
     let removes = args.removes_orphans && missing.is_empty();
     lines.retain(|it| removes && matches!(it.change, Some(PlannedChange::ServiceRemoved { .. })));
@@ -55,6 +58,8 @@ pub async fn run(
         return Err(Failure::negative("nothing was applied"));
     }
     planner.check_current(&mut session).await?;
+
+    // Prepare the writes that start and scale the existing services.
     let full = |names: &[String]| Vec::from_iter(names.iter().map(|name| project.full_name(name)));
     let mut existing = selection::names(before);
     existing
@@ -66,6 +71,8 @@ pub async fn run(
             writes.push(Op::ServiceScale(v1::ServiceScale { name, replicas: *replicas }));
         }
     }
+
+    // Deploy the missing services in a version that must not restart any other service.
     let mut addition = None;
     if missing.is_empty() {
         writes.extend(selection::writes(&full(&orphans), Change::ServicesRemove));
@@ -77,6 +84,7 @@ pub async fn run(
         planner.intent.limit = Some(Limit::NoRestarts);
         addition = Some(planner.settle(&mut session).await?.send(&mut session).await?);
     }
+
     session.client.write_all(writes).await.map_err(|e| e.failure("cannot start the services"))?;
     if let Some(mut sent) = addition {
         sent.wait(&mut session, &mut wait).await?;

@@ -1,4 +1,4 @@
-//! `disco up --watch`: brings each edit to the services.
+//! `disco up --watch`: watches the folder, and syncs each edit to the services.
 
 use super::start_stop;
 use crate::commands::projects::selection;
@@ -36,12 +36,13 @@ const RETRY_SOON: Duration = Duration::from_secs(1);
 const RETRY_LATE: Duration = Duration::from_secs(16);
 /// How many paths one `rm` gets.
 const DELETED_AT_ONCE: usize = 200;
-/// What Compose never watches: git's folder, and the passing files of editors.
+/// The paths that Compose never watches: git's folder, and editors' temporary files.
 const NEVER: &str = "**/.git **/.idea/** **/*___jb_old___ **/*___jb_tmp___ **/.#* **/#*# **/4913 \
     **/*~ **/.*.sw[pxon] **/.*.kate-swp **/*-go-tmp-umask";
 
 type Open<'a> = &'a dyn Fn() -> Result<ClusterSession, Failure>;
-/// By the paths below that of the rule. If that is a file, its path is empty.
+/// File metadata, keyed by path relative to the rule's path. If the rule names a file, the key is
+/// empty.
 type Stamps = BTreeMap<PathBuf, Stamp>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,13 +51,13 @@ enum Stamp {
     File { modified: Option<SystemTime>, bytes: u64, mode: u32 },
 }
 
-/// A rule, and how far its service has followed the files.
+/// A watch rule, and the state of the files that have been synced to its service.
 struct Watched {
     files: Arc<WatchedFiles>,
     arrived: Stamps,
     /// The files at the last attempt.
     tried: Stamps,
-    /// Set while edits have not arrived.
+    /// The last failure and its retry delay. Set until the edits have been synced.
     setback: Option<Setback>,
 }
 
@@ -72,7 +73,8 @@ struct Setback {
     pause: Duration,
 }
 
-/// Follows `develop.watch`, or else sends the mounted files again. It does not end.
+/// Polls for edits until the command is interrupted. Applies the `develop.watch` rules, or resends
+/// the mounted files if there are none.
 pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, Failure> {
     let ClusterSession { out, context, .. } = open()?;
     let declared = draft.modules.stacks.iter().flat_map(|stack| &stack.watched);
@@ -82,9 +84,11 @@ pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, 
             draft.files.found.keys().map(|path| WatchRule::of_upload(context.folder.join(path))),
         );
     }
+
     let mut all = Vec::new();
     for mut rule in rules {
-        // A copy would land on the file itself, perhaps after the next edit.
+        // Do not sync into a bind mount: that would overwrite the source file, perhaps after the
+        // next edit.
         let is_shared =
             |path: &String| rule.path.starts_with(plain_path(&context.folder.join(path)));
         if rule.is_mounted && draft.files.on_node.keys().any(is_shared) {
@@ -98,11 +102,13 @@ pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, 
         }
         all.push(watched);
     }
+
     out.say(if all.is_empty() {
         "no files are sent, so there is nothing to watch"
     } else {
         "watching for edits; Ctrl-C leaves the services running"
     });
+
     let mut looking = Duration::ZERO;
     loop {
         // A large folder must not keep a processor busy.
@@ -112,6 +118,7 @@ pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, 
             let files = watched.files.clone();
             let now = smol::unblock(move || files.stamps()).await;
             looking += began.elapsed();
+
             let is_due = watched.setback.as_ref().map(|it| it.since.elapsed() >= it.pause);
             let outcome = match now {
                 Ok(now) if now != watched.tried || is_due == Some(true) => {
@@ -123,6 +130,8 @@ pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, 
                 }
                 _ => continue,
             };
+
+            // Report each new failure once, and retry with exponential backoff.
             let before = watched.setback.take();
             let Err(failure) = outcome else { continue };
             if before.as_ref().is_none_or(|before| before.failure != failure) {
@@ -182,8 +191,9 @@ impl Watched {
         Ok(Watched { files: Arc::new(files), arrived: now.clone(), tried: now, setback: None })
     }
 
-    /// Fails if edits have not arrived. A build or a command that fails is only reported: it would
-    /// fail again, until the next edit.
+    /// Syncs the edits, and runs the rule's action. A failed sync is an error, so that it is
+    /// retried. A failed build or command is only reported, because it would keep failing until the
+    /// next edit.
     async fn follow(
         &mut self,
         open: Open<'_>,
@@ -214,17 +224,19 @@ impl Watched {
         synced
     }
 
-    /// How many paths differ from what has arrived.
+    /// Counts the paths that still have to be synced.
     fn waiting(&self, now: &Stamps) -> usize {
         let gone = self.arrived.keys().filter(|path| !now.contains_key(*path));
         changed(&self.arrived, now).count() + gone.count()
     }
 
-    /// Brings the files to each task, in one archive, and notes what has arrived in all.
+    /// Syncs deletions and edits to each task, and records those that have reached all tasks.
     async fn sync(&mut self, open: Open<'_>, now: &Stamps) -> Result<(), Failure> {
         let files = self.files.clone();
         let rule = &files.rule;
-        // Also without a copy: a cluster that does not answer would miss the edit.
+
+        // Query the cluster even if nothing is copied, so that the edit is retried if the cluster
+        // is unreachable.
         let tasks = tasks_of(&mut open()?, rule).await?;
         let Some(target) = rule.target.as_deref() else {
             self.arrived = now.clone();
@@ -233,6 +245,7 @@ impl Watched {
         if tasks.is_empty() {
             return Err(Failure::negative(format!("{} has no task for the edits", rule.service)));
         }
+
         // The path on this machine, and that in the container.
         let both = |below: &PathBuf| {
             if below != Path::new("") {
@@ -244,6 +257,8 @@ impl Watched {
                 _ => (file, target.into()),
             }
         };
+
+        // Delete first, because a path may have changed between file and folder.
         let gone = deleted(&self.arrived, now);
         let paths = Vec::from_iter(gone.iter().map(|path| both(path).1.display().to_string()));
         // The target of a single file may be a folder.
@@ -255,6 +270,8 @@ impl Watched {
         if removed.is_ok() {
             self.arrived.retain(|path, _| !path.ancestors().any(|above| gone.contains(above)));
         }
+
+        // Send the changed files in one archive for each task.
         let edited = Vec::from_iter(changed(&self.arrived, now));
         let copies = Vec::from_iter(edited.iter().map(|(path, _)| both(path)));
         if copies.is_empty() {
@@ -293,7 +310,8 @@ fn deleted(old: &Stamps, new: &Stamps) -> BTreeSet<PathBuf> {
     paths
 }
 
-/// Also those whose program has ended: the edit may be what mends it.
+/// Returns the tasks to sync to. This includes tasks that have exited, because the edit may fix
+/// them.
 async fn tasks_of(session: &mut ClusterSession, rule: &WatchRule) -> Result<Vec<String>, Failure> {
     // A rebuild brings back a service that was removed.
     let names = Vec::from_iter((!rule.rebuilds).then(|| rule.service.clone()));

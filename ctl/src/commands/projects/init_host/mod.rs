@@ -36,6 +36,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
         return Err(Failure::error("`disco init` takes no flags of Compose before it")
             .hint("write -f and --env-file after `init`; `name:` in the file names the stack"));
     }
+
     let mut server = args.host.map(|host| Server::parse(&host, args.host_key)).transpose()?;
     let site = args.public.as_deref().map(Site::parse).transpose()?;
     let context = Context::new(global)?;
@@ -48,6 +49,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
     if text.is_none() && site.is_some() {
         return Err(no_file(&context.folder).hint("name the file with -f, or leave out --public"));
     }
+
     let session = match &mut server {
         Some(server) => Some(server.log_in(&context, out).await?),
         None => None,
@@ -63,6 +65,9 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             next = "`disco up` installs Disco on the server, and starts the services";
             in_docker = server::docker_projects(session).await;
         }
+
+        // Adapt each Compose import to the server. Skip its override file unless Docker uses it
+        // there.
         let mut stacks = Vec::new();
         for (file, before) in modules::stacks_of(text) {
             let name = script::stack_name(&before)?;
@@ -82,6 +87,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             stacks.push(stack);
             *text = script::with_reading(text, &before, &reading)?;
         }
+
         let is_in_docker = stacks.iter().any(|stack| in_docker.contains_key(&stack.name));
         let mut others = Vec::from_iter(in_docker.keys().map(String::as_str));
         others.retain(|name| !name.is_empty() && stacks.iter().all(|stack| stack.name != *name));
@@ -95,6 +101,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             notes
                 .push(format!("Docker on the server has other stacks: {}{way}", others.join(", ")));
         }
+
         if let Some(site) = site {
             notes.push(publish(out, site, &stacks, text).await?);
         }
@@ -103,6 +110,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             *text = script::as_first_project(text, &stack.name, &example);
         }
     }
+
     if context.node.is_some() {
         notes.push(
             "the run on this machine stays, with its data, as in `disco --local ps`; all other \
@@ -180,17 +188,20 @@ fn first_script(context: &Context, mut given: ComposeFiles) -> Result<Option<Str
         }
         return Ok(Some(text));
     }
+
     if given.first.is_empty() {
         let Some(first) = default_file(&context.folder) else { return Ok(None) };
         let found = files_of_env_file(&context.folder).unwrap_or_default();
         let env_files = if given.env_files.is_empty() { found.env_files } else { given.env_files };
         given = ComposeFiles { first, env_files, ..found };
     }
+
     let file = inside(context, &given.first)?;
     if !is_compose(&file) {
         return Err(Failure::negative(format!("cannot use {}", plain(&file)))
             .because("its name must end with .yaml or .yml, or be Dockerfile"));
     }
+
     let reading = add::reading(context, &given)?;
     // Only the name counts here, and the file may be incomplete without its override file.
     let alone = ReadOptions { skips_override: true, ..reading.clone() };

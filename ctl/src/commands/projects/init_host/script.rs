@@ -69,9 +69,9 @@ pub fn with_options(text: &str, service: &str, options: Value) -> Result<String,
     })
 }
 
-/// Only a cluster's first project can set its options. A local run of that is named after the
-/// stack, so a project with another name keeps it, and with it its volumes on this machine.
-/// `example`: the provider's cluster.js.
+/// Turns the script into that of a cluster's first project, which alone can set cluster options.
+/// `example` is the provider's cluster.js. A project that is not named after its stack stays
+/// unchanged, so that its local run keeps its name and volumes.
 pub fn as_first_project(text: &str, stack: &str, example: &str) -> String {
     if !text.contains(&export(stack)) || text.contains("new Cluster") {
         return text.to_owned();

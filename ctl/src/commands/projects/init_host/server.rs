@@ -24,7 +24,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// `typed`: `[ssh://][USER@]HOST[:PORT]`.
+    /// Parses `[ssh://][USER@]HOST[:PORT]`.
     pub fn parse(typed: &str, host_key: Option<String>) -> Result<Server, Failure> {
         let wrong = || {
             Failure::error(format!("`{}` does not name a server", plain(typed))).hint(
@@ -52,7 +52,8 @@ impl Server {
         Ok(Server { address, user: user.map(str::to_owned), port, host_key })
     }
 
-    /// Keeps an unknown host key if the person trusts it.
+    /// Logs in over SSH. On a terminal, asks whether to trust an unknown host key, and remembers it
+    /// if so.
     pub async fn log_in(&mut self, context: &Context, out: Out) -> Result<Session, Failure> {
         let config = HostConfig::of(&self.address, self.user.as_deref(), self.port)?;
         // client.js reads the same variable.
@@ -61,6 +62,7 @@ impl Server {
         let target = |host_key| config.clone().target(key.clone(), host_key);
         let first = target(self.host_key.clone());
         check_login(&self.address, &first.user)?;
+
         let mut connected = Session::connect(first).await;
         if let Err(error @ SshError::UnknownKey { shown, .. }) = &connected
             && std::io::stdin().is_terminal()
@@ -71,6 +73,7 @@ impl Server {
                 connected = Session::connect(target(self.host_key.clone())).await;
             }
         }
+
         connected.map_err(|error| {
             let failure = error.failure(format!("cannot log in to host {}", self.address));
             match error {

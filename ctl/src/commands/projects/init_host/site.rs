@@ -35,7 +35,7 @@ struct Candidate<'a> {
 }
 
 impl Site {
-    /// `typed`: `[SERVICE[:PORT]=]NAME`.
+    /// Parses `[SERVICE[:PORT]=]NAME`.
     pub fn parse(typed: &str) -> Result<Site, Failure> {
         let wrong = |why: String| {
             Failure::error(format!("--public cannot be `{}`", plain(typed)))
@@ -68,6 +68,7 @@ impl Site {
                 .hint(format!("it has {names}"))
         })?;
         check_web_ports(&all, site)?;
+
         let at_80 = entries(site.options).find(|entry| entry["public"] == 80).and_then(tcp_port);
         let port = match (self.port.or(at_80), &site.ports[..]) {
             (Some(port), _) | (None, &[port]) => Some(port),
@@ -78,6 +79,8 @@ impl Site {
                 Some(parse_port(&self.ask(out, "port", &ports, &format!("{service}:PORT")).await?)?)
             }
         };
+
+        // Name the port only if it differs from the default.
         let full = full_name(&stack.name, &service);
         let first = entries(site.options).find_map(tcp_port);
         let by_default = at_80.or(first).or(stack.exposed.get(&full).copied());
@@ -92,7 +95,8 @@ impl Site {
         Ok((service, options))
     }
 
-    /// `target`: what the flag needs before its `=` to avoid this question.
+    /// Asks which service or port serves the site. Without a terminal, fails with a hint that shows
+    /// `target` before the flag's `=`.
     async fn ask(
         &self,
         out: Out,
@@ -146,8 +150,8 @@ fn candidates(stack: &Stack) -> Vec<Candidate<'_>> {
     all
 }
 
-/// The site, if the file leaves no doubt. A port alone says little beside another program: it may
-/// be that of a database's console.
+/// Returns the service that serves the site, if the file leaves no doubt. Having a port is not
+/// enough if there are other candidates: it may be a database's admin console.
 fn obvious<'a>(all: &'a [Candidate<'a>]) -> Option<&'a Candidate<'a>> {
     let signs: [fn(&Candidate) -> bool; 5] = [
         |it| entries(it.options).any(|entry| entry["public"] == 80),
@@ -169,7 +173,8 @@ fn obvious<'a>(all: &'a [Candidate<'a>]) -> Option<&'a Candidate<'a>> {
     (is_sure || all.iter().all(is_no_rival)).then_some(only)
 }
 
-/// The ingress needs ports 80 and 443. Only the site itself can leave port 80 to it.
+/// Checks that ports 80 and 443 are free for the ingress. Only the site's own service may publish
+/// port 80, which the ingress then takes over.
 fn check_web_ports(all: &[Candidate], site: &Candidate) -> Result<(), Failure> {
     for Candidate { name, options, .. } in all {
         for port in entries(options).filter_map(|entry| entry["public"].as_u64()) {
@@ -191,7 +196,8 @@ pub fn publishes_port_80(stack: &Stack) -> bool {
     all.any(|entry| entry["public"] == 80)
 }
 
-/// A file for a laptop often publishes its database.
+/// Warns about ports that would be open to everybody on a server. A Compose file for development
+/// often publishes its database.
 pub fn open_port_warnings(stack: &Stack) -> Vec<String> {
     let warning = |Candidate { name, options, .. }| {
         let open = entries(options).filter(|entry| entry["at"].is_null());

@@ -36,6 +36,7 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     if !io::stdin().is_terminal() {
         return batch(session, &project).await;
     }
+
     let leader = status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
     session
         .out
@@ -45,6 +46,7 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         editor(CompletionNames::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;
     let mut variables = Variables::default();
     let prompt = format!("{}> ", crate::terminal::text::plain(&status.cluster));
+
     loop {
         let asked = prompt.clone();
         let (back, line) = smol::unblock(move || {
@@ -63,9 +65,12 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         if line.trim().is_empty() {
             continue;
         }
+
         let _ = editor.add_history_entry(line.as_str());
         history.add(&line);
         answer(&mut session, &project, &mut variables, &line).await?;
+
+        // The line may have changed the services or nodes, so refresh the completions.
         if let (Ok(status), Some(helper)) = (session.client.status(true).await, editor.helper_mut())
         {
             helper.0 = CompletionNames::of(&status, &project);

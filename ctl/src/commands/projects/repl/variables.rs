@@ -167,6 +167,7 @@ fn declared(tokens: &[Token]) -> Vec<String> {
         }
         _ => return Vec::new(),
     }
+
     let mut names = Vec::new();
     let mut depth = 0;
     // While the scan is inside an initializer, this is the bracket depth at which the initializer

@@ -1,5 +1,5 @@
-//! Gathers a plan: asks the leader, the nodes and the provider, and sends the images without which
-//! the plan is not complete.
+//! Builds a plan by querying the leader, the nodes and the provider. It also uploads the images
+//! that the leader needs to complete the plan.
 
 pub(super) mod nameless_volumes;
 
@@ -67,7 +67,7 @@ impl Planner {
         Ok(Planner { project, draft, intent, consent, files, before, renewed, output })
     }
 
-    /// All that the guards need.
+    /// Builds the complete plan, with all the information that the guards need.
     pub async fn gather(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
         let mut plan = self.with_images(session).await?;
         // `--yes` removes the orphan of a renamed service, also if the command names services.
@@ -92,7 +92,8 @@ impl Planner {
         Ok(plan)
     }
 
-    /// The leader's plan, with the files and images of this folder.
+    /// Requests a plan that includes the folder's files and images. Builds and uploads changed
+    /// images, except in a dry run.
     pub async fn with_images(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
         let mut plan = self.request(session).await?;
         let Planner { project, draft, intent, .. } = self;
@@ -100,10 +101,13 @@ impl Planner {
         if intent.command == Command::Rollback {
             return Ok(plan);
         }
+
         let has_files = !plan.reply.local_files.is_empty() && intent.command != Command::Build;
         if has_files {
             self.files = LocalFiles::pack(context, *out, &plan.reply, draft).await?;
         }
+
+        // Decide where images may be built. A build on a node may need the user's consent.
         let policy = if intent.skips_builds {
             BuildPolicy::Never
         } else if self.consent.allows_build()
@@ -121,6 +125,8 @@ impl Planner {
             local_images::send_changed(client, context, *out, project, draft, &plan.reply, policy)
                 .await?
         };
+
+        // Plan again, so that the leader takes the packed files and new images into account.
         if has_files || is_any_new && intent.command != Command::Build {
             plan = self.request(session).await?;
         }
@@ -128,7 +134,7 @@ impl Planner {
         Ok(Plan { awaits_build, ..plan })
     }
 
-    /// The leader's plan, with the files of this folder.
+    /// Requests a plan that includes the folder's files, without building images.
     pub async fn with_files(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
         let plan = self.request(session).await?;
         if plan.reply.local_files.is_empty() {
@@ -139,8 +145,8 @@ impl Planner {
         self.request(session).await
     }
 
-    /// These services and those that they need, by their names in the project. Fails if the cluster
-    /// would refuse one of them.
+    /// Returns the short names of these services and their dependencies. Fails if the cluster would
+    /// refuse any of them.
     pub async fn dependencies(
         mut self,
         session: &mut ClusterSession,
@@ -152,7 +158,8 @@ impl Planner {
         Ok(chosen.keys().map(|name| self.project.short_name(name).into_owned()).collect())
     }
 
-    /// Adds what the leader does not know.
+    /// Adds to the plan what the leader does not know, such as shared folders, prices and changes
+    /// at the provider.
     pub async fn inspect(&self, session: &mut ClusterSession, plan: &mut Plan) {
         let Planner { project, draft, intent, before, .. } = self;
         let ClusterSession { client, context, out } = session;
@@ -164,6 +171,7 @@ impl Planner {
         if plan.stores_nothing(intent) || !plan.reply.error.is_empty() {
             return;
         }
+
         let ignored = draft.ignored_options(before.kinds_allowed);
         if !ignored.is_empty() {
             plan.reply.warnings.push(format!(
@@ -172,9 +180,13 @@ impl Planner {
                 ignored.join("`, `")
             ));
         }
+
         let reply = &plan.reply;
         plan.is_remote = context.remote_cluster().is_some();
         plan.opened_ports = origin::opened_ports(draft, reply, before);
+
+        // Warn about replacing a version that this folder has not seen, unless git shows that the
+        // folder includes it.
         plan.unseen =
             version::unseen(client, context, project, &draft.modules, !plan.lines.is_empty()).await;
         if plan.unseen.is_some() && origin::is_in_folder(context, draft) {
@@ -185,6 +197,7 @@ impl Planner {
             }
         }
         plan.price = reply.nodes_max.map(|nodes| provider::highest_price(context, nodes));
+
         // A bootstrap has its own rules for the provider.
         if !matches!(intent.command, Command::Bootstrap | Command::FirstBootstrap) {
             let role = provider::disk_change_or_warning(context, *out, reply.disks);
@@ -218,7 +231,8 @@ impl Planner {
         }
     }
 
-    /// Returns whether the cluster has got the login that Docker has on this machine.
+    /// Offers to store this machine's Docker login for `registry` in the cluster. Returns whether
+    /// it was stored.
     async fn offer_login(
         &mut self,
         session: &mut ClusterSession,
@@ -240,7 +254,8 @@ impl Planner {
         written.map(|_| true).map_err(|e| e.failure("cannot store the login"))
     }
 
-    /// Fails if the reply is no plan of the draft.
+    /// Converts the leader's reply into a plan. Fails if the script failed, or if the reply does
+    /// not cover the selected services.
     fn checked(&self, mut reply: v1::PlanReply) -> Result<Plan, Failure> {
         let Draft { modules, scope, .. } = &self.draft;
         // The cluster does not see the other profiles of a Compose file, whose services are no orphans.

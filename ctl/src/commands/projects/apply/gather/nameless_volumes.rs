@@ -1,5 +1,5 @@
-//! Nameless volumes: an entry of `volumes` with only a path, or a `VOLUME` of an image. `up` keeps
-//! them, and `up -V` renews them.
+//! Anonymous volumes: an entry of `volumes` with only a path, or a `VOLUME` of an image. `up` keeps
+//! them, and `up -V` recreates them.
 
 use crate::{
     commands::{projects::selection, session::ClusterSession},
@@ -17,14 +17,14 @@ use proto::{
     wire::to_proto::planned,
 };
 
-/// A nameless volume that exists. The names are those in the project.
+/// An existing anonymous volume and its service, both named without the project's prefix.
 pub struct Found {
     service: String,
     volume: String,
 }
 
-/// Adds a line for each volume that the draft renews, and returns these. Warns of the others if
-/// they hide the files of a new image.
+/// Adds a plan line for each anonymous volume that will be recreated, and returns those volumes.
+/// Warns if a volume that is kept hides the files of a new image.
 pub fn add_to_plan(
     project: &ProjectName,
     draft: &Draft,
@@ -63,8 +63,8 @@ pub fn add_to_plan(
     renewed
 }
 
-/// The service whose nameless volume this is, and what the volume hides of its image, if that is
-/// likely to matter. The `VOLUME` of a pulled image is usually a database's.
+/// Returns the service that owns this anonymous volume, and what the volume hides of the service's
+/// image. The latter is omitted for the `VOLUME` of a pulled image, which usually holds a database.
 fn owner_of(
     draft: &Draft,
     volume: &str,
