@@ -1,4 +1,4 @@
-//! What `disco node rm` gives up only if `--abandon` names it.
+//! Protects the data that `disco node rm` discards only if `--abandon` names it.
 
 use crate::{
     cluster::client::Client,
@@ -9,10 +9,12 @@ use crate::{
 use disco_model::volumes::{host_paths::PathKind, ties::TieKind};
 use proto::v1::{self, write_request::Op};
 
-/// `writes`: those of the removal, which the cluster would accept.
+/// Checks that `abandoned` matches the data that would be lost with the node. `writes` is the
+/// removal, which has already passed a dry run.
 ///
 /// # Errors
-/// The node has files that `abandoned` lacks, or the other way round.
+/// The node has files that `abandoned` does not name, or `abandoned` names files that are not
+/// there.
 pub(super) async fn check(
     client: &mut Client,
     status: &v1::Status,
@@ -34,6 +36,7 @@ pub(super) async fn check(
             return Err(Failure::negative(why).hint("correct this --abandon, or leave it out"));
         }
     }
+
     if !node.is_alive() {
         return Ok(());
     }
@@ -49,6 +52,7 @@ pub(super) async fn check(
         }
         unnamed.push(volume.name.as_str());
     }
+
     if needs_names && !unnamed.is_empty() {
         let why = format!("it has the current data of {}, which services use", unnamed.join(", "));
         return Err(Failure::negative(why).hint(format!(
@@ -57,10 +61,12 @@ pub(super) async fn check(
             unnamed.join(" --abandon ")
         )));
     }
+
     Folders::on(status, node).except(abandoned).check(client).await
 }
 
-/// Sentences for the question, about other nodes' files at the paths that this node writes to.
+/// Returns warnings for the prompt if services could start on outdated files, which other nodes
+/// have at this node's bind mount paths.
 pub(super) async fn old_copies(
     client: &mut Client,
     status: &v1::Status,

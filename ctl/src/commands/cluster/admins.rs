@@ -32,6 +32,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
         identity::renew(&session.context, &mut session.client).await?;
         admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     }
+
     let is_own = |admin: &v1::Admin| own.as_ref() == Some(&admin.key);
     if session.out.json {
         session.out.document(
@@ -39,6 +40,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
         )?;
         return Ok(Exit::Done);
     }
+
     let now = now_ms();
     let mut table =
         Table::new(&["ADMINISTRATOR", "SINCE", "RENEWED", "EXPIRES", "ISSUED BY", "MAY", ""]);
@@ -60,6 +62,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
         ]);
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
+
     if admins.listed.iter().any(|admin| admin.scope.is_empty()) {
         session.out.say(
             "an older certificate can do everything, also if it was issued with --deploy: replace \
@@ -98,13 +101,14 @@ pub async fn issue(
     folder: String,
     name: Option<String>,
 ) -> Result<Exit, Failure> {
-    // Without an answer, no folder is made.
+    // Check that the cluster answers before creating the folder.
     session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     std::fs::create_dir_all(&folder)
         .map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
     let other =
         Context::new(&GlobalFlags { dir: Some(PathBuf::from(folder)), ..GlobalFlags::default() })?;
     other.make_disco()?;
+
     let of_folder = || other.folder.file_name().map(|name| name.to_string_lossy().into_owned());
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
@@ -112,6 +116,7 @@ pub async fn issue(
     let cluster =
         session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     let known = session.client.addresses();
+
     // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the
     // other files, too.
     other.write_seeds(cluster.seeds.as_slice())?;
@@ -127,6 +132,7 @@ pub async fn issue(
             provider: provider.unwrap_or_default(),
         })?;
     }
+
     let shown = other.folder.display();
     if session.out.json {
         session.out.document(
@@ -149,6 +155,7 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     let what = format!("cannot revoke `{shown}`");
     let own = own_key(&session)?;
     let admins = listed(&mut session.client, false, &what).await?.listed;
+
     let now = now_ms();
     let target = admins.iter().find(|admin| admin.name == name);
     let is_full = |admin: &&v1::Admin| matches!(admin.scope.as_str(), "" | "admin");
@@ -171,11 +178,13 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     {
         return Err(Failure::negative("nothing was changed"));
     }
+
     let reply = session
         .client
         .write(Op::AdminRevoke(v1::AdminRevoke { name: name.clone(), last }))
         .await
         .map_err(|e| e.failure(what))?;
+
     let let_in: Vec<String> = admins
         .iter()
         .filter(|admin| admin.issued_by == name)

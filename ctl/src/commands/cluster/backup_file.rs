@@ -62,8 +62,8 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     session.changed(&reply, format!("the cluster backup is stored; {KEEP_IT}"))
 }
 
-/// Call this after an administrator has named a place. If the cluster has no passphrase, a person
-/// at a terminal is asked for one. The place works without, so nothing here is an error.
+/// Asks for a passphrase on a terminal if the cluster has none. Call this after an administrator
+/// has set a backup location. Backups also work without a passphrase, so nothing here is an error.
 pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out) {
     let status = client.status(false).await;
     if !status.is_ok_and(|status| status.cluster_backup == UploadState::NoPassphrase.as_str()) {
@@ -169,6 +169,8 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
             return Err(failure.hint("choose another name"));
         }
     }
+
+    // Set the passphrase, and download a backup that is encrypted with it.
     let (key, v1::WriteReply { index, .. }) =
         set_passphrase(&mut session.client, session.out, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
@@ -182,6 +184,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
         let Some(piece) = piece.map_err(|status| failed(status.message()))? else { break };
         bytes.extend(piece.data);
     }
+
     // Decrypt and parse the new backup first, so that an unusable backup never replaces an earlier
     // file.
     let content = key.open(&bytes).map_err(|_| {
@@ -196,6 +199,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
         .map(|(_, place)| format!("{place}/{}/{FILE}", backup.state.cluster))
         .collect();
     warn(session.out, &backup);
+
     if session.out.json {
         let missing: Vec<&str> = backup.volumes_without_copy().collect();
         session.out.document(&serde_json::json!({
@@ -203,6 +207,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
         }))?;
         return Ok(Exit::Done);
     }
+
     session.out.say(format!("{file} ({}) has {}", size(bytes.len() as u64), summary(&backup)));
     nightly.iter().for_each(|place| {
         session
@@ -243,7 +248,7 @@ pub(super) async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure>
     if stdin().is_terminal() { hidden(out, what).await } else { secret::from_stdin() }
 }
 
-/// On a terminal, a typing error gets another try.
+/// Reads and validates a new passphrase. On a terminal, it asks twice and lets the user retry.
 async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
     let rule =
         format!("the passphrase must be one line of at least {PASSPHRASE_BYTES_MIN} characters");

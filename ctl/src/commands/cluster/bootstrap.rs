@@ -81,7 +81,8 @@ pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Fail
     Ok(Exit::Done)
 }
 
-/// A folder that has no cluster and lacks only its variables may be a colleague's clone.
+/// Reads the folder's modules. If only variables are missing and the folder has no cluster, it may
+/// be a colleague's clone, so the error suggests connecting it.
 pub(in crate::commands) fn modules(context: &Context) -> Result<Modules, Failure> {
     Modules::collect(context).map_err(|failure| {
         let may_be_clone = context.cluster() == Ok(None) && Modules::outline(context).is_ok();
@@ -102,9 +103,11 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
     if let Some(modules) = &modules {
         modules.warn(ops.project().await.out);
     }
+
     let mut script = Script::load(context, ops).await?;
     script.require("bootstrap", "export async function bootstrap(cluster) { … }")?;
     let options = script.init(ops).await?;
+
     {
         let mut project = ops.project().await;
         project.check_restored_options(&options)?;
@@ -112,9 +115,12 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
         if project.skips_steps {
             return Ok(());
         }
+
         project.begin_restore()?;
         admission::regain(&mut project).await?;
-        // A healthy cluster's client.js does not get to `start_instance`.
+
+        // Apply changed machine options here: with a healthy cluster, client.js never reaches
+        // `start_instance`.
         if project.kind()?.launches_machines()
             && project.backup.is_none()
             && project.client()?.is_some()
@@ -125,11 +131,13 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
                 project.kind()?.change_machines(&mut project, &options, &args).await?;
             }
         }
+
         crate::project::steps::send_setup(&mut project).await?;
         if project.kind()?.checks_intent() && project.client()?.is_none() {
             project.intent = rehearsal::foresee(context).await;
         }
     }
+
     let outcome = steps(&mut script, ops, modules.as_ref()).await;
     if outcome.is_err() {
         tell_costs(&mut *ops.project().await);

@@ -85,6 +85,7 @@ async fn rotate(
                 format!("{done}; run the command again to replace that authority too"),
             );
         }
+
         let question = format!(
             "Replace the certificate authority of cluster {}? Existing join tokens become invalid.",
             status.cluster
@@ -94,9 +95,11 @@ async fn rotate(
         }
         session.client.write(Op::CaRotate(v1::CaRotate {})).await.map_err(|e| e.failure(WHAT))?;
     }
+
     let progress = Progress::new(session.out);
     progress.line("every manager has the new keys");
     let index = lead(&mut session, spawner, &progress, wait).await?;
+
     // Get another certificate: the new CA is the only one now, so this folder can stop trusting the
     // old one.
     certify(&mut session, spawner).await?;
@@ -128,11 +131,13 @@ async fn lead(
     let mut told = String::new();
     let mut index = 0;
     let mut watch = StatusWatch::default();
+
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(WHAT))?;
         let Some(change) = status.ca.clone() else { return Ok(index) };
         let waits = change.waits_for.join(", ");
         let late = wait.is_over(began, &change.waits_for);
+
         // `--force` skips only lost nodes. Any other node is merely slow, so keep waiting for it.
         let lost = |name: &String| {
             status.nodes.iter().any(|node| node.name == *name && node.is(NodeState::Lost))
@@ -151,6 +156,7 @@ async fn lead(
                 }
                 _ => progress.line("every node uses its new certificate"),
             }
+
             let advance = v1::CaAdvance { from: change.stage, force: !waits.is_empty() };
             index = session
                 .client

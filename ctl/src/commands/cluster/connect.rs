@@ -24,7 +24,8 @@ use std::{io::Read as _, path::Path};
 /// Maximum size of the line. A valid line is only about 2,000 bytes long.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
-/// `file`: the file that contains the line; `-`: standard input.
+/// `disco connect`: stores the access line from `file` in this folder, and tests it. `-` means
+/// standard input.
 pub async fn run(
     global: &GlobalFlags,
     out: Out,
@@ -34,6 +35,7 @@ pub async fn run(
     let context = Context::new(global)?;
     let access = Access::read(&read(file)?)?;
     access.write(&context)?;
+
     let mut session = ClusterSession::open(global, out, spawner)?;
     // An administrator's folder renews its own copy, but not the line that CI keeps as a secret.
     session.client.warn_of_expiry();
@@ -43,6 +45,7 @@ pub async fn run(
     );
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     session.remember(&status).await;
+
     let project = session.project()?;
     if out.json {
         out.document(
@@ -89,6 +92,7 @@ pub async fn issue(
         AdminScope::Deploy(project, _) => format!("deploy {project}"),
         AdminScope::Read => "read".to_owned(),
     });
+
     let broken = |e: &PkiError| Failure::error(CANNOT_ISSUE).caused_by(e);
     let key = disco_pki::new_key();
     let csr = disco_pki::new_csr(&key).map_err(|e| broken(&e))?;
@@ -97,6 +101,7 @@ pub async fn issue(
         .issue_admin(csr, &name, &scope)
         .await
         .map_err(|e| e.failure(CANNOT_ISSUE))?;
+
     // A node with an older release ignores the limits that it does not know. So check what the node
     // signed.
     let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
@@ -151,6 +156,7 @@ pub async fn issue(
         ),
     };
     let cluster = ClusterFile { id: reply.cluster_id, name: reply.cluster, provider };
+
     session.out.say(format!(
         "everybody who has this line {permissions}: keep it as secret as a password; use it with \
          `disco connect FILE`"

@@ -1,4 +1,4 @@
-//! `disco destroy`: ends the cluster, even if no node answers any more.
+//! `disco destroy`: deletes the cluster, even if no node answers any more.
 
 use crate::args::GlobalFlags;
 use crate::cluster::client::TimeLimits;
@@ -27,9 +27,12 @@ pub async fn run(
         out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));
         return Ok(Exit::Done);
     }
+
     let unit = crate::commands::projects::everyday::autostart::unit_of(&context);
     let mut project = Project::open(context.clone(), out, spawner, site_of)?;
     let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
+
+    // Show what will be deleted and what keeps running, and ask for confirmation.
     let mut left = Vec::new();
     if let Some(name) = &name {
         let status = project
@@ -49,6 +52,7 @@ pub async fn run(
             },
             all_data,
         );
+
         left = runs_on(&mut project, status.as_ref())?;
         left.iter().for_each(|line| out.say(line));
         if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
@@ -60,6 +64,7 @@ pub async fn run(
             ));
             out.say("`disco status` says why they are not stored yet");
         }
+
         let question = format!(
             "Destroy cluster `{name}` in {}, every instance and {data}?",
             context.folder.display()
@@ -68,6 +73,8 @@ pub async fn run(
             return Err(Failure::negative("nothing was destroyed"));
         }
     }
+
+    // Run the hook in client.js while the machines still exist.
     let ops = Ops::new(project, yes);
     if name.is_some() {
         let mut project = ops.project().await;
@@ -76,6 +83,7 @@ pub async fn run(
         run_hook(&context, &ops).await?;
     }
     left.extend(steps::destroy(&mut *ops.project().await).await?);
+
     let project = ops.into_project();
     let progress = project.progress;
     project.remove()?;
@@ -84,6 +92,7 @@ pub async fn run(
     {
         out.say(format!("warning: {}", failure.in_one_line()));
     }
+
     let Some(name) = name else { return Ok(Exit::Done) };
     if left.is_empty() {
         progress.line(format!("cluster {name} is destroyed"));

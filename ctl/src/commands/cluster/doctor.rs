@@ -31,7 +31,8 @@ use std::{cmp::Ordering, fmt::Write as _, ops::RangeInclusive, time::Duration};
 const VERSION: &str = env!("DISCO_VERSION");
 /// A script may wait for something that never happens in a rehearsal.
 const REHEARSAL_MAX: Duration = Duration::from_secs(10);
-/// How the codes of problems begin whose sentence comes only from Disco or the provider.
+/// The code prefixes of problems whose text comes only from Disco or the provider, and is therefore
+/// safe to print.
 const OWN_WORDS: [&str; 8] =
     ["no_leader", "node_", "leader_", "writes_", "second_", "too_few_", "ca_", "disk"];
 /// An environment variable with one of these in its name is a secret, if its value has at least
@@ -48,7 +49,7 @@ struct Diagnosis {
     findings: Vec<Finding>,
 }
 
-/// `None`: the node has not said it.
+/// A node in the report. A field is `None` if the node has not reported it.
 struct Node {
     name: String,
     version: Option<String>,
@@ -106,11 +107,13 @@ impl Diagnosis {
             );
             return self.findings.push(Finding { code: "client_js", stops: !has_cluster, failure });
         };
+
         self.provider = Some(options.provider.clone());
         let site = match site_of(&options.provider) {
             Ok(site) => site,
             Err(failure) => return self.findings.push(Finding::stop("client_js", failure)),
         };
+
         // A running cluster buys nothing more, so only the credentials matter.
         let found = site
             .examine(
@@ -128,6 +131,7 @@ impl Diagnosis {
             self.findings
                 .extend(drift.into_iter().map(|failure| Finding::warning("drift", failure)));
         }
+
         (self.account, self.region) = (found.account, found.region);
         self.findings.extend(found.findings);
         if !answers {
@@ -227,7 +231,8 @@ fn words(finding: &Finding, secrets: &[String]) -> (String, String) {
     )
 }
 
-/// A program that `disco` runs may quote its environment in an error.
+/// Returns the values of environment variables that look like secrets. They must be redacted,
+/// because a program that `disco` runs may quote its environment in an error.
 fn secrets(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
     let is_secret = |name: &str| SECRET_NAMES.iter().any(|part| name.to_uppercase().contains(part));
     variables
@@ -243,6 +248,8 @@ fn problems(status: &v1::Status) -> Vec<Finding> {
         let known =
             Problem::CODES.iter().find(|(code, _)| coded.is_some_and(|coded| coded.code == *code));
         let code = known.map_or("unknown", |(code, _)| *code);
+
+        // If the text may quote the user's programs, name only the problem's subject.
         let failure = if OWN_WORDS.iter().any(|start| code.starts_with(start)) {
             Failure::negative(text).hint(match code {
                 "no_leader" => {
@@ -276,10 +283,12 @@ fn problems(status: &v1::Status) -> Vec<Finding> {
         };
         Finding::stop(code, failure)
     };
+
     status.problems.iter().enumerate().map(finding).collect()
 }
 
-/// `asked_ms`: this machine's time before and after it asked for `usage`.
+/// Checks the machine of each live node. `asked_ms` spans the local time of the request for
+/// `usage`, and is used to detect clock skew.
 fn machines(
     status: &v1::Status,
     usage: &v1::UsageReply,
@@ -302,6 +311,7 @@ fn machines(
             ));
             continue;
         };
+
         let host = used.host.clone().unwrap_or_default();
         // The cluster itself compares the other clocks with the leader's.
         let is_leader = status.leader.as_ref() == Some(&node.id) && host.wall_ms > 0;
@@ -321,6 +331,7 @@ has_run_out: problems.any(|one| matches!(one, Problem::NodeOutOfMemory { node: f
         };
         found.extend(facts.findings(&name));
         found.extend(facts.swap_advice(&name));
+
         if let Some(public) = used.public.as_ref().filter(|public| !public.problem.is_empty()) {
             let failure =
                 Failure::negative(format!("{name} does not take all clients of public services"))
@@ -331,6 +342,7 @@ has_run_out: problems.any(|one| matches!(one, Problem::NodeOutOfMemory { node: f
             ));
         }
     }
+
     let old = old_processes::lines(
         status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
     );

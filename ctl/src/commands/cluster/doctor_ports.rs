@@ -20,9 +20,9 @@ const AT_ONCE: usize = 128;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Expected {
-    /// Who needs it.
+    /// The port must be reachable. The text says what needs it.
     Open(String),
-    /// The service behind it.
+    /// The port must not be reachable. The text is the name of the service behind it.
     Closed(String),
 }
 
@@ -45,6 +45,7 @@ pub(in crate::commands) async fn check(
         })
         .await;
         let Some(ip) = found.filter(|ip| !ip.is_loopback()) else { continue };
+
         // This machine may be unable to reach a private address, as in a cloud. So check the ports
         // of such an address only if the node's own port answers there.
         let own =
@@ -57,6 +58,8 @@ pub(in crate::commands) async fn check(
             calls.extend(ports.map(|(port, what)| (node, ip, port, what)));
         }
     }
+
+    // Probe the ports concurrently, in batches.
     let mut findings = Vec::new();
     for some in calls.chunks(AT_ONCE) {
         let tries: Vec<_> =
@@ -79,8 +82,8 @@ async fn answers(ip: IpAddr, port: u16) -> bool {
         .is_some_and(|connected| connected.is_ok())
 }
 
-/// A public port is expected at the nodes that run its service. The others may be meant not to open
-/// it.
+/// Returns the node's TCP ports, and whether each should be reachable. A public port is expected
+/// only on the nodes that run its service, because other nodes may keep it closed on purpose.
 fn expected(
     status: &v1::Status,
     usage: &v1::UsageReply,
@@ -96,6 +99,7 @@ fn expected(
                     .filter(|port| port.port == inside)
                     .all(|port| port.protocol == "udp")
         };
+
         for task in
             service.tasks.iter().filter(|task| task.node == node.id && task.is(TaskState::Running))
         {
@@ -118,6 +122,8 @@ fn expected(
             }
         }
     }
+
+    // The HTTP and HTTPS ports of the ingress must be reachable too.
     let ingress = usage
         .nodes
         .iter()

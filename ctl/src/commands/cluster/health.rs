@@ -51,6 +51,8 @@ pub async fn serve(
     let server = HealthServer::new(newest.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     let mut http = http2::Builder::new(spawner.clone());
     http.timer(SmolTimer).max_concurrent_streams(STREAMS_MAX).keep_alive_interval(SILENCE_MAX);
+
+    // Close a connection that sends no request within `SILENCE_MAX`.
     let answer = |socket| {
         let has_asked = Arc::new(AtomicBool::new(false));
         let server = server.clone();
@@ -69,6 +71,7 @@ pub async fn serve(
             }
         }
     };
+
     let looking = async {
         loop {
             Timer::after(LOOK_EVERY).await;

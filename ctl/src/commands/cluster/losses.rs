@@ -31,7 +31,8 @@ pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<Strin
     }
 }
 
-/// `None`: no leader answers, it is of an earlier release, or this login may not ask.
+/// Forecasts the loss of `node`, or of each node. Returns `None` if no leader answers, the leader
+/// runs an earlier release, or this certificate may not ask.
 pub(super) async fn ask(
     client: &mut Client,
     status: &v1::Status,
@@ -39,6 +40,8 @@ pub(super) async fn ask(
 ) -> Option<Vec<Loss>> {
     status.leader.as_ref()?;
     let forecasts = client.losses(node).await.ok()?;
+
+    // Resolve the public names and the nodes' addresses, to see which nodes each name points to.
     let host = |node: &v1::Node| {
         let address = status.public_node_addresses.get(&node.id).unwrap_or(&node.address);
         host_of(address).trim_matches(['[', ']']).to_owned()
@@ -68,6 +71,7 @@ pub(super) async fn ask(
             (false, false) => Points::Unknown,
         }
     };
+
     let mut all = Vec::new();
     for forecast in forecasts {
         let lost = forecast.node.to_string();
@@ -77,7 +81,7 @@ pub(super) async fn ask(
     Some(all)
 }
 
-/// Leaves out the hosts that get no answer in time.
+/// Resolves the hosts concurrently, and omits those that are not resolved in time.
 async fn look_up(hosts: Vec<String>) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut found = BTreeMap::new();
     let mut lookups = Vec::new();

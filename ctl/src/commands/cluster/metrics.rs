@@ -27,11 +27,13 @@ pub async fn run(
             failure.hint("`disco status --json` and `disco top --json` have the same numbers")
         );
     }
+
     let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
     if listen.is_none() && health.is_none() {
         session.out.data(metrics::text(&status, &usage))?;
         return Ok(Exit::Done);
     }
+
     let open = |address, shown: fn(SocketAddr) -> String| {
         let listener = web::listen(address)?;
         session.out.say(format!(
@@ -46,6 +48,7 @@ pub async fn run(
     let health = health
         .map(|address| open(address, |at| format!("grpc.health.v1 is at {at}")))
         .transpose()?;
+
     let site = Arc::new(Metrics(Mutex::new(session)));
     let metrics = async {
         if let Some(listener) = listen {

@@ -66,6 +66,7 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
         .await
         .map_err(|e| e.failure(format!("cannot show node `{wanted}`")))?;
     let node = find(&status.nodes, wanted)?;
+
     // A node that is down, or of an earlier release, does not say.
     let machine = if node.is(NodeState::Lost) {
         None
@@ -77,6 +78,7 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
     let forecasts =
         if stale { None } else { losses::ask(&mut session.client, &status, Some(node)).await };
     let loss = forecasts.and_then(|mut all| all.pop());
+
     if session.out.json {
         let mut object = json::node(node);
         let address =
@@ -216,7 +218,9 @@ async fn remove(
 
     let is_there = crate::commands::volumes::backup::is_alive;
     let is_away = !is_there(node);
-    // The mirror on a lost node is needless once the volume's own node has gone on without it.
+
+    // Refuse if a mirrored volume needs the node. A lost node's mirror is no longer needed once the
+    // volume's own node has continued alone.
     let needs_it = |volume: &&v1::Volume| {
         mirrors::is_on(volume, &node.id)
             && (!is_away || volume.node == node.id || !mirrors::is_in(volume, MirrorState::Alone))
@@ -237,6 +241,8 @@ async fn remove(
         let because = format!("it is one of the two nodes of volume {} ({state})", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
+
+    // Refuse to discard a lost node's volume that could be restored from a backup.
     if is_away
         && let Some((volume, backups)) =
             volumes::on(&status, &node.id).find_map(|v| Some((v, volumes::newest(v)?)))
@@ -253,8 +259,9 @@ async fn remove(
         );
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // The cluster decides. These checks only spare the question and add a hint, but an earlier
-    // release makes them after it has given up the node's volumes.
+
+    // Refuse if the node holds a backup that is still needed. The cluster checks this too, but
+    // gives no hint, and earlier releases check only after removing the node's volumes.
     let is_lost = |id: &str| {
         id != node.id
             && !status
@@ -304,6 +311,8 @@ async fn remove(
         );
         return Err(Failure::negative(what).because(because).hint(hint));
     }
+
+    // Describe what the removal deletes, for the confirmation prompt.
     let instance = node
         .instance
         .as_ref()
@@ -328,6 +337,7 @@ async fn remove(
             node.name
         ));
     }
+
     let nodes = status.nodes.iter().filter(|node| !node.is(NodeState::Left)).count() as u32;
     let launches = session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
     if launches && node.instance.is_some() && (2..=status.desired_nodes).contains(&nodes) {
@@ -338,6 +348,8 @@ async fn remove(
     }
     let data =
         if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
+
+    // Build the removal as one list of writes, and check it with a dry run before asking.
     let mut writes: Vec<_> = volumes::on(&status, &node.id)
         .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
         .map(write_request::Op::VolumeRemove)
@@ -365,6 +377,7 @@ async fn remove(
     abandon::check(&mut session.client, &status, node, &abandoned, &writes)
         .await
         .map_err(|failure| failure.inside(what.as_str()))?;
+
     let old_copies = abandon::old_copies(&mut session.client, &status, node).await;
     if !ask(
         session.out,
@@ -379,6 +392,7 @@ async fn remove(
     {
         return Err(Failure::negative("nothing was removed"));
     }
+
     let warning = logins::removal_warning(&mut session.client, &session.context, node).await;
     let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
     if let Some(warning) = warning {

@@ -1,4 +1,4 @@
-//! `disco node df`: what takes the disks of nodes.
+//! `disco node df`: shows what uses the nodes' disk space.
 
 use crate::{
     commands::session::ClusterSession,
@@ -42,6 +42,7 @@ pub(in crate::commands) async fn show(
             silent.push(node.name.as_str());
             continue;
         };
+
         let items = items(status, &reply);
         for item in &items {
             let files = item.files.map(|files| files.to_string()).unwrap_or_default();
@@ -62,11 +63,13 @@ pub(in crate::commands) async fn show(
             "",
             &format!("(of {})", size(reply.disk)),
         ]);
+
         let items = Vec::from_iter(
             items.iter().map(|item| json!({ "kind": item.kind, "name": item.name, "bytes": item.bytes, "files": item.files })),
         );
         list.push(json!({ "node": node.id, "name": node.name, "disk": reply.disk, "disk_free": reply.disk_free, "items": items }));
     }
+
     if session.out.json {
         session.out.document(&Value::from(list))?;
     } else if !list.is_empty() {
@@ -74,6 +77,7 @@ pub(in crate::commands) async fn show(
             table.render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()),
         )?;
     }
+
     match silent[..] {
         [] => Ok(Exit::Done),
         _ => Err(Failure::negative(format!("{WHAT} of {}", silent.join(", ")))
@@ -82,7 +86,7 @@ pub(in crate::commands) async fn show(
     }
 }
 
-/// The largest first, and last what does not belong to Disco.
+/// Lists what uses a node's disk, largest first. The last item is the space used outside of Disco.
 fn items(status: &v1::Status, reply: &v1::MachineReply) -> Vec<Item> {
     let mut items: Vec<Item> = reply.disk_use.iter().map(|used| item(status, used)).collect();
     items.sort_by_key(|item| Reverse(item.bytes));
@@ -99,6 +103,8 @@ fn items(status: &v1::Status, reply: &v1::MachineReply) -> Vec<Item> {
     items
 }
 
+/// Gives an entry of the node's report the name that commands accept, and a hint on freeing its
+/// space.
 fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
     let number = used.name.rsplit('.').next().and_then(|number| number.parse::<u64>().ok());
     let (name, remedy) = match used.kind.as_str() {
@@ -150,5 +156,6 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
         }
         _ => (used.name.clone(), String::new()),
     };
+
     Item { kind: used.kind.clone(), name, bytes: used.bytes, files: Some(used.files), remedy }
 }

@@ -54,6 +54,8 @@ pub async fn run(
     // Hold the folder's lock, so that neither a bootstrap (which starts instances) nor a second
     // recovery can run at the same time.
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
+
+    // Ask each manager where its log ends, and which managers it cannot reach.
     let (mut clients, asked) = clients(&session, spawner)?;
     let mut found = Vec::new();
     let mut hint_if_running = None;
@@ -68,6 +70,8 @@ pub async fn run(
             }
         }
     }
+
+    // Choose the survivor with the newest log.
     let survivors: Vec<SurvivingManager<String>> =
         found.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
@@ -89,6 +93,7 @@ pub async fn run(
             survivor.name
         )));
     }
+
     let names: Vec<String> = lost.iter().map(|n| format!("{} ({})", n.name, n.address)).collect();
     silent.iter().for_each(|who| session.out.say(format!("no answer from {who}")));
     session.out.say(format!(
@@ -104,6 +109,8 @@ pub async fn run(
             });
         }
     }
+
+    // To prevent a split brain, the provider or the user must confirm that the others are gone.
     if let Some(words) =
         confirmed_by_provider(&session, &mut clients[place], &survivor.node, &lost).await?
     {
@@ -112,6 +119,8 @@ pub async fn run(
         return Err(Failure::negative("nothing was changed")
             .hint("if the lost managers are gone for good, confirm with --consent CLUSTER_NAME"));
     }
+
+    // Recover, and record the attempt and its result in the journal.
     let mut note = Note::begin(&session, &survivor.name, &names)?;
     let ids: Vec<String> = lost.into_iter().map(|n| n.id).collect();
     let done = match clients[place].recover(ids.clone()).await {
@@ -126,6 +135,7 @@ pub async fn run(
         step: STEP.into(),
         result: format!("{} continues from index {}", survivor.name, survivor.last_index),
     })?;
+
     let staying = with_timeout(NOTICED_MAX, until_lost(&mut clients[place], &ids)).await;
     for name in staying.unwrap_or_default() {
         session.out.say(format!(
@@ -133,6 +143,7 @@ pub async fn run(
              tied service: first see `disco status`"
         ));
     }
+
     if session.out.json {
         session.out.document(&serde_json::json!({ "node": survivor.node, "last_index": survivor.last_index, "index": done.index }))?;
     } else {
@@ -144,8 +155,9 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// A manager that stays for its data counts as ready until the new leader has missed it, and a
-/// restore would go to it. Returns the names of those that stay.
+/// Waits until the new leader has marked these managers as lost, and returns the names of those
+/// that remain listed. A manager that is kept for its data counts as ready until then, so a restore
+/// could choose it.
 async fn until_lost(client: &mut Client, ids: &[String]) -> Vec<String> {
     let mut watch = StatusWatch::default();
     while let Ok(status) = watch.next(client).await {
@@ -261,6 +273,8 @@ fn are_gone(seen: &[InstanceObservation], own_instance: &str, lost: &[v1::Node])
     state(own_instance) == Some(InstanceState::Running) && lost.iter().all(gone)
 }
 
+/// Whether the user has confirmed the recovery with the cluster's name, in `--consent` or at a
+/// prompt.
 async fn consented(
     session: &mut ClusterSession,
     spawner: &Spawner,
@@ -282,6 +296,7 @@ async fn consented(
             client.status(true).await.map_err(|e| e.failure(WHAT))?.cluster
         }
     };
+
     if let Some(typed) = consent {
         return match typed == name {
             true => Ok(true),
@@ -290,6 +305,7 @@ async fn consented(
             ))),
         };
     }
+
     if !io::stdin().is_terminal() {
         return Ok(false);
     }

@@ -46,12 +46,14 @@ pub async fn run(
     if !is_for_machine {
         Script::must_be_there(&context)?;
     }
+
     let mut source = restore_source::find(&context, out, args).await?;
     let compose = is_for_machine
         .then(|| ComposeFolder::open(global, &context, &mut source.backup))
         .transpose();
     source.describe(out);
     let compose = compose?;
+
     let context = compose.as_ref().map_or(context, |compose| compose.home.clone());
     let mut project = Project::open(context, out, spawner, site_of)?;
     project.choose_drill(args.drill)?;
@@ -62,6 +64,8 @@ pub async fn run(
     if let Some(compose) = &compose {
         compose.claim()?;
     }
+
+    // Create the new cluster by running client.js.
     let clusters = source.backup.clusters();
     project.consent = ConsentFlags { yes: args.yes, take_over: None };
     project.backup = Some(source.backup);
@@ -75,9 +79,12 @@ pub async fn run(
         compose.name_others(out, &backup.state);
         compose.write_script(&project).await?;
     }
+
     // More servers may have got a node since the backup was sent.
     project.hand_over_places(&clusters);
     send_images(&mut project, &backup).await?;
+
+    // Recover the project's files if this folder has none.
     let context = &project.context;
     let has_script =
         backup.state.script_of(&ProjectName::FIRST).is_some_and(|it| it.in_force().is_some());
@@ -89,9 +96,11 @@ pub async fn run(
             out.say(format!("warning: {}", failure.in_one_line()));
         }
     }
+
     let chosen = project.context.file(CHOSEN);
     let exit = restoring::finish(project, &backup.state).await?;
-    // A later restore in this folder is another one.
+
+    // Forget the chosen backup, so that a later restore in this folder starts afresh.
     let _ = std::fs::remove_dir_all(chosen);
     Ok(exit)
 }
@@ -111,6 +120,7 @@ async fn confirm(
              restore` takes a volume back to its backup",
         );
     }
+
     let (concerns, question) = if project.drill.is_some() {
         (guards::restore(&[], false), restoring::drill::question(project))
     } else {
@@ -125,6 +135,7 @@ async fn confirm(
         );
         (guards::restore(&older_images, source.backup.state.sets_dns()), question)
     };
+
     if Consent::new(Caller::detect(yes), project.out).settle(concerns, &question).await? {
         Ok(())
     } else {
@@ -132,7 +143,8 @@ async fn confirm(
     }
 }
 
-/// Sends the images and files from the places, and what they lack from this folder.
+/// Uploads images and files to the new cluster from the backup locations. Any that are missing
+/// there come from this folder.
 async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<(), Failure> {
     let images = backup.state.images_to_back_up();
     let mut wanted: Vec<_> =
@@ -151,7 +163,8 @@ async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<()
     Ok(())
 }
 
-/// Removes from `wanted` what the places cannot give.
+/// Uploads the `wanted` images from the backup locations, and removes those that fail from the
+/// list.
 async fn send_stored(
     project: &mut Project,
     backup: &RestoreSource,

@@ -48,9 +48,11 @@ pub async fn run(
     if watch {
         return follow(session, spawner, stale).await;
     }
+
     let mut status = session.client.status(stale).await.map_err(|e| e.failure(CANNOT))?;
     session.remember(&status).await;
     let public = public(&mut session, &status).await;
+
     if session.out.json {
         session.out.document(&to_json(&status, &public))?;
     } else {
@@ -73,6 +75,7 @@ pub async fn run(
         };
         session.out.data(text + &logs)?;
     }
+
     Ok(if healthy(&status) { Exit::Done } else { Exit::No })
 }
 
@@ -111,6 +114,7 @@ async fn follow(
 ) -> Result<Exit, Failure> {
     let mut watcher = Watcher::new(stale, read_request::Query::Status(v1::StatusQuery {}));
     let terminal = std::io::stdout().is_terminal() && !session.out.json;
+
     let visitors = Visitors::default();
     // The session's client is busy waiting for changes, so the measurements need a second client.
     let client = Client::open(&session.context, spawner)?;
@@ -120,6 +124,7 @@ async fn follow(
         }
         std::future::pending().await
     };
+
     let mut shown = StatusScreen {
         out: session.out,
         terminal,
@@ -146,6 +151,7 @@ async fn follow(
             }
         }
     };
+
     futures_lite::future::or(showing, measuring).await
 }
 

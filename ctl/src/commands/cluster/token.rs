@@ -118,6 +118,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
         return Err(Failure::negative(format!("token `{id}` has no uses left"))
             .hint("create a new one with `disco token create`"));
     }
+
     let ttl_ms = old.expires_ms.saturating_sub(old.created_ms);
     let create = v1::TokenCreate {
         role: old.role.clone(),
@@ -134,6 +135,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else {
         return Err(mismatched().failure(what));
     };
+
     // Print the new token before revoking the old one: if the command is interrupted here, the user
     // still has a token that works.
     if session.out.json {
@@ -146,6 +148,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
         ));
         session.out.data(created.token + "\n")?;
     }
+
     let revoke = write_request::Op::TokenRevoke(v1::TokenRevoke { id: id.clone() });
     session.client.write(revoke).await.map_err(|e| {
         e.failure(format!("token {} was created, but token {id} was not revoked", created.id))

@@ -61,6 +61,7 @@ fn screen(
     let percent = |name: &str| {
         now.percent(before, name).map_or_else(|| "-".into(), |percent| format!("{percent}%"))
     };
+
     let mut nodes = Table::new(&["NODE", "CPU", "OF", "MEMORY", "OF"]);
     let mut tasks = Vec::new();
     for node in &reply.nodes {
@@ -80,6 +81,7 @@ fn screen(
             node.tasks.iter().map(|task| (now.percent(before, &task.task), task, &node.name)),
         );
     }
+
     tasks.sort_by_key(|(percent, task, _)| {
         (std::cmp::Reverse(*percent), std::cmp::Reverse(task.memory))
     });
@@ -87,6 +89,7 @@ fn screen(
     for (_, task, node) in tasks {
         table.row(&[&task.task, node, &percent(&task.task), &size(task.memory)]);
     }
+
     let render =
         |table: Table| table.render(|heading| paint.dim(heading), |_, cell| cell.to_owned());
     let traffic = now.requests.since(&before.requests, None);

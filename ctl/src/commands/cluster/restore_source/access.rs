@@ -28,7 +28,8 @@ use std::{
 pub(super) const SET_KEY: &str =
     "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to a key for the bucket";
 
-/// A place that answers. A folder is one for each server that has it.
+/// A backup location that could be opened. A folder yields one of these for each server that has
+/// it.
 pub(super) struct OpenPlace {
     pub address: BackupPlace,
     pub storage: Arc<Storage>,
@@ -51,7 +52,8 @@ impl OpenPlace {
         })
     }
 
-    /// `key`: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. With a `token`, it expires.
+    /// Opens a bucket with `key`, which is `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. A key with a session
+    /// `token` expires, so it is not kept for the cluster.
     pub fn with_key(
         bucket: &Bucket,
         key: SecretValue,
@@ -70,7 +72,8 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The place that the user has typed, and the cluster if the path goes on into its folder.
+/// Parses the backup location that the user typed. Also returns a cluster's id if the path leads
+/// into that cluster's folder.
 pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<ClusterId>), Failure> {
     let invalid = || Failure::error(format!("{} is not a place of backups", plain(&args.source)));
     let whole = if args.source.starts_with("s3:") {
@@ -82,6 +85,8 @@ pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<Cluster
             .display()
             .to_string()
     };
+
+    // Split off a trailing cluster id, with or without the backup's file name.
     let whole = whole.trim_end_matches('/');
     let inner = whole.strip_suffix(&format!("/{FILE}")).unwrap_or(whole).rsplit_once('/');
     let (text, cluster) = match inner.map(|(place, name)| (place, cluster_id(name))) {
@@ -91,6 +96,7 @@ pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<Cluster
     let Some(rest) = text.strip_prefix("s3:") else {
         return Ok((BackupPlace::Folder(text.into()), cluster));
     };
+
     // `disco volume password` and restic write `s3:https://HOST/BUCKET`.
     let (endpoint, path) = match (rest.strip_prefix("//"), rest.match_indices('/').nth(2)) {
         (Some(path), _) => (None, path),
@@ -108,6 +114,7 @@ pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<Cluster
         .or_else(|| variable("AWS_ENDPOINT_URL_S3"))
         .or_else(|| variable("AWS_ENDPOINT_URL"))
         .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+
     let bucket = Bucket {
         path: path.into(),
         endpoint: endpoint.trim_end_matches('/').into(),
@@ -119,7 +126,8 @@ pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<Cluster
     Ok((BackupPlace::Bucket(bucket), cluster))
 }
 
-/// `known`: the key that a cluster backup has for the place. The user's own comes second.
+/// Opens a backup location. It first tries `known`, the key stored in a cluster backup, and then
+/// the user's own key.
 pub(super) async fn open(
     context: &Context,
     out: Out,
@@ -152,6 +160,8 @@ async fn open_bucket(
     });
     let mut keys: Vec<_> = known.map(|key| (key, None)).into_iter().chain(of_variables).collect();
     keys.dedup();
+
+    // On AWS, use the provider's credentials if the bucket relies on a role or there is no key.
     let is_at_aws = bucket.endpoint.ends_with(".amazonaws.com");
     if (bucket.uses_role() || is_at_aws && keys.is_empty())
         && let Some((options, _)) = machines(context).await?
@@ -166,6 +176,8 @@ async fn open_bucket(
     if bucket.uses_role() {
         return Err(Failure::negative("only a cluster on AWS can use it"));
     }
+
+    // Try each key in turn, and finally ask for one on a terminal.
     let elsewhere =
         "`disco restore s3://BUCKET/FOLDER --endpoint URL --region REGION` names its address";
     let mut refusal = Failure::negative("it needs a key");
@@ -177,6 +189,7 @@ async fn open_bucket(
             opened => return opened.map_err(|error| unreadable(error).hint(elsewhere)),
         }
     }
+
     if io::stdin().is_terminal() {
         out.say(format!("s3://{}: {}", plain(&bucket.path), refusal.what()));
         let key = hidden(out, "ACCESS_KEY_ID:SECRET_ACCESS_KEY").await?;
@@ -190,7 +203,7 @@ async fn open_bucket(
     }))
 }
 
-/// The nodes must read the folder, so it counts only where they are going to run.
+/// Opens a backup folder on the machines that will run the nodes, because the nodes must read it.
 async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<OpenPlace>, Failure> {
     let address = BackupPlace::Folder(path.into());
     let on_this_machine = || OpenPlace::new(&address, Storage::Folder(path.into()), None);
@@ -199,6 +212,7 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
             "it is neither a file here, nor a folder with backups on {machine}"
         ))
     };
+
     let machines = machines(context).await?.filter(|(options, _)| options.provider != "local");
     let Some((options, steps)) = machines else {
         let place = on_this_machine()
@@ -209,6 +223,8 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
         }
         return Ok(vec![place]);
     };
+
+    // Look for the folder on each server that client.js lists.
     let mut found = Vec::new();
     for target in site_of(&options.provider)?.servers(context, &options, &steps)? {
         match Machine::connect(target, Duration::ZERO).await {

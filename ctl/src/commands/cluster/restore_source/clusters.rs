@@ -33,8 +33,8 @@ impl BackupFile {
     }
 }
 
-/// `own`: the cluster that an interrupted restore has made. `at_ms`: read the daily backups of this
-/// time instead of the newest backups.
+/// Reads each cluster's newest backup, or with `at_ms` its daily backup for that time. Skips `own`,
+/// the cluster that an interrupted restore has created.
 pub(super) fn read(
     places: &[OpenPlace],
     passphrase: &[u8],
@@ -59,6 +59,8 @@ pub(super) fn read(
                 }
                 _ => Ok(file),
             });
+
+            // If several locations have the cluster, keep the newest readable backup.
             let index = |file: &Result<BackupFile, String>| {
                 file.as_ref().ok().map(|file| file.backup.index)
             };
@@ -70,8 +72,8 @@ pub(super) fn read(
     clusters
 }
 
-/// `wanted`: the beginning of an id, or a name. A cluster whose backup has another passphrase
-/// counts too, because it may be the newer one.
+/// Selects the only cluster that matches `wanted`, an id prefix or a name. A cluster whose backup
+/// has another passphrase counts too, because it may be the newer one.
 pub(super) fn choose(
     out: Out,
     clusters: &mut Clusters,
@@ -83,6 +85,7 @@ pub(super) fn choose(
              only restic with a volume's password reads it (docs/reference/backups.md)",
         ));
     }
+
     let fitting = clusters.iter().filter(|(id, file)| {
         wanted.is_none_or(|wanted| {
             id.to_string().starts_with(wanted)
@@ -97,6 +100,8 @@ pub(super) fn choose(
             Failure::negative(format!("cannot use the backup of cluster {id}")).because(plain(&why))
         });
     }
+
+    // There is no unique match, so list the candidates.
     for (id, file) in clusters {
         match file {
             Ok(file) => describe(out, &file.backup),
@@ -130,6 +135,7 @@ pub(super) fn describe(out: Out, backup: &ClusterBackup) {
     lines.extend(
         state.origin.as_ref().map(|origin| format!("  restored from cluster {}", origin.cluster)),
     );
+
     for (name, _) in state.volumes() {
         let Some((repository, newest)) = backup
             .source_of(name)
@@ -146,5 +152,6 @@ pub(super) fn describe(out: Out, backup: &ClusterBackup) {
         let doubt = if repository.unverified_ms.is_some() { ", not verified" } else { "" };
         lines.push(format!("  volume {name}: {known} {} old{doubt}", age(now_ms(), newest.at_ms)));
     }
+
     lines.iter().for_each(|line| out.say(plain(line)));
 }

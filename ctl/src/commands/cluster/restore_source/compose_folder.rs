@@ -36,7 +36,8 @@ pub struct ComposeFolder {
 }
 
 impl ComposeFolder {
-    /// Moves the bind mounts of the folder's project here.
+    /// Finds this folder's project in the backup, and points the project's bind mounts at this
+    /// folder.
     ///
     /// # Errors
     /// The backup is not of a machine's node, or does not have this folder's project.
@@ -54,6 +55,8 @@ impl ComposeFolder {
             ))
             .hint("`disco init --host USER@HOST` writes one for the new server"));
         }
+
+        // Prefer the folder's declared project, then one named like the folder, then the only one.
         let projects: Vec<&ProjectName> =
             state.projects().filter(|project| !project.is_first()).collect();
         let named_like_folder =
@@ -72,11 +75,13 @@ impl ComposeFolder {
                 .hint("give the folder the name of its project, or name that with --project"));
             }
         };
+
         let version = state.script_of(&project).and_then(|script| script.in_force());
         let had_script = version.is_some_and(|version| adopt::has_own_script(&version.files));
         backup.move_project_folder(&project, |path| {
             plain_path(&context.folder.join(path)).display().to_string()
         });
+
         local::check_containers()?;
         let machine = Machine::of_user()?;
         let lock = machine.lock()?;
@@ -122,14 +127,15 @@ impl ComposeFolder {
         ))
     }
 
-    /// From now on, commands in the folder mean the machine's node.
+    /// Registers the folder as the project's owner, so that its commands reach the machine's node.
     pub fn claim(&self) -> Result<(), Failure> {
         let folder = self.context.folder.clone();
         let directory = self.context.call.directory.clone().unwrap_or_else(|| folder.clone());
         self.machine.claim(self.project.name(), &Owner { folder, directory, is_local_run: false })
     }
 
-    /// Without its cluster.js, `disco up` would write a new one, and so end the backups.
+    /// Recovers the project's cluster.js if it is missing. Otherwise `disco up` would write a new
+    /// one without the backup settings.
     pub async fn write_script(self, node: &Project) -> Result<(), Failure> {
         if !self.had_script || Modules::are_there(&self.context) {
             return Ok(());

@@ -41,6 +41,8 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     } else {
         None
     };
+
+    // Read the backup that the user has named: a file, or a cluster in a backup location.
     let ask_passphrase =
         async || backup_file::passphrase(out, &format!("passphrase of {}", args.source)).await;
     let path = Path::new(&args.source);
@@ -77,6 +79,8 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         let wanted = args.cluster.clone().or(in_path.map(|id| id.to_string()));
         clusters::choose(out, &mut others, wanted.as_deref())?
     };
+
+    // If this folder has already begun the same restore, continue with the backup chosen then.
     let cluster = given.backup.state.cluster;
     let request = (cluster, (is_file || at_ms.is_some()).then_some(given.backup.index), args.as_is);
     // The choice for a file outlasts the restore, so that the same command stays a repetition.
@@ -109,6 +113,8 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     for place in &places {
         source.locate(place)?;
     }
+
+    // Also open the other locations that the backup names, which may hold newer data.
     let mut tried: Vec<BackupPlace> = places.iter().map(|place| place.address.clone()).collect();
     let mut named = source.open_named(context, out, &mut tried, is_file).await;
     if is_file {
@@ -171,6 +177,7 @@ impl Source {
             {
                 continue;
             }
+
             let key = match &place {
                 BackupPlace::Bucket(bucket) => self.backup.secret(&bucket.secret(project)),
                 BackupPlace::Folder(_) => None,
@@ -197,8 +204,9 @@ impl Source {
         places
     }
 
-    /// `stored`: what the places have of the cluster of a file. It replaces the file unless it
-    /// lacks something, which may be just what the user wants back.
+    /// Compares the chosen backup with `stored`, the same cluster's backup in a backup location.
+    /// With `may_take_newer`, a newer one replaces the chosen one, unless it lacks something that
+    /// the user may want back. Otherwise only its volume backups are used.
     fn compare(&mut self, out: Out, stored: Result<BackupFile, String>, may_take_newer: bool) {
         let newer = match stored {
             Ok(newer) if newer.backup.index > self.backup.index => newer,
@@ -209,6 +217,7 @@ impl Source {
                     .push(format!("the place's own cluster backup may be newer, but {why}"));
             }
         };
+
         let NewerContent { added, removed, replaced, updated } = self.backup.compare(&newer.backup);
         for name in &replaced {
             self.warnings.push(format!(
@@ -216,6 +225,7 @@ impl Source {
                  `disco volume copies` lists the backups of its earlier data too"
             ));
         }
+
         let mut text = format!(
             "the place has a newer cluster backup, {} old",
             age(now_ms(), newer.backup.at_ms)
@@ -227,6 +237,7 @@ impl Source {
                 text += &format!(", {words} {}", names.join(", "));
             }
         }
+
         if may_take_newer && removed.is_empty() {
             out.say(plain(&format!("{text}: taking that one; --as-is takes the file's services")));
             self.backup = newer.backup;
@@ -293,7 +304,8 @@ impl Source {
         Ok(())
     }
 
-    /// The cluster keeps its own key while that works: the user's may allow more, or less.
+    /// Gives the cluster the user's key for the bucket if the stored key no longer works. A working
+    /// key is kept, because the user's key may have different permissions.
     fn check_key(&mut self, place: &OpenPlace, name: SecretName) -> Result<(), Failure> {
         let BackupPlace::Bucket(bucket) = &place.address else { return Ok(()) };
         if self.backup.secret(&name).is_some_and(|old| {

@@ -39,8 +39,9 @@ export async function bootstrap(cluster) {
 }
 "#;
 
-/// A folder whose client.js has no other cluster holds the drill itself. From any other folder, it
-/// gets a node on this machine. That is outside of the project, so its data gets into no build.
+/// Returns the drill's folder. This is the current folder if it has a client.js and no other
+/// cluster. Otherwise the drill gets a local node outside the project, so that its data cannot end
+/// up in a build.
 pub(in crate::commands) fn context(global: &GlobalFlags) -> Result<Context, Failure> {
     let here = Context::new(global)?;
     if here.is_drill() || Script::is_there(&here) && here.cluster()?.is_none() {
@@ -80,7 +81,8 @@ struct Row {
     detail: String,
 }
 
-/// Prints the tables. `old`: the state in the backup. `failure`: what the restore has found.
+/// Prints the drill's results. `old` is the state in the backup, and `failure` is the restore's
+/// error, if any.
 pub(super) fn report(
     project: &Project,
     old: &State,
@@ -96,6 +98,7 @@ pub(super) fn report(
         };
         Some(Failure::negative(format!("{} does not run", services().find(has_failed)?.name)))
     });
+
     let services: Vec<Row> = services().map(service_row).collect();
     let mut volumes = volume_rows(status, &project.drill.clone().unwrap_or_default().volumes);
     // Beside the original, the drill finds the original's own files at these paths.
@@ -106,6 +109,7 @@ pub(super) fn report(
         result: "not proven",
         detail: "the drill did not get it from the backups".into(),
     }));
+
     if out.json {
         let passed = failure.is_none();
         out.document(&serde_json::json!({ "passed": passed, "folder": folder, "services": services, "volumes": volumes }))?;
@@ -118,6 +122,7 @@ pub(super) fn report(
             out.data(table.render(|text| out.paint.dim(text), |_, cell| cell.to_owned()) + "\n")?;
         }
     }
+
     // The same commands without `--dir` may well reach the original.
     let way_on = format!(
         "commands reach the drill only with `--dir {folder}`, and `disco --dir {folder} destroy` ends it"
@@ -131,7 +136,9 @@ pub(super) fn report(
         out.say(format!("the drill has passed{except}; {way_on}"));
         return Ok(Exit::Done);
     };
-    // The ways out of a restore would empty the original's volumes, if typed in its folder.
+
+    // Leave out a restore's usual hints: run in the original's folder, they would empty its
+    // volumes.
     let lacks: Vec<String> = missing::list(status)
         .into_iter()
         .map(|item| item.name)
@@ -165,7 +172,8 @@ fn service_row(service: &v1::Service) -> Row {
     Row { name: service.name.clone(), result, detail }
 }
 
-/// `of_paths`: the volumes that stand for host paths, by path.
+/// Returns the report's rows for volumes. `of_paths` maps each host path to the volume that
+/// replaces it in the drill.
 fn volume_rows(status: &v1::Status, of_paths: &BTreeMap<String, String>) -> Vec<Row> {
     let mut rows = Vec::new();
     for volume in &status.volumes {

@@ -45,6 +45,8 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
     let may_ask =
         Caller::detect(project.consent.yes) == Caller::Terminal && project.drill.is_none();
     let client = project.cluster_client()?;
+
+    // Give the leader time to find the host paths that exist.
     let began = Instant::now();
     let status = loop {
         let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
@@ -54,6 +56,7 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
         }
         async_io::Timer::after(LOOK_AGAIN).await;
     };
+
     if !may_ask {
         return Ok(());
     }
@@ -72,6 +75,7 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
             ),
             _ => continue,
         };
+
         if !ask(out, false, &question).await? {
             continue;
         }
@@ -84,7 +88,7 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `None`: nothing is missing.
+/// Returns an error that lists the missing data, or `None` if nothing is missing.
 pub(super) fn failure(status: &v1::Status) -> Option<Failure> {
     let items = list(status);
     if items.is_empty() {

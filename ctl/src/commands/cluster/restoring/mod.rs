@@ -22,7 +22,8 @@ use proto::{states::Roll, v1};
 
 pub(super) const CANNOT: &str = "cannot finish the restore; the same command continues it";
 
-/// `old`: the state in the backup.
+/// Fills the volumes, waits for the services, and reports the result. `old` is the state in the
+/// backup.
 pub(super) async fn finish(mut project: Project, old: &State) -> Result<Exit, Failure> {
     let progress = project.progress;
     // Skip this once the cluster has a disk: an apply may have raised the limit since an earlier
@@ -36,13 +37,17 @@ pub(super) async fn finish(mut project: Project, old: &State) -> Result<Exit, Fa
     if wanted.largest_gib > 0 && !has_disk {
         disks::permit(project.kind(), &project.context, wanted, |line| progress.line(line));
     }
+
     let status = volumes::fill(project.cluster_client()?, old, progress).await?;
     project.remember(&status)?;
     ports::change(project.kind(), &project.context, status.open_ports.as_ref(), |line| {
         progress.line(line)
     });
+
     missing::settle(&mut project).await?;
     let started = until_started(project.cluster_client()?, progress).await;
+
+    // Report all failures together.
     let status = project.cluster_client()?.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let failures = [
         missing::failure(&status),
@@ -77,7 +82,8 @@ async fn until_started(client: &mut Client, progress: Progress) -> Result<(), Fa
     rollout::until_rolled(client, &names, |words| progress.line(words)).await.map(drop)
 }
 
-/// A backup names each image by its digest, which the registry may have deleted since.
+/// Suggests an update if an image cannot be pulled. A backup pins each image by its digest, which
+/// the registry may have deleted since.
 fn with_way_out(failure: Failure, status: &v1::Status) -> Failure {
     let failure = failure.inside("the cluster is restored, but not all of its services run");
     let lacks_image = |task: &v1::Task| {

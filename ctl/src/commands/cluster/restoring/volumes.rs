@@ -43,12 +43,15 @@ pub(super) async fn fill(
     let without_node =
         missing::list(&status).into_iter().find(|item| item.reason == Reason::NodesMissing);
     let without_node = without_node.map(|item| item.services).unwrap_or_default();
+
+    // Start all transfers. A refusal for one volume does not stop the others.
     for (volume, node) in places(old, &status) {
         let Some(backups) = newest(volume) else { continue };
         // On another node, the data would tie its services to that one.
         if volume.used_by.iter().any(|user| without_node.contains(user)) {
             continue;
         }
+
         let request = v1::VolumeFromCopy {
             name: volume.name.clone(),
             node: node.id.clone(),
@@ -72,6 +75,8 @@ pub(super) async fn fill(
             progress.line(warning);
         }
     }
+
+    // Wait until no more data is arriving.
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     loop {
@@ -94,6 +99,7 @@ pub(super) async fn fill(
             }
             return Ok(status.clone());
         }
+
         show_progress(
             &meter,
             status,

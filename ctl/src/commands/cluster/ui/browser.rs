@@ -22,7 +22,7 @@ impl Drop for Redirect {
     }
 }
 
-/// Does nothing if this machine has no desktop.
+/// Opens `url` in the browser. Does nothing if this machine has no desktop.
 ///
 /// # Errors
 /// The file cannot be written, or `xdg-open` cannot be started.

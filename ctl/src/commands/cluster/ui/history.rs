@@ -47,8 +47,8 @@ struct Point {
 }
 
 impl History {
-    /// `percent` takes the id of a node or a task and returns its processor use, in percent of one
-    /// processor.
+    /// Records a measurement, and drops expired ones. `percent` takes the id of a node or a task
+    /// and returns its CPU usage, in percent of one processor.
     pub fn add(
         &mut self,
         at_ms: u64,
@@ -60,6 +60,7 @@ impl History {
             let busy = percent(&node.node)? / u64::from(node.cpus.max(1));
             Some((node.name.clone(), (busy.min(100), node.memory_used)))
         };
+
         let (mut connections, mut requests) = (0, 0);
         let mut services = BTreeMap::<String, (u64, u64, u64)>::new();
         for node in answered() {
@@ -80,6 +81,7 @@ impl History {
                 requests += new;
             }
         }
+
         let nodes = answered().filter_map(one).collect();
         self.points.push_back(Point { at_ms, nodes, services, connections, requests });
         while self.points.front().is_some_and(|point| point.at_ms + KEPT_MS < at_ms) {

@@ -22,13 +22,13 @@ const LINES_AHEAD: usize = 64;
 pub struct Wanted {
     request: v1::LogsRequest,
     commit: Option<String>,
-    /// Whether the lines so far have led into an attempt at `commit`.
+    /// Whether the current position in the log is inside an attempt to deploy `commit`.
     is_inside: bool,
 }
 
 impl Wanted {
-    /// `query`: `service=NAME`, and perhaps `&task=ID`, `&commit=ID` and `&follow`. None of the
-    /// values needs escapes.
+    /// Parses the query string: `service=NAME`, and optionally `&task=ID`, `&commit=ID` and
+    /// `&follow`. None of the values needs escaping.
     pub fn parse(query: &str, status: &v1::Status) -> Wanted {
         let value = |name: &str| {
             query.split('&').find_map(|part| part.strip_prefix(name)).map(str::to_owned)
@@ -46,7 +46,8 @@ impl Wanted {
         Wanted { request, commit, is_inside: false }
     }
 
-    /// All deploys of a project are in one log. Call this with each line, in order.
+    /// Whether to show this line. All deploys of a project share one log, so call this with each
+    /// line in order to pick out one commit's lines.
     fn keeps(&mut self, line: &v1::LogLine) -> bool {
         // A line without a task says that a node's log cannot be read.
         if line.task.is_empty() {

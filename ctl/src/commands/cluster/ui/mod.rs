@@ -58,6 +58,7 @@ pub async fn run(
         .get_ref()
         .local_addr()
         .map_err(|error| Failure::error(CANNOT).because(error.to_string()))?;
+
     let site = Arc::new(Ui {
         secret: format!("{:016x}{:016x}", random(), random()),
         nonce: format!("{:016x}", random()),
@@ -68,6 +69,7 @@ pub async fn run(
         redirect: Mutex::default(),
     });
     site.look(&mut session).await.map_err(|error| error.failure(CANNOT))?;
+
     let url = format!("http://{address}/{}/", site.secret);
     if session.out.json {
         session.out.line(&json!({ "url": url }))?;
@@ -85,6 +87,7 @@ pub async fn run(
             )),
         }
     }
+
     let looking = async {
         loop {
             async_io::Timer::after(EVERY).await;
@@ -185,11 +188,13 @@ impl Ui {
         self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The page gets the previous state until all answers have arrived.
+    /// Refreshes the cached cluster state. The page sees the previous state until all answers have
+    /// arrived.
     async fn look(&self, session: &mut ClusterSession) -> Result<(), CallError> {
         let (status, usage) = session.look().await?;
         let at_ms = now_ms();
         let sample = usage::UsageSample::of(&usage);
+
         // Versions are kept until the status changes, so they must not be older than it.
         let stale = status.leader.is_none();
         let mut all = BTreeMap::new();
@@ -209,6 +214,7 @@ impl Ui {
             };
             all.insert(project, details);
         }
+
         let is_due = self.cluster().losses_at.is_none_or(|at| at.elapsed() >= losses::REFRESH);
         if is_due {
             let notes = losses::notes(&mut session.client, &status).await;
@@ -216,6 +222,7 @@ impl Ui {
             cluster.losses = notes;
             cluster.losses_at = Some(Instant::now());
         }
+
         let mut cluster = self.cluster();
         cluster.projects = all;
         cluster.learn(status, usage, sample, at_ms);

@@ -75,7 +75,7 @@ pub fn is_from_git(status: &v1::Status, project: &ProjectName) -> bool {
     status.services.iter().any(|service| deployed_by(service).as_ref() == Some(project))
 }
 
-/// Includes projects whose first commit has not been applied yet.
+/// Returns the projects to show, including those whose first commit has not been applied yet.
 pub fn names(status: &v1::Status) -> BTreeSet<ProjectName> {
     let listed = status.projects.iter().filter_map(|project| ProjectName::parse(&project.name));
     listed
@@ -107,7 +107,7 @@ fn shell_word(path: &Path, home: Option<&Path>) -> String {
     }
 }
 
-/// `disco`: see `program`.
+/// Builds the page's JSON for one project. `disco` is the command prefix from `program`.
 pub fn to_json(
     status: &v1::Status,
     project: &ProjectName,
@@ -116,12 +116,15 @@ pub fn to_json(
 ) -> Value {
     let Details { versions, git, .. } = details;
     let script = script_of(status, project);
-    // That of a preview is no problem of the status.
+
+    // The status does not list a preview's failed commit as a problem, so use the deploy record.
     let fault = git.fault.as_ref().map(|fault| fault.why.clone());
     let failed_commit = match script.preview {
         Some(_) => git.failed.clone().zip(fault),
         None => failed_commit(status, project),
     };
+
+    // List the versions, newest first, and merge in the commits that have failed or are building.
     let (updates, why) = updates(status, project);
     let mut deploys: Vec<Deploy> = versions.iter().rev().map(Deploy::of).collect();
     let current = versions.iter().find(|version| version.is_current).map(|version| version.number);
@@ -137,6 +140,8 @@ pub fn to_json(
         let building = of_commit(&mut deploys, commit, current);
         (building.outcome, building.why) = (Outcome::Deploying, None);
     }
+
+    // Give each entry its log query and its rollback command.
     let deployer = is_from_git(status, project).then(|| service_of(project));
     for deploy in &mut deploys {
         let failed = script.failed.as_ref().filter(|failed| Some(failed.number) == deploy.version);
@@ -167,6 +172,7 @@ pub fn to_json(
         Outcome::Deployed if script.applied != script.version => Some(Outcome::Deploying),
         updates => Some(updates),
     };
+
     let git_command = |flag: &str| format!("{disco} deploy {flag} --project {project}");
     let previous = history::previous(versions);
     let mut older = deploys.iter().filter(|one| one.version <= previous);
@@ -231,7 +237,8 @@ fn failed_commit(status: &v1::Status, of: &ProjectName) -> Option<(String, Strin
     })
 }
 
-/// Without the services that exist only for one build, migration or `disco run`.
+/// Returns the project's services, except those that exist only for one build, migration or
+/// `disco run`.
 fn declared<'a>(
     status: &'a v1::Status,
     project: &'a ProjectName,
@@ -239,7 +246,7 @@ fn declared<'a>(
     services_of(status, project).filter(|service| single_of(&service.name).is_none())
 }
 
-/// How far the project's services have come with the version in force, and why one has stopped.
+/// Returns the state of the deployed version's rollout, and the reason if it has failed.
 fn updates(status: &v1::Status, project: &ProjectName) -> (Outcome, Option<String>) {
     let mut outcome = Outcome::Deployed;
     // What breaks later is no fault of the version.

@@ -58,6 +58,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     let mut programs = Programs::new(&session, &args);
     let mut steps = Vec::new();
     let mut seen = Vec::new();
+
     // A node that does not accept connections must not block the upgrade of the others. Such a node
     // might run an older release that cannot connect to a manager to receive the upgrade's
     // requests.
@@ -73,9 +74,12 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             Err(failure) => return Err(failure),
         }
     }
+
     // Begin with a node that is on trial: its trial may end at any moment, and then the node
     // restarts. The upgrade must not have another node down at that time.
     seen.sort_by_key(|(_, runs)| !runs.on_trial);
+
+    // Decide which program each node must run.
     let mut ended = 0;
     let mut reached: Vec<(&v1::Node, bool)> =
         seen.iter().map(|(node, runs)| (*node, runs.is_renewing.is_some())).collect();
@@ -123,11 +127,14 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             false => steps.push(Step { node: node.clone(), target }),
         }
     }
+
+    // Replace the program on one node at a time.
     let within = Duration::from_millis(args.within_ms);
     let mut not_compared = None;
     let mut done = 0;
     for step in &steps {
-        // The way back stays open, because the new program may be why a mirror is behind.
+        // Wait until the mirrors are in sync, except with `--back`: the new program may be why a
+        // mirror is behind.
         let counts = |_: &v1::Volume| !args.back;
         crate::cluster::mirrors::until_in_step(&mut session.client, counts, |words| {
             progress.line(words)
@@ -146,6 +153,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             }
         }
     }
+
     wanted.retain(|wanted| !skipped.contains(&wanted.node.name));
     if let Some(why) = not_compared {
         progress.line(format!(
@@ -153,12 +161,16 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
              ({why})"
         ));
     }
+
+    // Update future machines, the runners, and the nodes' other processes.
     if !args.back {
         programs.tell_launches(&mut session).await?;
     }
     runner::renew(&mut session, &progress, wanted).await?;
     reached.retain(|(node, _)| !skipped.contains(&node.name));
     residents::await_renewal(&mut session.client, &progress, &reached).await;
+
+    // Report the nodes that were left out.
     let lost: Vec<&str> = status
         .nodes
         .iter()
@@ -180,6 +192,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             "the other nodes are done; run the same command again, or replace discod there by hand",
         ));
     }
+
     let words = match (done + ended, args.back) {
         (0, _) => "every node already has this program".to_owned(),
         (1, true) => "1 node runs the previous program again".to_owned(),

@@ -92,6 +92,8 @@ pub async fn replace(
     let began = Instant::now();
     let tasks = running(&client.status(false).await.map_err(|e| e.failure(WHAT))?, node);
     start_trial(client, node, target, within).await?;
+
+    // Check the program with short timeouts, because the node restarts. Then confirm or roll back.
     let until = Instant::now() + within;
     let time_limits = client.time_limits();
     client.set_time_limits(TIME_LIMITS);
@@ -118,6 +120,7 @@ pub async fn replace(
         }
     };
     client.set_time_limits(time_limits);
+
     let not_compared = ended?;
     progress.line(format!(
         "{} runs program {} after {:.1} s",
@@ -308,6 +311,7 @@ async fn compare_states(
     if !status.nodes.iter().any(|known| known.id == node.id && known.member != 0) {
         return Ok(None);
     }
+
     let index = match client.write(Op::StateCheck(v1::StateCheck {})).await {
         Ok(reply) => reply.index,
         // Old releases do not know this request. Newer ones refuse it until the upgrade is
@@ -323,6 +327,8 @@ async fn compare_states(
             return Err(Verdict::Fails(format!("the cluster does not compare states: {error}")));
         }
     };
+
+    // Poll both managers until each has computed its state's digest at that log index.
     let mut digests = [None; 2];
     while Instant::now() < until {
         for (digest, manager) in digests.iter_mut().zip([node, other]) {

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 const RENEWED_WITHIN: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(200);
 
-/// `nodes`: each with whether its previous release renewed these processes.
+/// Waits for the nodes to renew their processes, and reports the old ones that remain. Each node's
+/// flag says whether its previous release renewed these processes.
 pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&v1::Node, bool)]) {
     let began = Instant::now();
     let mut old = Vec::new();
@@ -38,6 +39,7 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
             break;
         }
     }
+
     for line in old_processes::lines(old.iter().map(|(node, all)| (*node, &all[..]))) {
         progress.line(line);
     }

@@ -43,6 +43,7 @@ pub async fn renew(
     if old.is_empty() {
         return Ok(());
     }
+
     let Some(cluster) = session.context.own_cluster()? else {
         let names: Vec<&str> = old.iter().map(|wanted| wanted.node.name.as_str()).collect();
         progress.line(format!(
@@ -52,6 +53,7 @@ pub async fn renew(
         ));
         return Ok(());
     };
+
     let site = site_of(&cluster.provider)?;
     let mut failures = Vec::new();
     let mut advice = BTreeMap::<String, Vec<String>>::new();
@@ -76,6 +78,7 @@ pub async fn renew(
             Err(failure) => failures.push(failure),
         }
     }
+
     for (way, nodes) in advice {
         progress.line(format!(
             "the process that runs the tasks does not have the program yet on {}: {way}",
