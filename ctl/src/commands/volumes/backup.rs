@@ -23,8 +23,8 @@ use proto::v1::{self, write_request::Op};
 /// How long a finished backup waits for the cluster backup, which may have large images.
 const CLUSTER_BACKUP_MAX: std::time::Duration = std::time::Duration::from_secs(180);
 
-/// Backs up the volume to another node, or to the project's bucket. `accept`: it may have lost most
-/// of its data.
+/// Backs up the volume to another node, or to the project's bucket. With `accept`, the user
+/// confirms that a large loss of data in the volume is intended.
 pub async fn run(
     mut session: ClusterSession,
     name: &str,
@@ -42,7 +42,7 @@ pub async fn run(
     session.changed(&reply, words)
 }
 
-/// Does the work of `run`, and returns what it prints.
+/// Requests a backup and waits for it. Returns the reply and the message to print.
 pub async fn make(
     session: &mut ClusterSession,
     name: &str,
@@ -51,6 +51,7 @@ pub async fn make(
 ) -> Result<(v1::WriteReply, String), Failure> {
     let what = format!("cannot back up volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+
     let named = |full: &str| {
         status
             .volumes
@@ -66,11 +67,14 @@ pub async fn make(
         .find(|volume| volume.name == of_first)
         .or(status.volumes.iter().find(|volume| volume.name == full));
     let full = exact.or(named(&full)).map_or(full, |volume| volume.name.clone());
+
+    // Remember the existing snapshots, to recognize the new one.
     let before: Vec<&str> = named(&full)
         .iter()
         .flat_map(|volume| &volume.copies)
         .map(|backups| backups.snapshot.as_str())
         .collect();
+
     let pause = named(&full)
         .and_then(volumes::pause)
         .map(|pause| format!("; the last backup paused its services for {pause}"));
@@ -79,8 +83,9 @@ pub async fn make(
         .transpose()?
         .map(|node| node.id.clone())
         .unwrap_or_default();
-    // Before the backup, because it may fail, and after it, because it may be the first to notice
-    // the loss.
+
+    // Accept the loss both before the backup, which may fail, and after it, because this backup may
+    // be the first to detect the loss.
     let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full.clone() });
     let accepts_now = accept && named(&full).and_then(volumes::held).is_some();
     let mut writes = Vec::from_iter(accepts_now.then(acceptance));
@@ -91,6 +96,8 @@ pub async fn make(
             .out
             .say(format!("the loss is accepted: the older backups of {full} expire as usual"));
     }
+
+    // Wait until no backup is due. Give up if the source or the target node is down.
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);
     let mut told = false;
@@ -130,6 +137,7 @@ pub async fn make(
             volumes::show_progress(&meter, status, "copying", &[&full]);
             continue;
         }
+
         // The backup may have finished before this process saw it in progress. In that case
         // `waits_for` is `None`, so use the most recently changed repository. After damage, the
         // backup has gone into a new repository, which has a higher number.
@@ -148,6 +156,7 @@ pub async fn make(
                 .because("the volume or its backups have changed meanwhile")
                 .hint("try again"));
         }
+
         match volume.and_then(volumes::shrunk) {
             _ if accept => {
                 session.client.write(acceptance()).await.map_err(|e| e.failure(what))?;
@@ -155,6 +164,7 @@ pub async fn make(
             Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}")),
             None => {}
         }
+
         let own = if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, done)) {
             "; that is its own node, so this backup does not survive the disk"
         } else if done.unverified_ms > 0 {
@@ -188,8 +198,9 @@ impl RestoreTarget<'_> {
     }
 }
 
-/// Chooses the backup to restore. The flag says that it must be this one; otherwise the cluster
-/// goes back from it to a sound one. `at_ms` and `snapshot` are as in [`RestoreTarget`].
+/// Chooses the backup to restore. The returned flag is true if exactly this backup is required;
+/// otherwise the cluster may fall back to an older, undamaged one. `at_ms` and `snapshot` are as in
+/// [`RestoreTarget`].
 pub fn choose<'a>(
     volume: &'a v1::Volume,
     status: &v1::Status,
@@ -207,6 +218,7 @@ pub fn choose<'a>(
             .because(why)
             .hint(format!("`disco volume copies {}` lists them", volume.name))
     };
+
     if let Some(id) = snapshot.filter(|id| *id != LATEST) {
         let mut fitting = all.into_iter().filter(|backup| backup.has_id(id));
         return match (fitting.next(), fitting.next()) {
@@ -227,6 +239,8 @@ pub fn choose<'a>(
             .map(|backup| (backup, true))
             .ok_or_else(|| lacks(why));
     }
+
+    // Otherwise take the newest backup, preferring reachable backups of the current data.
     let is_reachable =
         |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
     let newest = all
@@ -252,7 +266,7 @@ pub fn choose<'a>(
     Ok((newest, false))
 }
 
-/// The services of the volume whose task has ended with an error, and stays ended.
+/// Returns the volume's services whose task has exited with an error and has not restarted.
 fn failed_jobs<'a>(
     volume: &'a v1::Volume,
     status: &'a v1::Status,
@@ -289,6 +303,7 @@ pub async fn restore(
     let volume = &unlisted::include(&mut session, status, volume, target.snapshot, &what).await?;
     let (backup, is_chosen) = choose(volume, status, (target.at_ms, target.snapshot), &what)?;
     let backups = backup.place;
+
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
         None if volume.name.starts_with('/') => {
@@ -300,6 +315,7 @@ pub async fn restore(
         }
         None => volume.name.clone(),
     };
+
     let node = match target.to {
         Some(to) => node_named(status, to)?,
         None => {
@@ -321,6 +337,7 @@ pub async fn restore(
             node_named(status, nodes.find(|id| is_alive(id)).unwrap_or(&volume.node))?
         }
     };
+
     let old = age(now_ms(), backup.at_ms);
     if let Some(warning) = volumes::doubt(volume)
         && !is_chosen
@@ -333,6 +350,7 @@ pub async fn restore(
             "warning: volume {name} will have no mirror: {why}; `--to` chooses another node"
         ));
     }
+
     if name == volume.name && !volume.node.is_empty() {
         let lost = format!(
             "Later writes to {name} are not in the backup; they stay on {}",
@@ -348,14 +366,15 @@ pub async fn restore(
             return Err(Failure::negative("nothing was changed"));
         }
     }
+
     let (reply, words) =
         fill(&mut session, status, volume, (backup, is_chosen), &name, node, false).await?;
     super::users::until_used(&mut session, &name, &words).await?;
     session.changed(&reply, words)
 }
 
-/// Has the node make the volume `name` from a backup that `choose` has returned, and waits for the
-/// data. Returns what to print.
+/// Restores a backup from `choose` into the volume `name` on `node`, and waits for the data.
+/// Returns the reply and the message to print.
 pub(super) async fn fill(
     session: &mut ClusterSession,
     status: &v1::Status,
@@ -379,6 +398,7 @@ pub(super) async fn fill(
         snapshot: unlisted::id_of(&backup, status),
         is_failover,
     };
+
     let reply = session
         .client
         .write(Op::VolumeFromCopy(request))
@@ -391,6 +411,7 @@ pub(super) async fn fill(
         volume.name,
         keeper_of(backups, status)
     ));
+
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     let repository = backups.repository;
@@ -405,6 +426,7 @@ pub(super) async fn fill(
             volumes::show_progress(&meter, status, "restoring", &[name]);
             continue;
         }
+
         let now = status
             .volumes
             .iter()
@@ -414,6 +436,7 @@ pub(super) async fn fill(
         let source = now.copies.iter().find(|backups| backups.repository == repository);
         let why = source.map(|backups| backups.problem.as_str()).filter(|why| !why.is_empty());
         let is_damaged = source.is_some_and(|backups| backups.damaged);
+
         // Volume numbers only increase, so the restored volume has a higher number than the volume
         // that it replaces.
         if let Some(new) = status
@@ -456,7 +479,8 @@ pub(super) async fn fill(
             );
             return Ok((reply, words));
         }
-        // The last attempt may have been with another repository.
+
+        // The restore has failed. Its last attempt may have used another repository.
         let failed = now
             .copies
             .iter()

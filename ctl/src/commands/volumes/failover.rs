@@ -24,7 +24,8 @@ const WAYS_OUT: &str = "bring the node back, or mend the cause and repeat this c
                         volume rm NAME` lets it begin empty, and `disco status` has the steps for \
                         a mirror";
 
-/// Restores what is still on the node, so an interrupted command can be repeated.
+/// `disco node restore`: restores a lost node's volumes from their backups on other nodes. It
+/// handles only the volumes still assigned to that node, so an interrupted command can be repeated.
 pub(in crate::commands) async fn restore(
     mut session: ClusterSession,
     status: &v1::Status,
@@ -38,6 +39,8 @@ pub(in crate::commands) async fn restore(
             .because(format!("it is {}", node.state))
             .hint(format!("`disco node drain {name} --volumes` moves them with every write")));
     }
+
+    // Choose a backup and a target node for each volume, from the leader's forecast.
     let forecasts = session.client.losses(Some(node)).await.map_err(|error| {
         error.failure(what.as_str()).hint("`disco volume restore NAME` restores a single volume")
     })?;
@@ -62,6 +65,7 @@ pub(in crate::commands) async fn restore(
     if restores.is_empty() && !obstacles.is_empty() {
         return Err(Failure::negative(what).because(obstacles.join("; ")).hint(WAYS_OUT));
     }
+
     for (volume, (backup, is_chosen), target) in &restores {
         let old = age(now_ms(), backup.at_ms);
         session
@@ -82,6 +86,7 @@ pub(in crate::commands) async fn restore(
     if !restores.is_empty() && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
     }
+
     let mut reply = v1::WriteReply::default();
     let mut begun: BTreeSet<&String> = BTreeSet::new();
     let mut failed: BTreeSet<&String> = BTreeSet::new();
@@ -110,6 +115,7 @@ pub(in crate::commands) async fn restore(
             }
         }
     }
+
     if !obstacles.is_empty() {
         return Err(Failure::negative(format!("not all volumes of node `{name}` are restored"))
             .because(obstacles.join("; "))
@@ -135,7 +141,8 @@ pub(in crate::commands) async fn restore(
     session.changed(&reply, done)
 }
 
-/// Services with other ties to the lost node fail the command, but only once the rest runs.
+/// Waits for the services that can run without the lost node. Then fails if any other service still
+/// needs something on that node.
 async fn until_untied_run(
     session: &mut ClusterSession,
     before: &v1::Status,
@@ -178,7 +185,8 @@ fn versions_of(status: &v1::Status, names: &[String]) -> Vec<u64> {
     services.map(|service| service.version).collect()
 }
 
-/// No backup fills a bind mount, so a service may have started on another node's files.
+/// Fails if one of these services has a split or incomplete bind mount. A failover does not restore
+/// bind mounts, so the service may have started on another node's files.
 async fn check_folders(session: &mut ClusterSession, services: &[String]) -> Result<(), Failure> {
     let status =
         fresh_status(&mut session.client).await.map_err(|e| e.failure("cannot look at them"))?;

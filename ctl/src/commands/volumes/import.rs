@@ -44,7 +44,8 @@ const DOCKER: &str = "docker:";
 /// zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
 
-/// If `replace` is true, the new volume replaces an existing volume with the same name.
+/// Imports `from` into a new volume. With `replace`, that volume replaces an existing one with the
+/// same name.
 pub async fn run(
     mut session: ClusterSession,
     name: &str,
@@ -55,6 +56,7 @@ pub async fn run(
     let what = format!("cannot import {from} into volume `{name}`");
     let typed = name;
     let name = session.project()?.full_name(name);
+
     if let Some(writer) = writer_of(from) {
         session.out.say(plain(&format!(
             "warning: {writer} writes to {from}, so the copy may be damaged; stop that, and run \
@@ -67,12 +69,14 @@ pub async fn run(
              some, name the volume's folder as the source, which `docker volume inspect` shows",
         );
     }
+
     let packer = match from.strip_prefix(DOCKER) {
         Some(volume) => Packer::of_docker(volume),
         None if from == "-" => Packer::start(Command::new("cat"), Stdio::inherit(), None),
         None => Packer::of_folder(Path::new(from)),
     };
     let packer = packer.map_err(|why| Failure::error(what.as_str()).because(why))?;
+
     let (work, hint) = match replace {
         true => ("replace", "the volume changes only when all data has arrived; try again"),
         false => ("fill", "no partial volume was kept; run the import again"),
@@ -87,6 +91,8 @@ pub async fn run(
     let (pieces, sent) = async_channel::bounded(AHEAD);
     let mut replies =
         session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
+
+    // Start sending when the node is ready, and show progress until it reports the result.
     let meter = ProgressBar::default();
     let done = Arc::new(AtomicU64::new(0));
     let mut packer = Some((packer, pieces));
@@ -129,6 +135,7 @@ pub async fn run(
         }
     };
     drop((meter, replies));
+
     let words = format!("volume {name} has {} now", volumes::amount(&data));
     if replace {
         super::users::until_used(&mut session, &name, &words).await?;
@@ -138,6 +145,7 @@ pub async fn run(
              would begin empty, and `disco volume rename` gives this one such a name"
         ));
     }
+
     if session.out.json {
         let document = serde_json::json!({ "name": name, "path": data.path, "bytes": data.bytes, "files": data.files });
         session.out.document(&document)?;

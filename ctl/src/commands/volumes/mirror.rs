@@ -1,4 +1,4 @@
-//! `disco volume promote`: a person chooses which node of a mirrored volume goes on.
+//! `disco volume promote`: chooses which replica of a mirrored volume becomes the primary.
 
 use super::{backup::node_named, users::until_used};
 use crate::{
@@ -33,6 +33,8 @@ pub(super) async fn promote(
             .because(format!("{} writes to it", name_of(&volume.node, &status.nodes)))
             .hint(format!("`disco volume move {name} NODE` moves it without a loss")));
     }
+
+    // Tell the user which writes may be lost, and ask.
     let is_writer = node.id == volume.node;
     let lost = match mirror.behind_since_ms {
         _ if is_writer => "Writes that only its mirror has".to_owned(),
@@ -57,6 +59,7 @@ pub(super) async fn promote(
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
     }
+
     let op = Op::VolumePromote(v1::VolumeMove { name: volume.name.clone(), node: node.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
     let words = format!("volume {} goes on with its data on {}", volume.name, node.name);

@@ -36,6 +36,7 @@ pub(in crate::commands) async fn run(
     let before =
         &ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
     check(&mut session, before, node, to).await.map_err(|failure| failure.inside(what.as_str()))?;
+
     let moved: Vec<&str> =
         volumes::on(before, &node.id).map(|volume| volume.name.as_str()).collect();
     let question = format!(
@@ -45,9 +46,12 @@ pub(in crate::commands) async fn run(
     if !moved.is_empty() && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was moved"));
     }
+
     warn_of_stopped(session.out, before, node);
     let reply = move_services(&mut session, node, to).await?;
     move_backups(&mut session, node).await?;
+
+    // Warn about data that stays on the node, and about backups that now share their volume's disk.
     let status = status_of(&mut session).await?;
     // What a move has left behind is outdated, but not what a restore has set aside.
     let is_left = |old: &&v1::Volume| {
@@ -67,6 +71,8 @@ pub(in crate::commands) async fn run(
             volume.name
         ));
     }
+
+    // Wait for the services, and confirm with a dry run that the node can be removed.
     until_moved_run(&mut session, before, node).await?;
     let removal = Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let what = format!("node {name} is drained, but cannot be removed yet");
@@ -118,7 +124,7 @@ pub(in crate::commands) async fn until_moved_run(
     })
 }
 
-/// Refuses before anything has moved.
+/// Checks that everything on the node can move, so that a refusal comes before the first move.
 pub(in crate::commands) async fn check(
     session: &mut ClusterSession,
     status: &v1::Status,
@@ -198,7 +204,8 @@ async fn status_of(session: &mut ClusterSession) -> Result<v1::Status, Failure> 
     session.client.status(false).await.map_err(|e| e.failure("cannot look at the volumes"))
 }
 
-/// Only the cluster knows where a service or the data fits, so this tries one node after the other.
+/// Runs `attempt` on one node after another until it succeeds. Only the cluster knows where a
+/// service or its data fits.
 async fn try_each(
     out: Out,
     nodes: &[&v1::Node],
@@ -219,7 +226,8 @@ async fn try_each(
     Err(Failure::negative("no other node is ready").hint("add a node, and try again"))
 }
 
-/// Volumes that a service uses together move together, so this looks again after each.
+/// Moves all volumes off the node. It rereads the status after each move, because a service's
+/// volumes move together.
 async fn move_volumes(
     session: &mut ClusterSession,
     from: &v1::Node,
@@ -254,7 +262,7 @@ async fn move_volumes(
     }
 }
 
-/// Gives each mirror on this node to another one, and waits until that is in step.
+/// Moves each mirror on this node to another node, and waits until the new mirror is in sync.
 async fn move_mirrors(session: &mut ClusterSession, from: &v1::Node) -> Result<(), Failure> {
     loop {
         let status = status_of(session).await?;

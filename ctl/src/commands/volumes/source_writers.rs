@@ -11,7 +11,7 @@ use std::{
 /// The link of a descriptor has this bit if the file is open for writing (proc_pid_fd(5)).
 const WRITES: u32 = 0o200;
 
-/// Like `postgres (process 12)`.
+/// Returns a process that has a file under `folder` open for writing, like `postgres (process 12)`.
 pub fn find(folder: &Path) -> Option<String> {
     let mut written = BTreeMap::new();
     for process in entries(Path::new("/proc")) {

@@ -1,4 +1,5 @@
-//! Refuses to empty a node while a service is tied to it. The core finds the ties.
+//! Refuses to empty a node while a service is tied to it, that is, needs something that other nodes
+//! lack. The cluster reports these ties in its status.
 
 use crate::{
     cluster::client::{CallError, Client},
@@ -16,7 +17,7 @@ pub async fn fresh_status(client: &mut Client) -> Result<v1::Status, CallError> 
     client.status(false).await
 }
 
-/// Refuses a move before its question.
+/// Checks that the volume can move, before the user is asked to confirm.
 pub async fn check_move(
     client: &mut Client,
     status: &v1::Status,
@@ -36,7 +37,8 @@ pub async fn check_move(
     folders.check(client).await.map_err(|failure| failure.inside(what))
 }
 
-/// `to`: the node that is to get the volumes, if a person has chosen one.
+/// Checks that the node's services can run elsewhere. `to` is the target for the volumes, if the
+/// user has chosen one.
 ///
 /// # Errors
 /// A service of `node` could not run elsewhere.
@@ -54,6 +56,8 @@ pub fn check_can_leave(
         ))
         .hint("it can after `disco upgrade`"));
     }
+
+    // Each tie narrows down the nodes that could take the service. At least one must remain.
     for service in &status.services {
         let has_volume =
             volumes::on(status, &node.id).any(|volume| volume.used_by.contains(&service.name));

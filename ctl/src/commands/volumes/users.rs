@@ -8,7 +8,8 @@ use crate::{
 use disco_model::problem::Problem;
 use proto::{states::Roll, v1};
 
-/// `done` says what has happened to the volume with this full name.
+/// Waits until the services that use the volume run. `name` is the volume's full name, and `done`
+/// describes the completed operation for error messages.
 ///
 /// # Errors
 /// One of its services does not run.
@@ -22,6 +23,7 @@ pub(super) async fn until_used(
     let Some(volume) = status.volumes.iter().find(|volume| volume.name == name) else {
         return Ok(());
     };
+
     let mut awaited = Vec::new();
     for service in &volume.used_by {
         match next_restore(&status, volume, service) {
@@ -31,6 +33,7 @@ pub(super) async fn until_used(
             None => awaited.push(service.clone()),
         }
     }
+
     // Services that share another volume with these have moved along.
     let along = status.volumes.iter().filter(|other| {
         other.node == volume.node && other.used_by.iter().any(|user| awaited.contains(user))
@@ -41,6 +44,7 @@ pub(super) async fn until_used(
             awaited.push(service.clone());
         }
     }
+
     until_running(session, &status, awaited).await.map_err(|failure| failure.inside(what))?;
     if volume.mirror.is_some()
         && let Ok(status) = session.client.status(false).await
@@ -50,7 +54,8 @@ pub(super) async fn until_used(
     Ok(())
 }
 
-/// An update that had stopped before says nothing about the move or the restore, and never ends.
+/// Waits until these services run. A service whose update had already stopped only gets a warning:
+/// that update never finishes, and says nothing about the move or restore.
 pub(super) async fn until_running(
     session: &mut ClusterSession,
     status: &v1::Status,
@@ -70,7 +75,7 @@ pub(super) async fn until_running(
     rolled.await.map(drop)
 }
 
-/// A service's volumes are restored one by one, so it cannot run before the last one.
+/// Returns another volume that must be restored before the service `user` can run.
 fn next_restore(status: &v1::Status, volume: &v1::Volume, user: &String) -> Option<String> {
     let apart = status.volumes.iter().find(|other| {
         other.node != volume.node && other.disk.is_none() && other.used_by.contains(user)

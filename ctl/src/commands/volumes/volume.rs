@@ -195,6 +195,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
     if volume.copies.is_empty() {
         return Err(Failure::negative(what).because("it has no backups"));
     }
+
     let mut found = Vec::new();
     for backups in &volume.copies {
         let ask = v1::VolumeAsk {
@@ -217,6 +218,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
             Err(status) => return Err(Failure::negative(what).because_of(&status)),
         }
     }
+
     if saved {
         let op =
             write_request::Op::VolumePasswordSaved(v1::VolumeAccept { name: volume.name.clone() });
@@ -226,6 +228,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
             .await
             .map_err(|e| e.failure("cannot note that the password is saved"))?;
     }
+
     if session.out.json {
         let one = |(backups, password): &(&v1::VolumeCopies, String)| {
             let [node, bucket, folder] = [&backups.node, &backups.bucket, &backups.folder]
@@ -280,6 +283,8 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let what = format!("cannot remove volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
+
+    // If no current volume has the name, it may be a former name, or that of a volume in the trash.
     let Some(volume) = find(&status.volumes, &project, name) else {
         let full = project.volume_name(name);
         if let Some(renamed) =
@@ -311,6 +316,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         };
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
+
     // The cluster never deletes a bind-mounted folder.
     let stays = volume.name.starts_with('/');
     // After `disco restore`, a volume has no data until it is filled from a backup. Until then, the
@@ -323,6 +329,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         (false, false) if volume.kept_ms > 0 => "No node has its data",
         (false, false) => "The cluster forgets its backups, and no command brings it back",
     };
+
     if !ask(
         session.out,
         yes,
@@ -336,6 +343,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     {
         return Err(Failure::negative("nothing was removed"));
     }
+
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
     let back = if stays || !has_data {
         String::new()
@@ -378,6 +386,7 @@ async fn restore(
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
+
     // The status recommends this command for a volume on a lost node, and means its backup.
     let needs_its_backup = |volume: &v1::Volume| {
         let is_lost =
@@ -397,6 +406,7 @@ async fn restore(
         let copied = with_backups(&status, &project, name)?;
         return backup::restore(session, copied, &status, target).await;
     };
+
     let yes = target.yes;
     let present = status.volumes.iter().find(|present| present.name == volume.name);
     if let Some(present) = present {
@@ -408,6 +418,7 @@ async fn restore(
             return Err(Failure::negative("nothing was changed"));
         }
     }
+
     let op = write_request::Op::VolumeRestore(v1::VolumeRestore {
         number: volume.number,
         replace: present.is_some(),
@@ -441,6 +452,7 @@ async fn refill(
             .because("this folder is a repository of restic")
             .hint(hint));
     }
+
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let present = find(&status.volumes, &session.project()?, name);
     if let Some(present) = present {
@@ -454,6 +466,8 @@ async fn refill(
             return Err(Failure::negative("nothing was changed"));
         }
     }
+
+    // By default, keep the volume on its current node if that node is up.
     let own = present
         .map(|volume| volume.node.as_str())
         .filter(|id| status.nodes.iter().any(|node| node.id == *id && backup::is_alive(node)));
@@ -471,6 +485,7 @@ async fn rename(
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
     let other = find(&status.volumes, &project, to).filter(|other| other.number != volume.number);
+
     let waits = (!volume.used_by.is_empty())
         .then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
     let replaces = other.map(|other| {
@@ -487,6 +502,7 @@ async fn rename(
     {
         return Err(Failure::negative("nothing was changed"));
     }
+
     let rename = v1::VolumeRename {
         name: volume.name.clone(),
         to: project.volume_name(to),
@@ -497,6 +513,7 @@ async fn rename(
         .write(write_request::Op::VolumeRename(rename))
         .await
         .map_err(|e| e.failure(what))?;
+
     let aside = other.map(|other| {
         format!("the data that had this name is {} for 7 days", screen::numbered(other))
     });
@@ -505,12 +522,13 @@ async fn rename(
     session.changed(&reply, words.join("; "))
 }
 
-/// Deletes repositories before `keep` is over.
+/// `disco volume forget`: deletes backup repositories before their `keep` period has expired.
 async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot delete backups of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    // A new backup shows that what stays is sound. It may fail for lack of the room that this
-    // command is to make.
+
+    // Make a new backup first, to verify the repository that will remain. A failure is tolerated,
+    // because the cause may be the full disk that this command is meant to fix.
     let has_older = find(&status.volumes, &session.project()?, name)
         .is_some_and(|volume| volume.copies.len() > 1);
     let failure =
@@ -518,6 +536,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let doubt = failure
         .map(|why| format!("The backups that stay could NOT be checked ({}). ", why.in_one_line()))
         .unwrap_or_default();
+
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_backups(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
@@ -534,6 +553,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .copies
         .iter()
         .filter(|backups| !backups.damaged && !backups.of_other_data && is_safe(backups));
+
     // Only what is older than a sound backup goes. If the volume has lost data, that must be the
     // backup that still has it.
     let is_held = screen::held(volume).is_some();
@@ -551,6 +571,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
             .because("it has no repository before that of its newest sound backup")
             .hint(hint));
     };
+
     let which = match is_removed {
         true => format!("ALL backups of the removed volume {}", volume.name),
         false => {
@@ -564,6 +585,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     if !ask(session.out, yes, &format!("{doubt}Delete {which}? Nothing brings them back.")).await? {
         return Err(Failure::negative("nothing was deleted"));
     }
+
     let deletions = old.iter().map(|backups| {
         write_request::Op::VolumeDelete(v1::VolumeDelete { number: backups.repository })
     });
@@ -603,7 +625,8 @@ async fn relocate(
     session.changed(&reply, words)
 }
 
-/// Waits until the volume with this full name is on the node. Returns what to print.
+/// Moves the volume with this full name to a node, and waits until it has arrived. Returns the
+/// reply and the message to print.
 pub(in crate::commands) async fn move_to(
     session: &mut ClusterSession,
     name: &str,
@@ -613,11 +636,13 @@ pub(in crate::commands) async fn move_to(
     let op =
         write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);
     let is_coming = |one: &v1::Volume| one.name == name && one.node != to.id && has_mirror(one);
     mirrors::until_in_step(&mut session.client, is_coming, |words| progress.line(words)).await?;
     let in_step_at = Instant::now();
+
     let mut told = String::new();
     let meter = ProgressBar::default().unless(session.out.json);
     loop {
@@ -631,6 +656,7 @@ pub(in crate::commands) async fn move_to(
             .iter()
             .find(|volume| volume.name == *name)
             .ok_or_else(|| unknown(status, name))?;
+
         if volume.node == to.id && screen::is_usable(volume) {
             return Ok((reply, format!("volume {name} is on {}", to.name)));
         }
@@ -639,6 +665,7 @@ pub(in crate::commands) async fn move_to(
                 .because(screen::why_not_moved(status, name))
                 .hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
+
         // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says
         // how.
         let is_stuck = has_mirror(volume) && in_step_at.elapsed() > mirrors::STILL_MAX;
@@ -648,6 +675,7 @@ pub(in crate::commands) async fn move_to(
                 .because(problem)
                 .hint("the cluster continues the move"));
         }
+
         let step = screen::moves(volume, status);
         if std::mem::replace(&mut told, step.clone()) != step {
             progress.line(format!("{name} {step}"));
