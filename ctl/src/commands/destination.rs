@@ -1,4 +1,5 @@
-//! Makes plain which cluster a command goes to: a folder's server, or this machine with `--local`.
+//! Checks and announces which cluster a command acts on: the folder's server, or this machine with
+//! `--local`.
 
 use crate::{
     args::{
@@ -23,7 +24,7 @@ use crate::{
 };
 use std::{io::IsTerminal as _, path::PathBuf};
 
-/// Follows `--local`.
+/// Checks that `--local` is valid for this command, and makes hints suggest local commands.
 ///
 /// # Errors
 /// The command has `--local`, and would still concern another cluster.
@@ -51,7 +52,7 @@ pub fn choose(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
     Err(Failure::error("--local does not fit this command").hint(way))
 }
 
-/// What a command without a plan means for the record of the files that a local run writes.
+/// How a command that makes no plan affects the record of the files that a `--local` run writes.
 pub enum LocalRunStep {
     Resumes(PathBuf),
     Ends(PathBuf),
@@ -92,6 +93,8 @@ impl LocalRunStep {
     }
 }
 
+/// Prevents a command that was meant for another project from changing the folder's own project.
+///
 /// # Errors
 /// The person has named another project, but the command would hit the folder's own.
 pub fn check_environment(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
@@ -150,7 +153,8 @@ pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
     out.say(plain(&line));
 }
 
-/// A command that is not listed counts as a change.
+/// Whether the command may change the cluster. Any command that is not listed here counts as one
+/// that does.
 fn may_change(command: &Command) -> bool {
     use Command::*;
     match command {

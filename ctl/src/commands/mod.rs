@@ -30,20 +30,26 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     let Invocation { mut global, mut command } = invocation;
     let out = Out::new(global.json);
     let out = if global.no_color { Out { paint: Paint::off(), ..out } } else { out };
+
+    // Find the project, and complete the flags from the environment.
     projects::everyday::search::find_project(&mut global, &mut command, out)?;
     let is_status = matches!(command, Command::Status { watch: false, .. });
     if !global.json && !global.verbose && (is_everyday(&command) || is_status) {
         compact::turn_on();
     }
     projects::everyday::complete_flags(&mut global, &command);
+
+    // Make sure that the command reaches the cluster that the user means.
     projects::everyday::search::check_user(&global, &command)?;
     destination::choose(&global, &command)?;
     destination::check_environment(&global, &command)?;
     destination::announce(&global, &command, out);
+
     let session = || ClusterSession::open(&global, out, spawner);
     if let Some(done) = projects::everyday::before_first_up(&global, out, &command)? {
         return Ok(done);
     }
+
     let local_run = destination::LocalRunStep::of(&global, &command);
     local_run.before()?;
     let exit = match command {
@@ -187,11 +193,12 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             cluster::events::run(session()?, all, follow, stale).await
         }
     }?;
+
     local_run.after().map(|()| exit)
 }
 
-/// Whether the command is about the services of one folder. The others are about the machinery, or
-/// about several projects.
+/// Whether the command works on the services of one folder, as opposed to the cluster itself or
+/// several projects.
 fn is_everyday(command: &Command) -> bool {
     use Command::*;
     matches!(command, Up(_) | Plan | Apply { .. } | Build(_) | Pull { .. } | Run(_) | Everyday(_))

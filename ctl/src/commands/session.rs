@@ -27,6 +27,8 @@ pub struct ClusterSession {
 }
 
 impl ClusterSession {
+    /// Opens a session with the cluster that the global flags select.
+    ///
     /// # Errors
     /// The folder does not exist, or has no cluster.
     pub fn open(
@@ -47,7 +49,8 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
-    /// See [`variables::modules`].
+    /// Reads the folder's modules, using the variables stored in the cluster. See
+    /// [`variables::modules`].
     pub async fn modules(&mut self) -> Result<Modules, Failure> {
         // A fault in cluster.js gets the better message from reading all of it.
         let project = self
@@ -69,7 +72,7 @@ impl ClusterSession {
         }
     }
 
-    /// From now on, a compact screen calls the project's services as its files do.
+    /// Makes later compact output use the short service names from the project's files.
     pub fn shorten_names(&self, status: &v1::Status) {
         if compact::is_on()
             && let Ok(project) = self.project()
@@ -78,7 +81,8 @@ impl ClusterSession {
         }
     }
 
-    /// False if `--project` names another project than that of the folder's files.
+    /// Whether the command acts on the folder's own project. False if `--project` names another
+    /// one.
     pub fn is_about_folder(&self) -> bool {
         let mut folder = self.context.clone();
         folder.project = None;
@@ -86,25 +90,32 @@ impl ClusterSession {
             || modules::project(&folder) == self.project()
     }
 
-    /// The full name of a service or task. `web` also means the `web` of a Compose file, like
-    /// `blog-web`, or a `container_name` there, unless a service has that name.
+    /// Resolves a service or task name that the user typed to its full name. Unless a service has
+    /// exactly that name, `web` also matches a Compose service such as `blog-web`, or a
+    /// `container_name`.
     ///
     /// # Errors
     /// Several stacks have such a service, or no node answers.
     pub async fn service_name(&mut self, typed: &str) -> Result<String, Failure> {
         let project = self.project()?;
         let declared = self.declared();
+
+        // Strip the number from a task name such as `web.1`.
         let service = typed
             .rsplit_once('.')
             .filter(|(_, number)| number.parse::<u64>().is_ok())
             .map_or(typed, |(service, _)| service);
         let service = if declared.service_of_container(typed).is_some() { typed } else { service };
+
+        // Collect the Compose services that the name could refer to.
         let meant = declared
             .stack_services
             .iter()
             .filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
         let meant = meant.map(|(name, _)| name).chain(declared.service_of_container(service));
         let meant: Vec<&str> = meant.map(String::as_str).collect();
+
+        // Without the project's Compose files, infer the stack from the deployed services.
         let full = project.full_name(service);
         let lacks_files = typed.contains('/') || declared.stack_services.is_empty();
         if lacks_files && !ProjectName::of(&full).is_first() {
@@ -115,12 +126,15 @@ impl ClusterSession {
                 in_only_stack(&status.services, &full).unwrap_or(full) + &typed[service.len()..]
             );
         }
+
         if declared.stack_services.is_empty()
             || typed.contains('/')
             || declared.stack_services.contains_key(service) && meant.is_empty()
         {
             return Ok(project.full_name(typed));
         }
+
+        // An exact match in the cluster takes precedence over a Compose service.
         let status = self
             .client
             .status(true)
@@ -222,8 +236,9 @@ impl ClusterSession {
     }
 }
 
-/// `shop/shop-web` for `shop/web`, in a project whose files are elsewhere. `None`: a service has that
-/// very name, or no stack has it for certain.
+/// Adds the stack's prefix to a service name when the project's files are not available: `shop/web`
+/// becomes `shop/shop-web`. Returns `None` if a service has exactly the given name, or if the stack
+/// cannot be determined.
 fn in_only_stack(services: &[v1::Service], full: &str) -> Option<String> {
     if services.iter().any(|known| known.name == full) {
         return None;

@@ -39,7 +39,8 @@ tar -xf - --no-same-owner --no-same-permissions -C "$new"
 [ -e "$new/$2" ] || exit 1
 mv -fT "$new/$2" "$to""#;
 
-/// `what`: the first line of a failure.
+/// Copies a local file or folder into a task with `tar`. `what` is the first line of an error
+/// message.
 pub(super) async fn upload(
     session: ClusterSession,
     file: &Path,

@@ -124,7 +124,8 @@ pub async fn files_into_task(
     copy(session, (Operand::Listed(files), to), CopyOptions::default(), Shape::Any, &what).await
 }
 
-/// `backup`: `None` for the volume itself.
+/// `disco volume export`: writes a volume to a folder or an archive. With `backup`, it exports that
+/// backup instead.
 pub async fn export(
     session: ClusterSession,
     name: String,
@@ -161,6 +162,7 @@ async fn copy(
         return Err(Failure::error("`-` writes a tar archive, but this is a terminal")
             .hint("add `> FILE.tar`, or `| tar -xO` to see the content"));
     }
+
     let is_archive = matches!(from, Operand::Stream | Operand::Listed(_));
     let action = if is_archive { FilesAction::Extract } else { FilesAction::Write };
     let mut source = remote(&mut session, &from, &options, FilesAction::Read, what).await?;
@@ -173,6 +175,8 @@ async fn copy(
         }
         target.files.keep_owners = true;
     }
+
+    // Open the remote sides. A node of an earlier release needs the fallback that runs `tar`.
     let (_reading, nothing) = async_channel::bounded(1);
     let (pieces, arriving) = async_channel::bounded(AHEAD);
     let mut opened = [None, None];
@@ -186,6 +190,7 @@ async fn copy(
         }
     }
     let [reading, writing] = opened;
+
     let keeps_owners = options.archive && rustix::process::geteuid().is_root();
     if options.archive && !keeps_owners && matches!(to, Operand::Here(_)) {
         session.out.say(
@@ -194,6 +199,8 @@ async fn copy(
         );
     }
     let owners = if keeps_owners { Owners::Kept } else { Owners::Own };
+
+    // Pack and unpack concurrently, with the archive passing through `pieces`.
     let failed = |error: io::Error| Failure::negative(what).because(error.to_string());
     let mut sent = Ok(0);
     let sending = async {
@@ -203,7 +210,9 @@ async fn copy(
             None => smol::unblock(move || send(&from, follows_link, to)).await.map_err(failed),
         };
         sent = done;
-        // Without `End`, the other side does not take a part for the whole.
+
+        // Send `End` only on success, so that the receiver cannot mistake a partial archive for a
+        // complete one.
         if sent.is_err() || pieces.send(Input::End(v1::Done {})).await.is_err() {
             pieces.close();
         }
@@ -220,6 +229,7 @@ async fn copy(
     };
     let placed = ProgressBar::default().during("copying", placing.or(sending)).await;
     pieces.close();
+
     let left_out = sent? + placed?;
     if left_out > 0 {
         session.out.say(format!("warning: sockets and devices are left out ({left_out})"));

@@ -18,7 +18,7 @@ const PRINTED_BYTES: usize = 16 << 10;
 /// The end of the year 9999. A file may have any time.
 const LAST_MS: u64 = 253_402_128_000_000;
 
-/// `backup`: `None` for the volume itself.
+/// Lists the files under `path` in the volume, or in one of its backups if `backup` is given.
 pub async fn run(
     mut session: ClusterSession,
     name: String,
@@ -47,7 +47,8 @@ pub async fn run(
     out.data(text).map(|()| Exit::Done)
 }
 
-/// An entry's path begins with the last name of the path that was asked for.
+/// Returns an entry's path from the top of the volume. The node sends paths that begin with the
+/// last component of `asked`.
 fn whole_path(asked: &str, entry: &str) -> String {
     let below = entry.split('/').skip(1);
     let parts = asked.split('/').chain(below).filter(|part| !matches!(*part, "" | "."));

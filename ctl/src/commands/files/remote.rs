@@ -16,7 +16,7 @@ use disco_model::volumes::files::FilesAction;
 use proto::v1::{self, volume_input::Input, volume_output::Output};
 use tonic::{Code, Streaming};
 
-/// What has the files, by the name that was typed.
+/// The task, volume or backup that holds the files, with the name that the user typed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Holder {
     Task(String),
@@ -35,7 +35,8 @@ pub(super) struct Remote {
 }
 
 impl Remote {
-    /// `what`: the first line of a failure.
+    /// Resolves the task, volume or backup, and prepares the request. `what` is the first line of
+    /// an error message.
     pub(super) async fn find(
         session: &mut ClusterSession,
         (holder, path): (&Holder, &str),
@@ -53,6 +54,7 @@ impl Remote {
             used_by: Vec::new(),
             hint: None,
         };
+
         let name = match holder {
             Holder::Task(task) => {
                 remote.files.task = session.service_name(task).await?;
@@ -60,6 +62,7 @@ impl Remote {
             }
             Holder::Volume(name) | Holder::Backup(name) => &session.volume_name(name).await?,
         };
+
         let status = session.client.status(false).await.map_err(|error| error.failure(what))?;
         let project = session.project()?;
         if let Holder::Backup(_) = holder {
@@ -82,6 +85,7 @@ impl Remote {
             ));
             return Ok(remote);
         }
+
         let volume = volume::find(&status.volumes, &project, name)
             .or_else(|| volume::find_trashed(&status.given_up_volumes, &project, name))
             .ok_or_else(|| volume::unknown(&status, name))?;
@@ -95,6 +99,7 @@ impl Remote {
                 .because("the volume is in the trash")
                 .hint(format!("`disco volume restore {name}` brings it back")));
         }
+
         (remote.ask.name, remote.ask.number) = (volume.name.clone(), volume.number);
         remote.used_by = volume.used_by.clone();
         remote.hint = Some(format!(
@@ -111,8 +116,9 @@ impl Remote {
             || self.used_by.iter().any(|user| user == service)
     }
 
-    /// Returns when the node is ready; `None` if it is too old. Nothing may be in `inputs` before,
-    /// because the request may be repeated. It ends when `inputs` closes.
+    /// Opens the request, and returns once the node is ready. Returns `None` if the node's release
+    /// is too old. `inputs` must be empty until then, because the request may be retried. Closing
+    /// `inputs` closes the request.
     pub(super) async fn open(
         &self,
         session: &mut ClusterSession,
@@ -143,7 +149,7 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// The last one is `Output::LeftOut`.
+    /// Returns the next reply. The last one is `Output::LeftOut`.
     pub(super) async fn next(&mut self) -> Result<Output, Failure> {
         let next = self.stream.message().await;
         self.output_of(next)

@@ -123,6 +123,7 @@ async fn set(
     if desired == InstanceDesired::Terminated && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was terminated"));
     }
+
     let verb = match desired {
         InstanceDesired::Running => "start",
         InstanceDesired::Stopped => "stop",
@@ -137,6 +138,7 @@ async fn set(
         .write(op)
         .await
         .map_err(|e| e.failure(format!("cannot {verb} instance `{id}`")))?;
+
     if session.context.socket.is_none() {
         // Store which instances are stopped: `disco bootstrap` must not start them, even if no node
         // answers at that time.

@@ -1,7 +1,7 @@
 //! `disco instance replace`: replaces machines one by one, with their volumes.
 //!
-//! For each machine the cluster grows by one, the volumes and tasks move, and it shrinks again. The
-//! leader ends a drained machine first.
+//! For each machine the cluster grows by one, the volumes and tasks move, and it shrinks again.
+//! When it shrinks, the leader terminates a drained machine first.
 
 use crate::{
     cluster::{access::logins, node_count},
@@ -42,6 +42,7 @@ pub(in crate::commands) async fn run(
             .because("the cluster launches none")
             .hint("list the new host in hosts.js, and run `disco bootstrap`"));
     }
+
     let status = ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(CANNOT))?;
     let old = chosen(&status, &ids)?;
     for (_, node) in &old {
@@ -50,6 +51,7 @@ pub(in crate::commands) async fn run(
             .await
             .map_err(|e| e.inside(CANNOT))?;
     }
+
     let names: Vec<String> = old.iter().map(|(id, node)| format!("{id} ({})", node.name)).collect();
     let mut question = format!(
         "Replace {} one by one? Services with volumes stop while their data moves.",
@@ -75,6 +77,8 @@ pub(in crate::commands) async fn run(
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was replaced"));
     }
+
+    // For each machine, grow the cluster by one node, and then retire the old one.
     let nodes = status.desired_nodes;
     let mut reply = v1::WriteReply::default();
     for (done, (id, node)) in old.iter().enumerate() {
@@ -136,8 +140,9 @@ fn by_hand(nodes: u32, old: &v1::Node) -> String {
     )
 }
 
-/// The leader ends another machine if this one has data that must stay, or if another node is not
-/// ready. `drained`: that node's id.
+/// Checks that scaling down would terminate `old`. The leader picks another machine if `old` has
+/// data that must stay, or if another node is not ready. `drained` is the id of a node that need
+/// not be ready.
 fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(), Failure> {
     let refuse = |why: String, hint: &str| Err(Failure::negative(CANNOT).because(why).hint(hint));
     if let Some(node) = status
@@ -150,6 +155,7 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
             "all nodes must be ready; see `disco status`",
         );
     }
+
     let is_here = |volume: &&v1::Volume| {
         volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
     };
@@ -178,7 +184,8 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
     }
 }
 
-/// `before`: the status from before the cluster was asked for one more node.
+/// Waits for the new node, moves everything from `old` to it, and scales back down. `before` is the
+/// status from before the cluster was asked to grow.
 async fn replace(
     session: &mut ClusterSession,
     before: &v1::Status,
@@ -198,7 +205,8 @@ async fn replace(
         .find(is_new)
         .ok_or_else(|| Failure::negative("the cluster has launched no machine"))?
         .clone();
-    // Only the new machine shows which folders its image has.
+
+    // Check again now that the new machine's folders are known. On a refusal, remove that machine.
     if let Err(refusal) = retire::check(session, &status, old, Some(&new)).await {
         let drain = v1::NodeDrain { node: new.id.clone(), drain: true };
         session.client.write(Op::NodeDrain(drain)).await.map_err(|e| e.failure(CANNOT))?;
@@ -206,6 +214,7 @@ async fn replace(
         until_ready(session, nodes).await?;
         return Err(refusal.because(by_hand(nodes, old)));
     }
+
     retire::move_services(session, old, Some(&new)).await?;
     // A service that was down before does not keep the machine.
     status.services.retain(|service| service.healthy >= service.desired);
@@ -213,6 +222,9 @@ async fn replace(
     if let Err(failure) = retire::move_backups(session, old).await {
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
+
+    // Make a new backup elsewhere for each volume with backups on the old node, or only on its own
+    // disk.
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let has_backups = |volume: &&v1::Volume| {
         volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
@@ -227,6 +239,8 @@ async fn replace(
         let name = session.project()?.short_name(&volume.name).into_owned();
         progress.line(backup::make(session, &name, Some(&keeper.name), false).await?.1);
     }
+
+    // Scale back down, which terminates the drained machine.
     check_can_end(
         &session.client.status(false).await.map_err(|e| e.failure(CANNOT))?,
         old,
@@ -241,6 +255,7 @@ async fn replace(
     if status.nodes.iter().any(|node| node.id == old.id && !node.is(NodeState::Left)) {
         return Err(Failure::negative(format!("node {} is still in the cluster", old.name)));
     }
+
     progress.line(format!("node {} has replaced {}", new.name, old.name));
     if let Some(warning) = logins::removal_warning(&mut session.client, &session.context, old).await
     {

@@ -58,6 +58,7 @@ pub async fn run(
     if !is_task {
         find(&status.services, &task)?;
     }
+
     let listener = listen(port, local).map_err(|failure| failure.inside(&cannot))?;
     let address = listener
         .get_ref()
@@ -70,6 +71,7 @@ pub async fn run(
         task,
         port,
     });
+
     // Find out now whether the port answers, instead of failing later when the first local program
     // connects.
     forward.open().await.map_err(|failure| failure.inside(&cannot))?;
@@ -81,6 +83,7 @@ pub async fn run(
             plain(&forward.task)
         ));
     }
+
     let carry = |socket: Async<TcpStream>| {
         let forward = forward.clone();
         async move {
@@ -132,6 +135,7 @@ impl Forward {
 
     async fn carry(&self, mut socket: &Async<TcpStream>) -> Result<(), Failure> {
         let (to, mut from) = self.open().await?;
+
         let mut reader = socket;
         let send = async {
             let mut data = vec![0; PIECE];
@@ -146,6 +150,7 @@ impl Forward {
             // The local program has aborted the connection.
             to.close();
         };
+
         let lost =
             |status| Failure::negative("lost the connection to the task").because_of(&status);
         // Returns whether the task may still read.
@@ -172,6 +177,7 @@ impl Forward {
                 }
             }
         };
+
         if zip(send, receive).await.1? {
             // Dropping the reply would cancel the call, with the data that is still on its way.
             to.close();

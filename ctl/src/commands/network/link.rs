@@ -67,6 +67,7 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
         name,
         &target,
     );
+
     if found.is_empty() {
         status.map_err(|error| error.failure("cannot ask for the services"))?;
         let service = plain(&service);
@@ -77,6 +78,7 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
             "declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`"
         )));
     }
+
     if session.out.json {
         session.out.document(&found.iter().map(|(node, link)| to_json(node, link)).collect())?;
     } else {
@@ -84,14 +86,15 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
             found.iter().map(|(node, link)| reason(&node.name, link) + "\n").collect::<String>(),
         )?;
     }
+
     let works = found
         .iter()
         .all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
     Ok(if works { Exit::Done } else { Exit::No })
 }
 
-/// What each node of `service` knows about its calls to `target`. If it may not call such a
-/// service, about its calls to the host `name`.
+/// Returns what each node of `service` knows about its connections to `target`. If there is no such
+/// link, it treats `name` as a host name instead.
 fn find<'a>(
     services: &[v1::Service],
     usage: &'a v1::UsageReply,
@@ -119,6 +122,7 @@ fn find<'a>(
             own.memberships.iter().any(|ours| ours.network == theirs.network)
         })
     };
+
     let rows = |target: &str| -> Vec<_> {
         let target = owner(target);
         // A node lists two members of a network only once one has called the other.
@@ -148,6 +152,8 @@ fn find<'a>(
             .filter_map(|node| Some((node, listed(node).or_else(|| unused(node))?)))
             .collect()
     };
+
+    // Try the target itself, then a link with this name, then an alias on a shared network.
     let linked = caller
         .and_then(|(_, own)| own.links.get(name))
         .map(|target| rows(target))
@@ -231,6 +237,7 @@ fn reason(node: &str, link: &v1::LinkUsage) -> String {
             format!("{tasks} tasks of {target} take connections at port {}", ports(link))
         }
     };
+
     let failure = match link.failure.is_empty() {
         true => String::new(),
         false => format!(
@@ -243,6 +250,7 @@ fn reason(node: &str, link: &v1::LinkUsage) -> String {
         .failing_ms
         .map(|ms| format!("\n  each connection of the last {} s has failed", ms.div_ceil(1000)))
         .unwrap_or_default();
+
     format!(
         "{node}: {now}; {} connections so far, {} failed{since}{failure}",
         link.opened + link.failed,

@@ -33,6 +33,8 @@ pub async fn run(
         return Err(refused("a service has this name".into())
             .hint("`disco link -t LINK SERVICE` adds a link to it"));
     }
+
+    // Resolve each link's target. A Docker container gets an external service that represents it.
     let containers = docker::containers(&mut session.client, &status).await?;
     let mut spec = json!({ "image": image });
     let mut outside = BTreeMap::<String, Value>::new();
@@ -68,7 +70,9 @@ pub async fn run(
         });
         spec["links"][&link.name] = target.into();
     }
-    // The leader checks these and finds the image, as for cluster.js.
+
+    // Declare the services through the leader, which checks them and finds the image as for
+    // cluster.js. If one fails, remove those already created.
     let all = outside.iter().map(|(name, spec)| (name.as_str(), spec)).chain([(name, &spec)]);
     let calls: Vec<String> =
         all.map(|(name, spec)| format!("cluster.service({}, {spec})", json!(name))).collect();
@@ -85,6 +89,7 @@ pub async fn run(
             return Err(refused(failure.in_one_line()));
         }
     }
+
     if wait {
         let progress = Progress::new(session.out);
         rollout::until_rolled(&mut session.client, &[project.full_name(name)], |words| {
@@ -92,6 +97,7 @@ pub async fn run(
         })
         .await?;
     }
+
     if session.out.json {
         session
             .out

@@ -36,8 +36,8 @@ pub struct ChangedUpload {
 }
 
 impl ChangedUploads {
-    /// Returns `None` if nothing differs, or if that cannot be found out: the commands that ask
-    /// must also work in a broken folder.
+    /// Compares the service's uploads with the folder. Returns `None` if nothing differs or the
+    /// comparison fails, because the calling commands must also work in a broken folder.
     pub async fn find(session: &mut ClusterSession, service: &str) -> Option<ChangedUploads> {
         let project = session.project().ok()?;
         let context = &session.context;

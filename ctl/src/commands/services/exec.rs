@@ -69,7 +69,7 @@ async fn warn_of_older_files(session: &mut ClusterSession, task: &str) {
     }
 }
 
-/// The program, inside a shell that sets its folder and variables if there are any.
+/// Returns the command line, wrapped in a shell if a working directory or variables must be set.
 fn program(context: &Context, args: &ExecArgs) -> Result<Vec<String>, Failure> {
     const SCRIPT: &str = r#"cd -- "$1" || exit; shift; while [ "$1" != -- ]; do export "$1"; shift; done; shift; exec "$@""#;
     let command =
@@ -89,8 +89,8 @@ fn program(context: &Context, args: &ExecArgs) -> Result<Vec<String>, Failure> {
         .collect())
 }
 
-/// Reads the words of `-e`. A name alone takes its value from the shell or from `.env`, and is left
-/// out if these have none.
+/// Parses the arguments of `-e`. A name without a value takes its value from the shell or `.env`,
+/// and is omitted if neither sets it.
 pub fn variables(context: &Context, words: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let mut all = BTreeMap::new();
     for word in words {
@@ -130,6 +130,7 @@ pub async fn attach(
         Some(user) => Input::StartAs(v1::ExecStartAs { start: Some(start), user }),
         None => Input::Start(start),
     };
+
     let mut outputs = match session.client.exec(start, inputs).await {
         Ok(outputs) => outputs,
         Err(CallError::Refused { code: Code::InvalidArgument, .. }) if has_user => {
@@ -142,13 +143,16 @@ pub async fn attach(
             return Err(or_misspelt(&mut session, &task, failure).await);
         }
     };
+
     let raw = terminal
         .map(|_| RawMode::begin())
         .transpose()
         .map_err(|error| Failure::error("cannot use the terminal").because(error.to_string()))?;
     let _reuse = BlockReuse::begin();
     let typed = input.clone();
-    // This thread cannot be ended while it waits for input. It ends with the process.
+
+    // Forward stdin on a thread. It cannot be cancelled while it waits for input, so it may run
+    // until the process exits.
     let (failed, failure) = async_channel::bounded(1);
     std::thread::spawn(move || {
         send_all(stdin().lock(), &typed).map_err(|error| failed.try_send(error)).is_ok()
@@ -161,6 +165,7 @@ pub async fn attach(
             Err(_) => std::future::pending().await,
         }
     };
+
     let resized = follow_size(input, terminal);
     let printed = async {
         loop {
@@ -181,12 +186,13 @@ pub async fn attach(
             }
         }
     };
+
     let ended = printed.or(resized).or(unreadable).await;
     drop(raw);
     ended
 }
 
-/// Runs a program that reads nothing.
+/// Runs a program in a task with an empty stdin, and prints its output.
 ///
 /// # Errors
 /// It cannot run, or has failed.

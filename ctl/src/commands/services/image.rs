@@ -41,6 +41,7 @@ async fn push(
         .strip_prefix("sha256:")
         .and_then(|digits| digits.get(..12))
         .unwrap_or_default();
+
     if session.out.json {
         let v1::ImagePushed { name, digest, bytes, managers, missing, index } = pushed;
         let document = serde_json::json!({
@@ -49,6 +50,7 @@ async fn push(
         session.out.document(&document)?;
         return Ok(Exit::Done);
     }
+
     let managers = match pushed.managers.len() {
         1 => format!("1 manager: {}", pushed.managers[0]),
         count => format!("{count} managers: {}", pushed.managers.join(", ")),

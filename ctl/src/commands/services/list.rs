@@ -34,6 +34,7 @@ pub async fn run(
     session.remember(&status).await;
     let containers = docker::containers(&mut session.client, &status).await?;
     containers.gaps.iter().for_each(|gap| session.out.say(format!("warning: {}", plain(gap))));
+
     let mut rows = Vec::new();
     for service in &status.services {
         rows.extend(
@@ -52,6 +53,7 @@ pub async fn run(
             .collect();
         rows.push(Row { what, node: &node.name, services });
     }
+
     if let Some(name) = name {
         let full = session.service_name(name).await?;
         rows.retain(|row| {
@@ -67,6 +69,7 @@ pub async fn run(
             .hint("`disco list` shows all"));
         }
     }
+
     if session.out.json {
         session.out.document(&rows.iter().map(|row| row.to_json(&status)).collect())?;
     } else {

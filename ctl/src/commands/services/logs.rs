@@ -67,7 +67,7 @@ fn logs_request(project: &ProjectName, wanted: &LogsArgs, now_ms: u64) -> v1::Lo
     }
 }
 
-/// `disco logs --build`.
+/// `disco logs --build`: prints the logs of the project's deploys from git.
 pub async fn of_deploys(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, Failure> {
     let (project, _) = crate::commands::projects::deploy::command::find(&mut session).await?;
     session.context.project = Some(ProjectName::FIRST.to_string());
@@ -83,6 +83,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
             request.task = session.service_name(task).await?;
         }
     }
+
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     session.shorten_names(&status);
     let unknown =
@@ -94,11 +95,13 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     session.remember(&status).await;
     let idle_nodes =
         if task_is_known && !is_script { idle_nodes(&status, &request) } else { BTreeSet::new() };
+
     let until_ms = wanted.until.map_or(u64::MAX, |until| until.end_ms(request.since_ms, now_ms()));
     if until_ms < request.since_ms {
         session.out.say("warning: --until is before --since, so no line can match");
     }
     request.follow &= until_ms > now_ms();
+
     let mut printer = Printer {
         until_ms,
         has_prefix: !wanted.no_prefix,
@@ -110,6 +113,8 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
         width: 0,
         unwritten: Vec::new(),
     };
+
+    // Each round reads one stream. With `-f`, a broken stream is reopened.
     let mut next_request = request.clone();
     loop {
         let printed = print_all(&mut session, &next_request, &mut printer).await;
@@ -123,6 +128,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
         if request.removed {
             session.out.say(format!("service `{}` was removed", request.service));
         }
+
         match printed {
             Ok(()) if !request.follow && !task_is_known && printer.seen.printed_to.is_empty() => {
                 return Err(nothing_left(&request));
@@ -154,6 +160,8 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
                 async_io::Timer::after(PAUSE).await;
             }
         }
+
+        // Before reconnecting, refresh the nodes and check that the service still exists.
         if let Ok(status) = session.client.status(false).await {
             if !is_script && service::find(&status.services, &request.service).is_err() {
                 // Ask once more, for the lines that had not arrived yet, and for a last line
@@ -197,7 +205,8 @@ fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool,
     Err(Failure::negative(format!("service `{}` has no task `{wanted}`", service.name)).hint(hint))
 }
 
-/// The ids of the nodes that are asked only for the logs of earlier tasks.
+/// Returns the ids of the nodes that have no task of the service, and so can only have logs of
+/// earlier tasks.
 fn idle_nodes(status: &v1::Status, request: &v1::LogsRequest) -> BTreeSet<String> {
     let service = status.services.iter().filter(|service| service.name == request.service);
     let tasks = service.flat_map(|service| &service.tasks);
@@ -252,6 +261,7 @@ enum StreamError {
     Failed(Failure),
 }
 
+/// Opens one log stream, and prints its lines until it closes or `--until` has passed.
 async fn print_all(
     session: &mut ClusterSession,
     request: &v1::LogsRequest,
@@ -265,6 +275,7 @@ async fn print_all(
             StreamError::Failed(e.failure(CANNOT))
         }
     })?;
+
     loop {
         let next = match poll_once(lines.message()).await {
             Some(next) => next,
@@ -281,6 +292,7 @@ async fn print_all(
                 lines.message().or(ends).await
             }
         };
+
         match next {
             Ok(None) => return Ok(()),
             Ok(Some(line)) if line.at_ms >= printer.until_ms && !line.task.is_empty() => {
@@ -350,6 +362,7 @@ impl Printer {
         if self.unwritten.len() >= UNWRITTEN_MAX {
             self.write(session.out).await?;
         }
+
         if line.deleted > 0 {
             self.has_gap = true;
             let task = crate::terminal::text::plain(&line.task);
@@ -358,6 +371,7 @@ impl Printer {
                 line.deleted
             ));
         }
+
         if session.out.json {
             self.unwritten.extend(format!("{}\n", json::log_line(line)).into_bytes());
             return Ok(());
@@ -372,6 +386,7 @@ impl Printer {
                  newest ones"
             ));
         }
+
         let prefix = prefix(line, &self.nodes);
         self.width = self.width.max(prefix.chars().count());
         let mut bytes = if self.times {
@@ -387,6 +402,7 @@ impl Printer {
             );
             bytes.extend_from_slice(b" | ");
         }
+
         let text = line
             .request
             .as_ref()
@@ -402,7 +418,7 @@ impl Printer {
     }
 }
 
-/// `GET /page 200 12ms 512B example.org 203.0.113.7`
+/// Formats a request, for example `GET /page 200 12ms 512B example.org 203.0.113.7`.
 fn request_text(request: &v1::VisitorRequest) -> String {
     let v1::VisitorRequest { method, path, status, took_ms, bytes, host, address, .. } = request;
     let status = if *status == 0 { "left".to_owned() } else { status.to_string() };
@@ -425,7 +441,7 @@ fn painted(paint: Paint, line: &v1::LogLine, text: &str) -> String {
     paint.one_of(number.unwrap_or(0), text)
 }
 
-/// A log must not control the terminal.
+/// Sanitizes a log line, so that its control characters cannot manipulate the terminal.
 fn for_terminal(text: &[u8], paint: Paint) -> Vec<u8> {
     log_text(&String::from_utf8_lossy(text), paint).into_bytes()
 }

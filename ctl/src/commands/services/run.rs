@@ -56,6 +56,8 @@ pub async fn run(
     {
         args.service.clone_from(service);
     }
+
+    // Turn the flags for mounts and ports into overrides of the Compose file.
     let adjustments = &mut global.compose.adjustments;
     adjustments.named.push(args.service.clone());
     adjustments.overrides.extend(
@@ -73,12 +75,14 @@ pub async fn run(
             .overrides
             .push((args.service.clone(), json!({ "ports": args.changes.publish })));
     }
+
     let context = Context::new(&global)?;
     if context.is_for_machine()
         || Modules::outline(&context).is_ok_and(|modules| modules.has_stacks)
     {
         prepare::cluster(&global, out, spawner, Default::default(), args.yes).await?;
     }
+
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let service = session.service_name(&args.service).await?;
     let cannot = format!("cannot run a program with service `{}`", shown(&service));
@@ -87,6 +91,7 @@ pub async fn run(
     if args.changes.detach {
         selection::must_know(&status, "--detach")?;
     }
+
     let project = session.project()?;
     let intent = Intent::new(Command::Run, Caller::detect(args.yes));
     let attempt = async || declared(&mut session, &service, &args, intent).await;
@@ -102,6 +107,7 @@ pub async fn run(
                 .await
         }
     };
+
     let name_of = if args.changes.detach { detached_name } else { single_name };
     let name = name_of(&service, reply.map_err(|e| e.failure(cannot.as_str()))?.index);
     if let Err(failure) = until_started(&mut session, &name, &cannot).await {
@@ -109,6 +115,7 @@ pub async fn run(
         let _ = session.client.write(Op::ServiceRemove(v1::ServiceName { name })).await;
         return Err(failure);
     }
+
     if args.changes.detach {
         if out.json {
             out.document(&json!({ "service": name }))?;
@@ -120,9 +127,9 @@ pub async fn run(
     exec::attach(session, name, args.command, args.terminal, None, &cannot).await
 }
 
-/// Starts what the service depends on, sends what it needs, and returns it as the folder declares
-/// it now. `None`: the cluster's own declaration counts, as for a service of cluster.js without
-/// flags.
+/// Prepares a task from the service's current declaration in the folder: starts its dependencies,
+/// and uploads its images and files. Returns `None` if the deployed declaration should be used
+/// instead, as for a cluster.js service without flags.
 async fn declared(
     session: &mut ClusterSession,
     service: &str,
@@ -145,6 +152,7 @@ async fn declared(
     {
         return Ok(None);
     }
+
     let mut draft = session.draft().await?;
     let needs = draft.modules.needs.get(&name).cloned();
     let edits_file = !args.changes.volumes.is_empty() || !args.changes.publish.is_empty();
@@ -156,7 +164,8 @@ async fn declared(
         return Ok(None);
     }
     let mut others = draft.clone();
-    // An empty script fails at once, and shows what the cluster knows.
+
+    // Probe the cluster's features with a script that fails at once.
     let probe = v1::PlanRequest {
         files: [("cluster.js".into(), "throw 0".into())].into(),
         project: project.name().into(),
@@ -169,12 +178,16 @@ async fn declared(
         ));
         return Ok(None);
     }
+
     draft.choose([name.clone()], false);
     draft.asked_build = args.rebuilds.then(Default::default);
     guards::check_protections(&draft)?;
+
+    // Start the dependencies.
     if let Some(needs) = needs.filter(|needs| !args.no_deps && !needs.after.is_empty()) {
         others.scope.keeps_images = true;
-        // A run that is refused must have started nothing.
+
+        // Check the service itself first, so that a refused run starts nothing.
         Planner::new(session, others.clone(), intent)
             .await?
             .dependencies(session, vec![name])
@@ -182,6 +195,7 @@ async fn declared(
         others.choose(needs.after, true);
         run_dependencies::start(session, others, needs.required, intent.caller).await?;
     }
+
     let settled = Planner::new(session, draft.clone(), intent).await?.settle(session).await?;
     let sent = settled.send(session).await?;
     let plan = sent.plan();
@@ -192,11 +206,14 @@ async fn declared(
             ));
         }
     }
+
+    // Take the service's spec from the plan, and apply the command's flags to it.
     let spec = plan.reply.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
     let mut spec = spec.ok_or_else(|| {
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
+
     let env = exec::variables(&session.context, &args.changes.env)?;
     let renamed = change(&mut spec, args, &env, draft.secrets());
     let compositions = renamed
@@ -213,8 +230,8 @@ async fn declared(
     }))
 }
 
-/// Applies the flags. The secrets get new names, so that the service's own tasks keep their values.
-/// Returns them by their old names.
+/// Applies the command's flags to `spec`. Its secrets get new names, so that the service's own
+/// tasks keep their values. Returns the new secrets, keyed by their old names.
 fn change(
     spec: &mut ServiceSpec,
     RunArgs { changes, command, .. }: &RunArgs,
@@ -231,6 +248,7 @@ fn change(
             values.insert(format!("={name}"), value.clone().into_bytes());
         }
     }
+
     (spec.user, spec.cwd) =
         (changes.user.clone().or(spec.user.take()), changes.workdir.clone().or(spec.cwd.take()));
     if let Some(container) = &mut spec.container {
@@ -244,6 +262,8 @@ fn change(
         spec.command.clone_from(command);
         spec.command_secrets = None;
     }
+
+    // Point the references to these secrets at copies that belong to this run.
     let run = hex::encode(disco_pki::random_bytes::<8>());
     let mut renamed = BTreeMap::new();
     let files = spec.container.iter_mut().flat_map(|container| container.files.values_mut());
@@ -277,10 +297,12 @@ async fn until_started(
     let mut patience = Patience::default();
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
+
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(cannot))?;
         let Some(service) = status.services.iter().find(|service| service.name == name) else {
-            // The cluster would have kept it, had it not started.
+            // A detached run that is already gone must have started, or the cluster would have kept
+            // it.
             if is_detached(name) {
                 return Ok(());
             }
@@ -290,6 +312,7 @@ async fn until_started(
                 told
             }));
         };
+
         let task = service.tasks.iter().find(|task| task.wanted);
         let has_run =
             |task: &v1::Task| is_detached(name) && task.exit_code.or(task.exit_signal).is_some();
@@ -301,6 +324,7 @@ async fn until_started(
         if let Some(cause) = if gives_up { condition.cause() } else { condition.trouble() } {
             return Err(Failure::negative(cannot).because(plain(&cause.message)));
         }
+
         let news = match task {
             Some(v1::Task { fetched: Some(percent), .. }) => {
                 format!("the node fetches the image: {percent} %")

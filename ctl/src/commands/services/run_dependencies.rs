@@ -19,7 +19,7 @@ use crate::{
 use disco_model::projects::plan_line::PlannedChange;
 use proto::v1::project_write::Change;
 
-/// `draft`: narrowed to those services. `required`: the ones that must work.
+/// Starts the services that `draft` selects, and waits for those in `required`.
 pub async fn start(
     session: &mut ClusterSession,
     mut draft: Draft,
@@ -32,10 +32,13 @@ pub async fn start(
     if session.context.remote_cluster().is_none() {
         return apply::run_with(session, draft, intent, options).await.map(drop);
     }
+
+    // On a remote cluster, report how existing services differ, but do not update them.
     let plan = Planner::new(session, draft.clone(), intent).await?.with_files(session).await?;
     for (service, difference) in differences(&plan) {
         session.out.say(format!("{service} stays as it is; the file differs: {difference}"));
     }
+
     let project = session.project()?;
     let status = selection::status(session, &[], false).await?;
     let mut missing = Vec::new();
@@ -47,6 +50,7 @@ pub async fn start(
             Some(_) => {}
         }
     }
+
     let mut addition = None;
     if !missing.is_empty() {
         draft.choose(missing, false);
@@ -59,6 +63,7 @@ pub async fn start(
     if let Some(mut sent) = addition {
         sent.wait(session, &mut options).await?;
     }
+
     let required = required.iter().map(|name| project.full_name(name)).collect();
     let wait = rollout::Wait { unchanged: required, ..Default::default() };
     let progress = Progress::new(session.out);

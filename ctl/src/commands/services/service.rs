@@ -80,7 +80,8 @@ async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result
     Ok(Exit::Done)
 }
 
-/// It is not in the status, which certificates for monitoring may read.
+/// Fetches the service's declaration. The status omits it, because monitoring certificates may read
+/// the status.
 async fn spec(
     session: &mut ClusterSession,
     name: &str,
@@ -130,7 +131,8 @@ async fn restart(mut session: ClusterSession, name: String, wait: bool) -> Resul
     .await
 }
 
-/// `name`: `None` for all services of the project that have an image.
+/// Updates a service to its newest image. Without `name`, updates all of the project's services
+/// that have an image.
 async fn update(
     mut session: ClusterSession,
     name: Option<String>,
@@ -143,6 +145,7 @@ async fn update(
         .await
         .map_err(|e| e.failure("cannot look for newer images"))?;
     session.remember(&status).await;
+
     let names = match name {
         Some(name) => {
             let service = find(&status.services, &session.service_name(&name).await?)?;
@@ -164,6 +167,7 @@ async fn update(
                 .collect()
         }
     };
+
     neighbours::check_services(&mut session.client, &session.context, &status, &names).await?;
     update::run(session, names, wait).await
 }
@@ -204,12 +208,15 @@ async fn change(
     words: &str,
 ) -> Result<Exit, Failure> {
     let progress = Progress::new(session.out);
-    // Fewer replicas may be the way to end a second writer.
+
+    // Check for a second writer, except when scaling: scaling down may be how the user removes that
+    // writer.
     if !matches!(op, write_request::Op::ServiceScale(_)) {
         let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
         let names = std::slice::from_ref(&name);
         neighbours::check_services(&mut session.client, &session.context, &status, names).await?;
     }
+
     let reply = match session.client.write(op).await {
         Ok(reply) => reply,
         // There is no such service: read the status to suggest the most similar name.
@@ -219,6 +226,7 @@ async fn change(
         }
         Err(error) => return Err(error.failure(cannot)),
     };
+
     let status = match wait {
         true => {
             let status = session
@@ -258,8 +266,8 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     session.changed(&reply, format!("service {name} is removed; its tasks end"))
 }
 
-/// A node can only say that no such task runs. If the service is misspelt, a compact screen says
-/// that in place of `failure`. `name`: the full one of a service or task.
+/// In compact output, replaces a node's "no such task" error with a spelling suggestion if the
+/// service does not exist. `name` is the full name of a service or task.
 pub async fn or_misspelt(session: &mut ClusterSession, name: &str, failure: Failure) -> Failure {
     if !compact::is_on() || !failure.is_not_found() || name.contains('.') {
         return failure;
@@ -284,6 +292,8 @@ async fn known(
     Ok(service)
 }
 
+/// Finds a service by its full name.
+///
 /// # Errors
 /// There is no service with this name. The error suggests the most similar name.
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
@@ -313,7 +323,8 @@ pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Servi
     })
 }
 
-/// Finds `shop-web` for `wbe`.
+/// Suggests a Compose service whose name ends in something like `typed`, such as `shop-web` for
+/// `wbe`.
 fn with_similar_end<'a>(
     typed: &str,
     services: impl Iterator<Item = &'a v1::Service>,

@@ -13,7 +13,8 @@ use crate::{
 use proto::v1::{self, write_request::Op};
 use serde_json::{Value, json};
 
-/// `services` are the full names of the services to update. Each of them has an image.
+/// Looks up the newest image of each service, and updates those that have a newer one. `services`
+/// are full names, and each service must have an image.
 pub async fn run(
     mut session: ClusterSession,
     services: Vec<String>,
@@ -39,12 +40,14 @@ pub async fn run(
         session.out.say(format!("{name}: found a newer {}", plain(&newest.name)));
         updated.push(name);
     }
+
     let cannot = format!("cannot update service `{}`", updated.join("`, `"));
     session.client.write_all(writes).await.map_err(|e| e.failure(cannot))?;
     if wait && !updated.is_empty() {
         let progress = Progress::new(session.out);
         rollout::until_rolled(&mut session.client, &updated, |words| progress.line(words)).await?;
     }
+
     if session.out.json {
         session.out.document(&Value::Array(document))?;
     }

@@ -57,6 +57,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: &NodeImage) -> Result<Exi
              yourself",
         );
     }
+
     let is_plain = !args.volunteer && !args.oci && args.architecture.is_none();
     if is_plain && !Modules::are_there(&context) {
         create(&own)?;
@@ -72,6 +73,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: &NodeImage) -> Result<Exi
         out.say("next: set `seeds` in disco.toml, and copy the folder into the machine image");
         return Ok(Exit::Done);
     }
+
     let architecture = args.architecture.as_deref().unwrap_or(std::env::consts::ARCH);
     let program = args.oci.then(|| context.places().locate(architecture)).transpose()?;
     let kind = if args.volunteer { VOLUNTEER } else { IMAGE };
@@ -91,6 +93,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: &NodeImage) -> Result<Exi
             own.display()
         ));
     }
+
     let config = read_config(&own)?;
     match (program, seeds_in(&config).is_empty()) {
         (None, true) => out.say(format!("next: {SET_SEEDS}, and run this again")),
@@ -138,8 +141,8 @@ fn new_token(authority: &Authority) -> String {
     .to_string()
 }
 
-/// Keeps the keys and the settings of an earlier call, so that nodes of both images form one
-/// cluster.
+/// Writes the image folder, including the project. It keeps the keys and settings of an earlier
+/// run, so that nodes of both images form one cluster.
 async fn write_with_project(
     context: &Context,
     out: Out,
@@ -153,6 +156,7 @@ async fn write_with_project(
         before.get("cluster_name").and_then(|name| name.as_str()).unwrap_or("disco"),
     )
     .await?;
+
     if folder.exists() {
         out.say(
             "the image keeps its keys; a cluster that exists takes changes of the project only \
@@ -168,6 +172,7 @@ async fn write_with_project(
     };
     let (key, certificate, _) = ImageFiles::new(folder).read().map_err(|e| foreign(&e))?;
     let authority = Authority::open(&key, &certificate).map_err(|e| foreign(&e))?;
+
     let mut config = read_config(folder)?;
     config.insert("cluster_name".into(), rehearsed.name.clone().into());
     config.extend(rehearsed.seeds().map(|at| ("seeds".to_owned(), vec![at].into())));
@@ -175,6 +180,7 @@ async fn write_with_project(
     if config != before {
         write(&folder.join(CONFIG), &config.to_string(), 0o644)?;
     }
+
     if !folder.join(VOLUNTEER_TOKEN).exists() {
         write(&folder.join(VOLUNTEER_TOKEN), &new_token(&authority), 0o600)?;
     }
@@ -199,6 +205,8 @@ fn connect(
     };
     let broken =
         |e: PkiError| Failure::error("cannot make this folder's certificate").caused_by(&e);
+
+    // Reuse the folder's key if it already belongs to this cluster.
     let key = match (context.cluster()?, context.key()?) {
         (Some(other), _) if other.id != cluster.id => {
             out.say(format!(
@@ -229,6 +237,7 @@ fn connect(
             key
         }
     };
+
     Ok(Some(v1::IssueAdminRequest {
         csr: disco_pki::new_csr(&key).map_err(broken)?,
         name: own_name(),
@@ -259,7 +268,7 @@ fn write_for_volunteers(own: &Path, folder: &Path) -> Result<(), Failure> {
     write(&folder.join(CONFIG), &config.to_string(), 0o644)
 }
 
-/// Empty if there is no such file.
+/// Reads the folder's disco.toml. The table is empty if there is no such file.
 fn read_config(folder: &Path) -> Result<Table, Failure> {
     let path = folder.join(CONFIG);
     read_small(&path)?

@@ -14,7 +14,7 @@ use std::{
     process::Command,
 };
 
-/// A name that Docker accepts.
+/// Builds an image tag that Docker accepts from the cluster's name.
 pub fn tag(cluster: &str, kind: &str) -> String {
     let words = cluster
         .split(|letter: char| !letter.is_ascii_alphanumeric())
@@ -22,7 +22,7 @@ pub fn tag(cluster: &str, kind: &str) -> String {
     words.chain([kind]).collect::<Vec<_>>().join("-").to_lowercase() + ":latest"
 }
 
-/// `folder` becomes /etc/disco.
+/// Writes the image archive, with `program` as `discod` and `folder` as /etc/disco.
 pub fn write(
     archive: &Path,
     tag: &str,
@@ -62,6 +62,9 @@ fn wrap(to: &mut File, layer: &Path, tag: &str, architecture: &str) -> io::Resul
     let blob = |digest: &str| format!("blobs/{}", digest.replace(':', "/"));
     let id = |text: &str| digest_of(text.as_bytes()).to_string();
     let part = |name: &str, text: &str| json!({ "mediaType": kind(name), "digest": id(text), "size": text.len() });
+
+    // Build the config, the manifest and the index entry. Each refers to the previous one by
+    // digest.
     let digest = format!("sha256:{}", Digest::of_file(layer)?.as_str());
     let run = json!({
         "Entrypoint": [PROGRAM], "Env": [format!("DISCO_CONFIG={CONFIG}")],
@@ -82,6 +85,8 @@ fn wrap(to: &mut File, layer: &Path, tag: &str, architecture: &str) -> io::Resul
     let name = format!("docker.io/library/{tag}");
     listed["annotations"] =
         json!({ "io.containerd.image.name": name, "org.opencontainers.image.ref.name": name });
+
+    // Write the layer and these documents into the archive.
     for folder in ["blobs", "blobs/sha256"] {
         header(to, Path::new(folder), Kind::Folder, 0o755)?;
     }

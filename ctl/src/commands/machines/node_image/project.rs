@@ -30,14 +30,15 @@ use std::{
 
 /// The modules, and what they declare in a new cluster.
 pub struct DryRunResult {
-    /// Of the cluster.
+    /// The cluster's name.
     pub name: String,
     draft: Draft,
     declared: Declarations,
 }
 
 impl DryRunResult {
-    /// `cluster`: the cluster's name, unless cluster.js gives one.
+    /// Runs cluster.js against an empty cluster. `cluster` is the cluster's name, unless cluster.js
+    /// sets one.
     pub async fn of(context: &Context, out: Out, cluster: &str) -> Result<DryRunResult, Failure> {
         let draft = Draft::new(Modules::collect(context)?);
         if !modules::project(context)?.is_first() {
@@ -100,7 +101,8 @@ impl DryRunResult {
         all
     }
 
-    /// Replaces `folder` only when all is there.
+    /// Packs the project's modules, files and images into `folder`, which is replaced only once
+    /// everything is written.
     pub async fn pack(
         self,
         context: &Context,
@@ -120,6 +122,8 @@ impl DryRunResult {
             archives.push(ProjectName::FIRST.image_name(name));
             File::create(&path).map_err(unwritable(&path))
         };
+
+        // Pack the mounted files, using a stand-in for the leader's plan.
         let specs = || declaration.services.values();
         let written = local_files::written(specs());
         let roots = VolumeRoots::new(specs(), &Default::default());
@@ -137,6 +141,8 @@ impl DryRunResult {
         for (name, packed) in files.archives() {
             packed.write(create(&name)?).map_err(unwritable(&new))?;
         }
+
+        // Save the local images in the same way.
         let plan = v1::PlanReply {
             local_images: declaration.local_images().into_iter().collect(),
             builds: builds.into_iter().collect(),
@@ -144,6 +150,7 @@ impl DryRunResult {
             ..Default::default()
         };
         local_images::save(context, out, &draft, &plan, create).await?;
+
         let v1::PlanRequest { files, secrets, .. } = draft.request(&ProjectName::FIRST);
         let carried = v1::CarriedProject {
             version: Some(v1::Apply { files, secrets, ..Default::default() }),
@@ -155,8 +162,8 @@ impl DryRunResult {
     }
 }
 
-/// Nobody watches when the first node applies the project, so its mistakes must show now. `draft`
-/// name the packed files.
+/// Validates the project as the cluster would, because nobody is watching when the first node
+/// applies it. `draft` must list the packed files.
 fn check(out: Out, mut declaration: Declaration, draft: &Draft) -> Result<(), Failure> {
     let refused = |why: String| {
         Failure::negative("the cluster would refuse this project").because(plain(&why))
