@@ -1,4 +1,4 @@
-//! Reads a place of backups without a cluster, for `disco restore`.
+//! Reads a backup location without a cluster, for `disco restore`.
 
 pub mod images;
 pub mod storage;

@@ -1,4 +1,5 @@
-//! The files of a place of backups. Paths are relative to the place, and all calls block.
+//! Accesses the files of a backup location: a bucket, a local folder or a folder on a server. Paths
+//! are relative to the location, and all calls block.
 
 use crate::{
     install::machine::Machine,
@@ -75,8 +76,8 @@ impl Storage {
         }
     }
 
-    /// The names in a folder, which is empty or ends with `/`. So do the names of its subfolders. A
-    /// missing folder has no names.
+    /// Lists the entries of `folder`, which must be the empty string or end with `/`. Names of
+    /// subfolders end with `/`. A missing folder gives an empty list.
     fn names(&self, folder: &str) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         match self {
