@@ -1,4 +1,4 @@
-//! What a build on a node gets from this machine, in the form that `scripts/builder/disco-build`
+//! Packs the input of a build that runs on a node, in the format that `scripts/builder/disco-build`
 //! describes.
 
 use super::builder::{BuildRecipe, Builder};
@@ -115,7 +115,8 @@ impl BuildInput {
         self.folders.iter().any(|folder| folder.base.is_some())
     }
 
-    /// Call this when the node has said that it keeps the folders.
+    /// Records the listings that were sent. Call this once the node confirms that it caches the
+    /// folders.
     pub fn note_kept(&self, listings: &Listings) {
         for folder in &self.folders {
             listings.save(&folder.sent_key, &folder.version, &folder.listing);
@@ -141,6 +142,7 @@ impl BuildInput {
             given.push(given_file(&name, &content));
             format!("{GIVEN}/{name}")
         };
+
         // The same build, with the paths that the node has.
         let mut build = BuildSpec { network: None, ..recipe.build.clone() };
         let text = build
@@ -159,6 +161,8 @@ impl BuildInput {
             let number = number.ok_or_else(changed)?;
             *place = format!("{CACHE}/work/{number}");
         }
+
+        // Pass secrets and SSH keys as files.
         for value in build.secrets.values_mut() {
             *value = BuildValue::File(match &*value {
                 BuildValue::Variable(name) => give("secret", recipe.value_of(name)?.into_bytes()),
@@ -177,6 +181,8 @@ impl BuildInput {
                 files.split(',').map(|path| Ok(give("key", read(&recipe.folder.join(path))?)));
             *agent = format!("{name}={}", keys.collect::<Result<Vec<_>, Failure>>()?.join(","));
         }
+
+        // Write the Buildah command as a shell script.
         let command = BuildRecipe { build, ..recipe.clone() }.command(
             Builder::BUILDAH,
             architecture,

@@ -1,4 +1,4 @@
-//! Chooses who builds an image: this machine, or nodes.
+//! Chooses where an image is built: on this machine or on the nodes.
 
 use super::{
     builder::{BuildRecipe, Builder},
@@ -70,6 +70,7 @@ pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
     planned.options.as_ref().is_none_or(|options| options.image == BUILDER)
 }
 
+/// Checks that the nodes can build this image and its base images.
 fn nodes<'a>(
     recipe: &BuildRecipe,
     planned: Option<&'a PlannedBuilds>,
@@ -85,6 +86,8 @@ fn nodes<'a>(
     for base in &recipe.bases {
         nodes(base, Some(planned))?;
     }
+
+    // Reject features that only a local build supports.
     let build = &recipe.build;
     let begins = |begin: &str| {
         build.contexts.values().chain([&build.context]).any(|place| place.starts_with(begin))
@@ -111,6 +114,7 @@ fn nodes<'a>(
         return Err(Failure::negative(format!("a node cannot have {what}"))
             .hint(format!("{way}, or build on your machine")));
     }
+
     if has_usual_builder(planned) {
         builder_image::archives(planned, &recipe.architectures)?;
     }

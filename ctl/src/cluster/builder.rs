@@ -144,7 +144,8 @@ pub struct BuildRecipe<'a> {
 }
 
 impl<'a> BuildRecipe<'a> {
-    /// The same build on a node, from only the files that its Dockerfile copies, if they are certain.
+    /// Returns this build with its context limited to the files that the Dockerfile copies, if
+    /// those can be determined. Used for builds on a node.
     pub fn narrowed(&self) -> Self {
         // The node keeps each part under the name of its Dockerfile.
         let can_keep = self.listings.are_stored() && self.build.inline.is_none();
@@ -163,7 +164,8 @@ impl<'a> BuildRecipe<'a> {
         Ok(BuildRecipe { bases, ..self })
     }
 
-    /// `chain`: the services through which the search has come here.
+    /// Adds to `found` the builds that this image is based on, dependencies first. `chain` holds
+    /// the services being visited, to detect cycles.
     fn find_bases(
         &mut self,
         chain: &mut Vec<&'a str>,
@@ -186,9 +188,11 @@ impl<'a> BuildRecipe<'a> {
             {
                 continue;
             }
+
             // A registry has at best an older image of that name.
             self.build.pull = false;
             self.flags.pull = false;
+
             if chain.contains(&base.name) {
                 let circle = chain.join(" and ");
                 return Err(self.cannot().because(format!("{circle} are built FROM each other")));
@@ -250,18 +254,19 @@ impl<'a> BuildRecipe<'a> {
         }
     }
 
-    /// Of the Dockerfile, if this machine has it.
+    /// Returns the Dockerfile's text, if it is available locally.
     fn text(&self) -> Option<String> {
         let path = || self.dockerfile().filter(|path| path.is_file());
         self.build.inline.clone().or_else(|| fs::read_to_string(path()?).ok())
     }
 
-    /// Passes all paths through the guard. Returns what the build gets from outside of the project
-    /// folder, for the user to see.
+    /// Checks every path that the build reads. Returns a list, for display, of what the build uses
+    /// from outside the project folder.
     ///
     /// # Errors
-    /// A path leads to the keys of a cluster. Or the modules do not name such a thing: the leader
-    /// has made the options, and must not be able to ask for whatever it likes.
+    /// A path leads to a cluster's keys, or the build uses an outside resource that the modules do
+    /// not name. The build options come from the leader, which must not be able to request
+    /// arbitrary local data.
     pub fn check(&self) -> Result<Vec<String>, Failure> {
         let build = &self.build;
         let mut gets = Vec::new();
@@ -272,6 +277,7 @@ impl<'a> BuildRecipe<'a> {
                 layout => paths.push((place.as_str(), self.folder.join(layout.unwrap_or(place)))),
             }
         }
+
         // A Dockerfile inside the context needs no mention of its own.
         let is_inside = |path: &PathBuf| {
             self.context().is_some_and(|folder| matches!(outside(&folder, path), Ok(None)))
@@ -308,6 +314,8 @@ impl<'a> BuildRecipe<'a> {
                 .filter(|network| *network == "host")
                 .map(|_| ("network", "this machine's network".into())),
         );
+
+        // Keep the paths that resolve to a location outside the project folder.
         for (written, path) in paths {
             match outside(self.folder, &path) {
                 Ok(real) => gets.extend(real.map(|real| (written, real.display().to_string()))),
@@ -317,6 +325,7 @@ impl<'a> BuildRecipe<'a> {
                 }
             }
         }
+
         let of_bases = self.bases.iter().map(Self::check).collect::<Result<Vec<_>, _>>()?.concat();
         // The options of a base come from this folder, and not from the leader.
         match gets.iter().find(|(written, _)| {
@@ -356,7 +365,8 @@ impl<'a> BuildRecipe<'a> {
         self.fingerprint_without(&[])
     }
 
-    /// The same without these absolute paths. The Dockerfile always counts.
+    /// Hashes the build's inputs, except the absolute paths in `left_out`. The Dockerfile is always
+    /// included. Returns `None` for a remote context or a build without cache.
     pub fn fingerprint_without(&self, left_out: &[PathBuf]) -> io::Result<Option<String>> {
         if self.build.no_cache || BuildSpec::is_address(&self.build.context) {
             return Ok(None);
@@ -442,6 +452,7 @@ impl<'a> BuildRecipe<'a> {
             tags = vec![unique.clone(), lasting];
             image.tag = Some(unique);
         }
+
         let mut command = self.command(builder, architecture, &note, &tags)?;
         let mut placeholders: Vec<PathBuf> = Vec::new();
         if let (Some(layout), Some(known)) = (&image.layout, known) {
@@ -452,6 +463,7 @@ impl<'a> BuildRecipe<'a> {
             fs::create_dir_all(blobs).map_err(failed)?;
             placeholders.iter().try_for_each(|path| fs::write(path, "")).map_err(failed)?;
         }
+
         command
             .stdin(Stdio::piped())
             .stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
@@ -478,6 +490,8 @@ impl<'a> BuildRecipe<'a> {
                 failure
             });
         }
+
+        // Remove the placeholders that are still empty.
         for path in placeholders {
             if path.metadata().is_ok_and(|about| about.len() == 0) {
                 fs::remove_file(path).map_err(failed)?;
@@ -487,6 +501,7 @@ impl<'a> BuildRecipe<'a> {
         Ok(image)
     }
 
+    /// Returns the builder's command line. The builder writes the image's id to the file `note`.
     pub fn command(
         &self,
         builder: Builder,
@@ -503,6 +518,7 @@ impl<'a> BuildRecipe<'a> {
         // An attestation has the time in it, so each build would give a new image.
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
         command.envs(self.needs_buildkit().then_some(("DOCKER_BUILDKIT", "1")));
+
         let processor = [("x86_64", "amd64"), ("aarch64", "arm64")]
             .into_iter()
             .find(|(rust, _)| *rust == architecture);
@@ -526,6 +542,7 @@ impl<'a> BuildRecipe<'a> {
         flags.extend(
             build.contexts.iter().map(|(name, place)| ("build-context", format!("{name}={place}"))),
         );
+
         // Each user of a machine can read command lines, so private values go through the
         // environment.
         let mut private = BTreeMap::new();
@@ -565,6 +582,7 @@ impl<'a> BuildRecipe<'a> {
             };
             flags.push(("secret", format!("id={name},{source}")));
         }
+
         command
             .envs(private)
             .args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
@@ -637,13 +655,13 @@ impl<'a> BuildRecipe<'a> {
         self.draft.modules.build_values.get(name).cloned().or_else(|| env::var(name).ok())
     }
 
-    /// `None`: the context is an address.
+    /// Returns the folder of the build context, or `None` for a remote context.
     pub fn context(&self) -> Option<PathBuf> {
         (!BuildSpec::is_address(&self.build.context))
             .then(|| self.folder.join(&self.build.context).components().collect())
     }
 
-    /// `None`: it is no file on this machine.
+    /// Returns the Dockerfile's path, or `None` if the Dockerfile is inline or remote.
     pub fn dockerfile(&self) -> Option<PathBuf> {
         if self.build.inline.is_some() {
             return None;
@@ -657,7 +675,7 @@ impl<'a> BuildRecipe<'a> {
         Some(folder.join(self.build.dockerfile.as_deref().or_else(usual).unwrap_or("Dockerfile")))
     }
 
-    /// The context, if it is a folder, and then the further contexts that are.
+    /// Returns the build contexts that are local folders, the main context first.
     pub fn sources(&self) -> Vec<Sources> {
         let main = self.context().map(|folder| {
             Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile"))

@@ -39,12 +39,14 @@ pub fn archives(
             false => place.join(name),
         }
     };
+
     let found: BTreeMap<_, _> = planned
         .of_nodes
         .iter()
         .map(|one| (one.clone(), path(one)))
         .filter(|(_, path)| planned.is_admin && path.is_file())
         .collect();
+
     let is_missing =
         |one: &&String| !found.contains_key(*one) && !planned.of_builder.contains(*one);
     let lacks_all = planned.of_nodes.iter().all(|one| is_missing(&one));
@@ -65,8 +67,8 @@ pub fn archives(
     }
 }
 
-/// Returns whether it has pushed the image. Only the first project replaces it, so that folders
-/// with different releases do not take turns.
+/// Pushes the builder image if necessary, and returns whether it was pushed. Only the first project
+/// replaces an existing image, so that folders with different releases do not keep overwriting it.
 ///
 /// # Errors
 /// As [`archives`], or the cluster refuses an archive.
@@ -89,6 +91,7 @@ pub async fn provide(
     if paths.is_empty() {
         return Ok(false);
     }
+
     // The parts for other processors stay.
     let mut digest = String::new();
     if planned.of_builder.iter().any(|architecture| !paths.contains_key(architecture)) {
@@ -100,6 +103,7 @@ pub async fn provide(
             status.images.into_iter().find(|image| image.name == BUILDER).map(|image| image.digest),
         );
     }
+
     for path in paths.values() {
         let archive =
             Archive::open(BUILDER, Some(&path.to_string_lossy())).await?.joining(Some(digest));
@@ -109,6 +113,7 @@ pub async fn provide(
             .map_err(|failure| failure.hint(format!("the archive is {}", path.display())))?
             .digest;
     }
+
     out.say("sent the builder image");
     if context.socket.is_none() {
         context.write_json(PUSHED, &marks)?;

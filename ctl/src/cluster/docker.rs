@@ -1,4 +1,4 @@
-//! Asks the nodes for the containers of their Dockers.
+//! Lists the Docker containers on the nodes' machines.
 
 use super::client::Client;
 use crate::terminal::message::Failure;
@@ -30,6 +30,7 @@ pub async fn containers<'a>(
             } else {
                 None
             };
+
             if page.node.is_empty() {
                 found.gaps.push(format!(
                     "node {} does not answer, so Docker's containers there are missing",

@@ -49,7 +49,8 @@ fn in_config(
     }
 }
 
-/// The protocol is that of github.com/docker/docker-credential-helpers.
+/// Asks a Docker credential helper for `user:password`. The protocol is described at
+/// github.com/docker/docker-credential-helpers.
 fn ask_helper(helper: &str, server: &str) -> Option<String> {
     let mut command = Command::new(format!("docker-credential-{helper}"));
     let mut child = command

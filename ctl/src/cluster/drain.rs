@@ -48,6 +48,7 @@ async fn until_empty(
         if left.is_empty() {
             return Ok(());
         }
+
         let line = format!(
             "node {} is draining: {} left: {}",
             node.name,
@@ -58,6 +59,7 @@ async fn until_empty(
             tell(&line);
             (last_line, moved) = (line, Instant::now());
         }
+
         let limit = if unplaced.is_empty() { STILL_MAX } else { UNPLACED_MAX };
         if moved.elapsed() > limit {
             let failure = Failure::negative(format!("node `{}` still runs tasks", node.name))

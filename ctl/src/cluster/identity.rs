@@ -70,12 +70,14 @@ pub async fn issue(
             key
         }
     };
+
     let csr = disco_pki::new_csr(&key).map_err(|e| damaged(&e))?;
     let reply = client
         .issue_admin(csr, name, &disco_model::cluster::admin::AdminScope::Admin)
         .await
         .map_err(|e| e.failure(what))?;
     let identity = issued(&reply, &key);
+
     // An unusable certificate must not replace a working one.
     trust(&identity)?;
     if let Some(cluster) = context.cluster()?

@@ -70,6 +70,7 @@ impl LocalFiles {
         }
         let sent = sent_paths(context);
         check_are_mounted(&sent, planned)?;
+
         for v1::WantedFiles { path, written, has_volume } in planned.local_files.iter().cloned() {
             let mounted_at = modules.mounts.get(&path).map_or(ENTRY, String::as_str);
             let is_above = path.starts_with("./..");
@@ -97,6 +98,8 @@ impl LocalFiles {
                      volume rm {volume}`"
                 ));
             }
+
+            // Pack the path. Leave out what a local run wrote, unless the user asked to send it.
             let folder = context.folder.clone();
             let name = path.clone();
             let mut copies = Vec::new();
@@ -141,6 +144,7 @@ impl LocalFiles {
                 }
                 packed => packed?,
             };
+
             let found = match packed {
                 None if written && !is_named_like_a_file(&path) => {
                     if !has_volume && !is_unsent {
@@ -176,6 +180,7 @@ impl LocalFiles {
                             real.display()
                         ));
                     }
+
                     let found = match packed.is_folder {
                         // An empty folder deletes nothing: its files may just be missing from this
                         // checkout.
@@ -194,6 +199,7 @@ impl LocalFiles {
             };
             list.found.insert(path, found);
         }
+
         draft.files = list;
         draft.unsent_files = unsent;
         Ok(LocalFiles { packed: all, lent })
@@ -263,7 +269,7 @@ fn check_are_mounted(sent: &[String], planned: &v1::PlanReply) -> Result<(), Fai
     }
 }
 
-/// `data/` is `./data`.
+/// Normalizes a typed path to the form that mounts use: `data/` becomes `./data`.
 pub fn as_mounted(typed: &str) -> String {
     let parts = typed.split('/').filter(|part| !["", "."].contains(part));
     format!("./{}", Vec::from_iter(parts).join("/"))
@@ -333,7 +339,7 @@ fn is_named_like_a_file(path: &str) -> bool {
         || path.ends_with("file")
 }
 
-/// `place`: the file that mounts it.
+/// Returns the error for a missing mount source. `place` is the file that declares the mount.
 fn missing(path: &str, written: bool, place: &str) -> Failure {
     let failure =
         Failure::negative(format!("{path} does not exist, but {place} mounts it into a container"));

@@ -75,7 +75,8 @@ impl Sent {
         Sent { fingerprint, unmounted, is_narrow: !recipe.part.is_empty(), ..Sent::default() }
     }
 
-    /// `None`: only a build can tell.
+    /// Whether the sent image was built from the recipe's current sources. `None` if only a build
+    /// can tell.
     fn has_sources_of(&self, recipe: &BuildRecipe) -> Option<bool> {
         let recipe = if self.is_narrow { recipe.narrowed() } else { recipe.clone() };
         Some(*self.fingerprint.as_ref()? == recipe.fingerprint().ok()??)
@@ -144,6 +145,7 @@ pub async fn send_changed(
         (is_any_new, has_builder) =
             (builder_image::provide(client, context, out, project, planned).await?, true);
     }
+
     if plan.local_images.is_empty() {
         return Ok(Outcome { is_any_new, ..Outcome::default() });
     }
@@ -151,6 +153,7 @@ pub async fn send_changed(
     let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
+
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full = project.image_name(name);
         let last = sent.get(&full).filter(|last| pushed.get(&full) == Some(&last.digest));
@@ -212,6 +215,8 @@ pub async fn send_changed(
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
                         builder_image::provide(client, context, out, project, planned).await?;
                     }
+
+                    // If the builder needs more than the narrowed context, retry with all of it.
                     loop {
                         let built =
                             node_builder::build(client, out, project, &tried, planned).await?;
@@ -224,6 +229,7 @@ pub async fn send_changed(
                 }
             },
         };
+
         if pushed.get(&full) != Some(&record.digest) {
             out.say(format!(
                 "{} image {}",
@@ -296,7 +302,8 @@ fn compare_unmounted(
     Some(unmounted)
 }
 
-/// A deploy from git has a new checkout each time, so nothing of it is worth keeping.
+/// Returns the cache of file listings. It is not stored on disk with `--socket`, or for a deploy
+/// from git, which uses a new checkout each time.
 fn listings(context: &Context) -> Listings {
     if context.socket.is_some() || is_commit() {
         Listings::default()
@@ -305,8 +312,8 @@ fn listings(context: &Context) -> Listings {
     }
 }
 
-/// A line of the plan for each local image whose source differs from what the cluster has. Builds
-/// nothing, and names the images about which it cannot tell.
+/// Returns a plan entry for each local image whose source differs from that of the cluster's image.
+/// Builds nothing, and prints the names of images that cannot be compared.
 ///
 /// # Errors
 /// A build names a file that it must not get, or the cluster does not answer.
@@ -321,6 +328,7 @@ pub async fn changed(
     if plan.local_images.is_empty() {
         return Ok(Outcome::default());
     }
+
     let listings = listings(context);
     let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
     let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
@@ -328,6 +336,7 @@ pub async fn changed(
     let mut changes = Vec::new();
     let mut unknown = Vec::new();
     let mut on_nodes = Vec::new();
+
     for (name, source) in plan.local_images.iter().zip(sources) {
         let path = match &source {
             LocalImageSource::Archive(path) => Some(path.clone()),
@@ -372,6 +381,7 @@ pub async fn changed(
             None => unknown.push(plain(name)),
         }
     }
+
     if !unknown.is_empty() {
         out.say(format!(
             "not compared: {}; `disco apply` first creates new images from them",
@@ -395,6 +405,7 @@ pub async fn save(
 ) -> Result<(), Failure> {
     let listings = listings(context);
     let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
+
     for (name, source) in plan.local_images.iter().zip(sources) {
         let mut to = create(name)?;
         match source {
@@ -485,6 +496,7 @@ impl<'a> LocalImageSource<'a> {
                 None => (path.is_dir() && !path.join("oci-layout").exists())
                     .then(|| BuildSpec { context: name.clone(), ..BuildSpec::default() }),
             };
+
             let (gets, source) = match build {
                 Some(build) => {
                     let wanted = node_builds(plan)
@@ -517,6 +529,7 @@ impl<'a> LocalImageSource<'a> {
                     ),
                 },
             };
+
             if !gets.is_empty() {
                 out.say(plain(&format!(
                     "the image {name} uses, from outside of the project folder: {}",

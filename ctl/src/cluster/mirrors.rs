@@ -1,4 +1,4 @@
-//! Waits until the mirrors of volumes are in step.
+//! Waits until the mirrors of volumes are in sync.
 
 use super::{client::Client, status_watch::StatusWatch};
 use crate::{
@@ -58,6 +58,7 @@ pub async fn until_in_step(
         let Some(volume) = status.volumes.iter().filter(is_behind).find(|one| counts(one)) else {
             return Ok(());
         };
+
         let state = volumes::mirror(volume, status).unwrap_or_default();
         if volume.mirror.as_ref().is_some_and(|mirror| mirror.differs) {
             let what = format!("volume `{}` waits for your choice", volume.name);
@@ -67,6 +68,7 @@ pub async fn until_in_step(
             tell(&format!("waiting for volume {}: {state}", volume.name));
             told = state;
         }
+
         if is_in(volume, MirrorState::CatchingUp) {
             moved = Instant::now();
         } else if moved.elapsed() > STILL_MAX {

@@ -1,5 +1,5 @@
-//! Asks the nodes what else on their machines writes to a bind mount, before a command changes
-//! anything. Each node looks again before it starts a task.
+//! Asks the nodes whether anything else on their machines writes to a bind mount, before a command
+//! makes changes. Each node checks again before it starts a task.
 
 use super::{client::Client, taken_over};
 use crate::{
@@ -14,8 +14,8 @@ use disco_model::{
 };
 use proto::{states::NodeState, v1, wire::to_proto};
 
-/// The answers of the nodes for which `query_for` has a question. Those of earlier releases give
-/// none.
+/// Sends each ready node its query from `query_for`, unless the query is empty, and returns the
+/// reports. Nodes of earlier releases give no report.
 pub async fn ask<'a>(
     client: &mut Client,
     context: &Context,

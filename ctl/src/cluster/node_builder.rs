@@ -1,5 +1,5 @@
-//! Has nodes build an image. This machine sends the sources and shows the log; the image stays in
-//! the cluster.
+//! Builds an image on the nodes. This machine sends the sources and shows the log; the image stays
+//! in the cluster.
 
 use super::{
     build_input::BuildInput,
@@ -58,8 +58,8 @@ struct Log {
     needs_all: bool,
 }
 
-/// Builds for one architecture after the other. Returns the digest of the image that has them all.
-/// `None`: the recipe is narrowed, and the builder needs the whole context.
+/// Builds the image for each architecture in turn, and returns the digest of the combined image.
+/// Returns `None` if the recipe has only part of the build context and the builder needs all of it.
 ///
 /// # Errors
 /// A build fails, or is interrupted again and again.
@@ -87,6 +87,7 @@ pub async fn build(
             build,
             data: Vec::new(),
         };
+
         let mut pauses = PAUSES.into_iter();
         digest = loop {
             let (pieces, sent) = async_channel::bounded(AHEAD);
@@ -106,6 +107,7 @@ pub async fn build(
                 }
                 Err(status) => status,
             };
+
             let failure = recipe.cannot().because_of(&status);
             if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
                 // The node has lost the folder or has another version, or its builder keeps none.
@@ -120,6 +122,8 @@ pub async fn build(
                 }
                 return Err(log.last_line.into_iter().fold(failure, Failure::because));
             }
+
+            // The failure is temporary, so retry after a pause.
             if log.is_kept {
                 input = Arc::new(BuildInput::of(recipe, architecture, false)?);
             }
@@ -132,7 +136,7 @@ pub async fn build(
     Ok(Some(digest))
 }
 
-/// Returns the cluster's last word: the digest, or why there is none.
+/// Uploads the build's input and prints its log. Returns the image's digest or the cluster's error.
 async fn follow(
     mut replies: Streaming<v1::PushProgress>,
     out: Out,
@@ -152,6 +156,7 @@ async fn follow(
             _ => pending().await,
         }
     };
+
     let (ready, is_ready) = async_channel::bounded(1);
     let mut unfinished = Vec::new();
     let listen = async {
@@ -186,6 +191,8 @@ async fn follow(
             }
         }
     };
+
+    // Start the upload only when the node is ready.
     let send = async {
         let _ = is_ready.recv().await;
         send.await

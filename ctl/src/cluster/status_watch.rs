@@ -41,7 +41,8 @@ pub struct StatusWatch {
 }
 
 impl StatusWatch {
-    /// For a caller that does something about a cluster that does not answer.
+    /// Creates a watch that gives up immediately if the cluster does not answer, for callers that
+    /// handle that case.
     pub fn impatient() -> StatusWatch {
         StatusWatch { gives_up_at_once: true, ..StatusWatch::default() }
     }

@@ -1,4 +1,4 @@
-//! What the cluster remembers of a stack that has come from Docker, and how that changes the
+//! The cluster's record of a stack that was migrated from Docker, and how that record changes the
 //! stack's declarations.
 //!
 //! The record is a key of the project, so each checkout and each deploy finds the same folders,
@@ -129,6 +129,7 @@ pub async fn read_all(
             break;
         }
     }
+
     for record in &mut records {
         // `disco image push` moves a name, too.
         let mut pushed = client.status(false).await?.images;
@@ -177,6 +178,7 @@ pub async fn kept_paths(
     if !draft.modules.has_stacks || !draft.taken_over.is_empty() {
         return lines;
     }
+
     let has_files = |path: &Path| match std::fs::read_dir(path) {
         Ok(all) => all.flatten().any(|it| PLACEHOLDERS.iter().all(|name| it.file_name() != *name)),
         Err(_) => path.exists(),
@@ -206,7 +208,8 @@ pub async fn kept_paths(
     lines
 }
 
-/// Call it when a version is stored. Its `--send-files` lasts, and it ends an unfinished move.
+/// Updates the records of stacks migrated from Docker after a version is stored: makes
+/// `--send-files` permanent, and completes an unfinished migration.
 pub async fn note_applied(
     client: &mut Client,
     project: &ProjectName,
@@ -298,8 +301,8 @@ impl TakenOver {
         self.containers.iter().find(|container| container.id == id)
     }
 
-    /// One that has come since the move may be a renamed one, with the same data. So it gets the
-    /// image that stands for its `tag`.
+    /// Returns a service's migration record. A service added since the migration may be a renamed
+    /// service with the same data, so it gets the image recorded for its `tag`.
     pub fn service(&self, name: &str, tag: Option<&str>) -> TakenService {
         if let Some(known) = self.services.get(name) {
             return known.clone();
@@ -337,7 +340,8 @@ impl TakenOver {
         Err(CallError::Refused { code: tonic::Code::FailedPrecondition, why, coded })
     }
 
-    /// `is_move`: Docker's images also take the place of builds.
+    /// Applies this migration record to the draft. With `is_move`, Docker's images also replace
+    /// builds.
     pub fn lay_over(&self, draft: &mut Draft, is_move: bool) {
         let Some(stack) = draft.modules.stacks.iter_mut().find(|stack| stack.name == self.stack)
         else {

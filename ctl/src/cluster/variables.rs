@@ -1,4 +1,4 @@
-//! Reads a folder together with what the cluster knows of its variables (`compose::stored`).
+//! Reads a folder's modules, using the variables that the cluster has stored (`compose::stored`).
 
 use super::{
     client::{CallError, Client, mismatched},
@@ -57,6 +57,7 @@ pub async fn modules(
         is_complete: is_new,
         ..Manifest::default()
     });
+
     // A damaged file makes this a folder that never had a variable.
     let memory = memory_file(context, project).map_or_else(Memory::default, |file| {
         let salt = hex::encode(disco_pki::random_bytes::<16>());
@@ -72,6 +73,7 @@ pub async fn modules(
     } else {
         memory.digest(&format!("{} {has_env} {typed:?}", context.folder.display()))
     };
+
     let adjustments = &context.call.flags.adjustments;
     let flags = adjustments.variables.clone();
     let known = Known { cluster, manifest, memory, folder, flags, is_outline: false };
@@ -80,6 +82,7 @@ pub async fn modules(
         .flags
         .check(&modules.variables, !adjustments.named.is_empty())
         .map_err(Failure::negative)?;
+
     if let Some((file, name)) = known.moved_to_missing_file(&modules.variables) {
         let (source, hint) = if is_commit() {
             let hint = format!(
@@ -96,6 +99,7 @@ pub async fn modules(
             .because(format!("the project would lose {name}, which may have moved there"))
             .hint(hint));
     }
+
     if !is_new && !is_commit() && !modules.variables.unknown.is_empty() {
         check_without_manifest(client, context, project, &modules, has_env).await?;
     }
@@ -122,8 +126,9 @@ fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
     (context.socket.is_none() && !is_commit()).then(|| format!("variables.{}", project.name()))
 }
 
-/// Releases up to 88f832cc have not noted which variables a version had. A lost one then shows only
-/// in a secret that the plan removes or changes.
+/// Refuses an apply that would lose a variable of a version without a manifest. Releases up to
+/// 88f832cc did not record a version's variables, so the only sign is a secret that the plan
+/// removes or changes.
 async fn check_without_manifest(
     client: &mut Client,
     context: &Context,
@@ -138,6 +143,7 @@ async fn check_without_manifest(
     {
         return Ok(());
     }
+
     let planned = client.plan(Draft::new(modules.clone()).request(project)).await;
     let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
     for coded in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
@@ -146,6 +152,7 @@ async fn check_without_manifest(
         else {
             continue;
         };
+
         // A secret that is one whole variable has no gap.
         let entries = &modules.variables.entries;
         let changed = changed
@@ -159,6 +166,7 @@ async fn check_without_manifest(
         };
         let lacking: Vec<&str> =
             modules.variables.unknown.iter().map(String::as_str).filter(is_lacking).collect();
+
         if !lost.is_empty()
             && !lacking.is_empty()
             && modules.stacks.iter().any(|own| own.name == stack)

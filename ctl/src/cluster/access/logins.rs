@@ -1,5 +1,5 @@
-//! The logins that the cluster has issued. Each knows only the managers of that time, and one that
-//! CI keeps as a secret never learns of others.
+//! The logins that the cluster has issued. A login lists only the managers that existed when it was
+//! issued. A login stored as a CI secret never learns of new managers.
 
 use crate::{
     cluster::{

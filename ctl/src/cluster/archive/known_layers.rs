@@ -1,4 +1,5 @@
-//! Replaces the layers that a node has by links to their digests, while an archive passes through.
+//! Filters an image archive while it is streamed, replacing the layers that the node already has
+//! with links to their digests.
 //!
 //! An OCI layout names each file by its digest. Before version 25, Docker does not, so a file that
 //! has the size of a known layer waits in a temporary file until its digest is known.
@@ -79,7 +80,8 @@ fn digest_in_name(entry: &Entry) -> Option<Digest> {
     format!("sha256:{hex}").parse().ok()
 }
 
-/// A file without a name. `None`: there is no room for it, so the layer is simply sent.
+/// Creates an unlinked temporary file. Returns `None` on failure or low disk space; the layer is
+/// then sent as usual.
 fn temporary_file(bytes: u64) -> Option<File> {
     let folder = env::temp_dir();
     if disco_os::syscall::free_bytes(&folder).ok()? / 2 < bytes {

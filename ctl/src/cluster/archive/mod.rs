@@ -1,4 +1,4 @@
-//! Sends an image archive to the cluster, without the layers that it has.
+//! Sends an image archive to the cluster, omitting the layers that the cluster already has.
 
 mod known_layers;
 
@@ -159,6 +159,7 @@ impl Archive {
         };
         let mut replies =
             client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
+
         let meter = ProgressBar::default().unless(out.json);
         let done = Arc::new(AtomicU64::new(0));
         let total = self.bytes;
@@ -166,6 +167,8 @@ impl Archive {
         let (failed, failure) = async_channel::bounded(1);
         let mut is_sent = false;
         let mut archive = Some((self, pieces, failed));
+
+        // Start the upload when the node is ready, and show progress until the image is stored.
         loop {
             let reply = async { Some(replies.message().await) };
             let broken = async {
@@ -181,6 +184,7 @@ impl Archive {
                 async_io::Timer::after(SHOW_EVERY).await;
                 None
             };
+
             match reply.or(broken).or(timeout).await {
                 None if is_sent => {}
                 None => {

@@ -1,4 +1,4 @@
-//! Sends the writes of one command together, so that a refusal has changed nothing.
+//! Sends the writes of one command as a batch, so that nothing changes if a write is refused.
 
 use super::{CallError, Client, projects::explained};
 use proto::v1::{self, write_request::Op};
@@ -30,8 +30,8 @@ impl Client {
         self.check_all(&[]).await
     }
 
-    /// Several writes come here only for 88f832cc and earlier releases, and until an upgrade from
-    /// them is finished.
+    /// Sends the writes one at a time. Several writes take this path only with release 88f832cc or
+    /// earlier, or during an upgrade from such a release.
     async fn write_each(&mut self, ops: Vec<Op>) -> Result<v1::WriteReply, CallError> {
         // Give up a node's data only if that is what keeps the node.
         if let [_, .., removal @ Op::NodeRemove(_)] = &ops[..] {

@@ -1,5 +1,5 @@
-//! The servers that the folder's hosts.js lists now, which may be newer than all in `.disco/`,
-//! and their SSH logins.
+//! Reads the servers and their SSH logins from the folder's hosts.js, which may be more recent than
+//! the addresses in `.disco/`.
 
 use crate::{
     folder::context::Context,
@@ -21,7 +21,8 @@ const ENTRY: &str = "client.js";
 const READER: &str = "import { hosts } from './hosts.js'; export function list() { return hosts; }";
 const SCRIPT_MAX: Duration = Duration::from_secs(5);
 
-/// The `host:port` of their nodes. Empty if the list cannot be read: `disco bootstrap` says why.
+/// Returns the `host:port` of each listed server's node. Empty if the list cannot be read;
+/// `disco bootstrap` reports that error.
 pub async fn addresses(context: &Context) -> Vec<String> {
     // A login that was issued through a control.sock does not know the provider.
     if context.remote_cluster().is_none_or(|cluster| cluster.is_elsewhere()) {
@@ -74,8 +75,8 @@ fn address_of(host: &Value) -> Option<String> {
     Some(node_address(config.as_ref().map_or(name, |config| config.host.as_str())))
 }
 
-/// Those that client.js gives to its provider. A further project has no client.js, and that of CI
-/// may lack a variable: then those that hosts.js exports.
+/// Returns the hosts that client.js passes to its provider. Falls back to hosts.js, because an
+/// additional project has no client.js, and client.js may lack a variable in CI.
 async fn hosts(folder: &Path) -> Option<Value> {
     if folder.join(ENTRY).exists()
         && let Some(cluster) = evaluate(Modules::Folder(folder.to_owned()), "init").await

@@ -60,7 +60,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The hint for a cluster of which no manager is left.
 pub const RESTORE_HINT: &str = "if all servers are lost, `disco restore PLACE` makes a new cluster from the \
     bucket, folder or file with the backups: run it in a copy of this folder without .disco";
-/// For a clone of a project folder.
+/// The hint for a cloned project folder that has no login yet.
 pub const CONNECT_HINT: &str = "if a colleague runs the cluster, ask for the line that `disco ca \
     issue -` prints, save it outside of this folder, and run `disco connect FILE`";
 
@@ -97,8 +97,8 @@ pub enum CallError {
     Unanswered { tried: Vec<(String, String)>, remedy: ConnectionHint },
 }
 
-/// What the user can do if no node answers. If the nodes fail in different ways, the last of their
-/// remedies applies.
+/// What the user can do if no node answers. If the nodes fail in different ways, the variant that
+/// is declared last takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionHint {
     Start,
@@ -348,7 +348,7 @@ pub struct Client {
     outside: bool,
     /// Where to look if no known manager answers.
     seeds: Vec<String>,
-    /// Its hosts.js has further seeds.
+    /// The project folder, whose hosts.js provides additional seeds.
     folder: Option<Box<Context>>,
     /// For tunnels to nodes whose port is closed.
     ssh: Option<Box<tunnels::SshAccess>>,
@@ -368,6 +368,7 @@ impl Client {
         if let Some(path) = &context.socket {
             return Ok(Client::through_socket(path.clone(), spawner));
         }
+
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
             let hint = if context.is_local_run {
@@ -385,6 +386,7 @@ impl Client {
                 .coded(ErrorCode::own("no_cluster"))
                 .hint(hint));
         };
+
         // The cluster would look sound, and start services with empty volumes.
         if context.file(RESTORING).exists() {
             return Err(Failure::negative("the restore of this cluster has not finished")
@@ -404,6 +406,7 @@ impl Client {
             return Err(Failure::negative("this folder was moved since its nodes started")
                 .hint("`disco up` or `disco bootstrap` restarts them here, with their data"));
         }
+
         let seeds = context.seeds()?;
         let hint = if addresses.is_empty() && !seeds.is_empty() {
             ConnectionHint::Seeds
@@ -414,6 +417,7 @@ impl Client {
         } else {
             ConnectionHint::Start
         };
+
         let client = Client {
             hint,
             seeds,
@@ -642,6 +646,8 @@ impl Client {
                 let began = Instant::now();
                 let mut answer =
                     with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
+
+                // The certificate of an older manager does not state its role; see `compat.rs`.
                 if let Some(Err(status)) = &answer
                     && is_not_a_manager(status)
                     && let Some(grpc) =
@@ -657,6 +663,7 @@ impl Client {
                 if matches!(answer, Some(Ok(_))) {
                     tunnels::note_answer(&endpoint.address);
                 }
+
                 match answer {
                     Some(Ok(response)) => {
                         self.good = index;
@@ -724,6 +731,7 @@ impl Client {
             let time_limits =
                 if reached { self.time_limits.answered } else { self.time_limits.unreached };
             if count == 0 || started.elapsed() + pause > time_limits {
+                // Before giving up, try the seeds once, and give slow nodes more time.
                 let suspects = std::mem::take(&mut timed_out);
                 let slow = if is_any_prompt {
                     Vec::new()
@@ -740,6 +748,7 @@ impl Client {
                     started = Instant::now();
                     continue;
                 }
+
                 if !slow.is_empty() {
                     remedy = ConnectionHint::Overloaded;
                 }
@@ -752,6 +761,7 @@ impl Client {
                 self.last_remedy = Some(remedy);
                 return Err(self.unanswered(tried, remedy));
             }
+
             async_io::Timer::after(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }

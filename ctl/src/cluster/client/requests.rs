@@ -78,7 +78,7 @@ impl Client {
         }
     }
 
-    /// What the loss of this node would cost, or that of each node.
+    /// Forecasts the effect of losing `node`, or of losing each node if `node` is `None`.
     pub async fn losses(
         &mut self,
         node: Option<&v1::Node>,
@@ -171,7 +171,8 @@ impl Client {
         .await
     }
 
-    /// `node`: an id, or empty for the node that answers.
+    /// Requests information about a node's machine. `node` is an id, or empty for the node that
+    /// answers.
     pub async fn machine(
         &mut self,
         node: &str,
@@ -196,7 +197,7 @@ impl Client {
         .await
     }
 
-    /// What takes the disks of the node with this id.
+    /// Requests the disk usage of the node with this id.
     pub async fn disk_use(&mut self, node: &str) -> Result<v1::MachineReply, CallError> {
         let asked =
             &v1::MachineRequest { node: node.to_owned(), disk_use: true, ..Default::default() };

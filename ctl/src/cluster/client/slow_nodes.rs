@@ -1,4 +1,4 @@
-//! Tells a slow server from a dead one, and gives it more time.
+//! Distinguishes a slow server from an unreachable server, and gives the slow server more time.
 //!
 //! The first attempts are short, so that a manager that hangs does not keep a request from the
 //! others. Only if none has answered does the client wait for those that accept connections.
@@ -22,13 +22,14 @@ pub const OVERLOADED_HINT: &str = "the server accepts connections, so it runs, b
      `free -m` and `top` there show what takes its memory or processor; if you cannot log in, \
      reboot it";
 
-/// A build or a lack of memory can silence a small node for a while. A request then goes to the next
-/// node, but a stream that has begun cannot.
+/// Returns the limits for TCP connections. Streams get extra time, because a build or low memory
+/// can stall a small node, and a running stream cannot switch to another node.
 pub(super) fn port_limits() -> ChannelLimits {
     ChannelLimits { transfer_patience: PATIENCE, ..ChannelLimits::default() }
 }
 
-/// Here streams share the connection, which the kernel closes if the node dies.
+/// Returns the limits for the control socket. Pings get extra time: streams share the connection,
+/// and the kernel closes it if the node dies.
 pub(super) fn socket_limits() -> ChannelLimits {
     ChannelLimits { ping_timeout: PATIENCE, ..ChannelLimits::default() }
 }
@@ -76,7 +77,7 @@ impl Client {
 }
 
 impl Endpoint {
-    /// Such a node holds requests back too, although it is not slow.
+    /// Whether the node knows no leader. Such a node delays requests without being slow.
     async fn waits_for_leader(&self) -> bool {
         let query = Some(read_request::Query::Status(v1::StatusQuery {}));
         let reply = self.grpc.clone().read(v1::ReadRequest { stale: true, query }).await;

@@ -1,4 +1,4 @@
-//! `--wait-timeout`. Its clock runs only during waits, and not during a build or a question.
+//! Implements `--wait-timeout`. Time spent in a build or at a prompt does not count.
 
 use crate::terminal::message::Failure;
 use proto::with_timeout;

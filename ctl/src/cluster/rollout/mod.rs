@@ -80,6 +80,7 @@ pub async fn until_loaded(
     let mut watch = StatusWatch::default();
     loop {
         let status = watch.next(client).await.map_err(|e| e.failure(what))?;
+
         let script = script_of(status, project);
         if script.failed.as_ref().is_some_and(|failed| failed.version == version) {
             return Ok(status.clone());
@@ -95,6 +96,7 @@ pub async fn until_loaded(
         if script.applied == version {
             return Ok(status.clone());
         }
+
         if !script.error.is_empty() {
             let failure =
                 Failure::negative("the script failed, nothing was changed").because(script.error);
@@ -127,7 +129,8 @@ pub struct Wait<'a> {
 }
 
 impl Wait<'_> {
-    /// For all of the project that has changed between the two statuses, and for the services `names`.
+    /// Creates a wait for `names` and for the project's services that changed between the two
+    /// statuses.
     pub fn after_change(
         project: &ProjectName,
         before: &v1::Status,
@@ -156,10 +159,10 @@ pub async fn until_rolled(
 }
 
 /// Waits until none of the services is progressing, and returns the last status. After a failure,
-/// this also waits for what the cluster takes back, so that all is as before when the command ends.
+/// also waits for the automatic rollback, so that the command does not exit in the middle of it.
 ///
 /// # Errors
-/// A service is blocked or has failed, or its update was taken back.
+/// A service is blocked or has failed, or its update was rolled back.
 pub async fn until_settled(
     client: &mut Client,
     wait: &Wait<'_>,
@@ -169,6 +172,8 @@ pub async fn until_settled(
         Err(failure) if failure.exit() == Exit::No => failure,
         other => return other,
     };
+
+    // The rollout failed. If the whole version is rolled back, wait until the earlier modules load.
     let Ok(mut status) = client.status(false).await else { return Err(failure) };
     let undone = wait
         .version
@@ -180,6 +185,8 @@ pub async fn until_settled(
             .await
             .map(|loaded| status = loaded);
     }
+
+    // Wait for the services that are rolling back.
     let is_ours = |name: &String| {
         undone.map_or(wait.names().any(|own| own == name), |project| project.owns(name))
             && single_of(name).is_none()
@@ -197,6 +204,7 @@ pub async fn until_settled(
             .await
             .map(|last| status = last);
     }
+
     let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
     let waiting: Vec<Problem> = problems
         .filter(
@@ -217,7 +225,7 @@ pub async fn until_settled(
     })
 }
 
-/// Set if the cluster has taken this version back.
+/// Returns the failure record if the cluster has rolled this version back.
 fn failed_version(
     status: &v1::Status,
     (project, version): (&ProjectName, u64),
@@ -245,6 +253,8 @@ pub async fn retry(
     client.write_all(writes).await.map(drop).map_err(|e| e.failure("cannot try the services again"))
 }
 
+/// Reports the rollout's progress until it settles or fails. On failure, also shows the last log
+/// lines of crashed tasks.
 async fn follow(
     client: &mut Client,
     wait: &Wait<'_>,
@@ -269,6 +279,7 @@ async fn follow(
             None => reported.compare(status, wait, Instant::now()),
         };
         seen.lines.iter().for_each(|line| tell(&shown(line)));
+
         if let Some(failure) = seen.failure {
             let show = async {
                 for (service, task) in seen.crashed.iter().take(TOLD_MAX) {
@@ -285,6 +296,7 @@ async fn follow(
         if seen.settled {
             return Ok(status.clone());
         }
+
         show_bar(&meter, status, wait);
         if !seen.retries.is_empty() {
             retry(client, &seen.retries, &mut *tell).await?;

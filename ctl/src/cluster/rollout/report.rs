@@ -1,4 +1,4 @@
-//! Turns the statuses of a wait into lines of progress, and at its end into a result.
+//! Turns the status updates of a rollout into progress lines and a final result.
 
 use super::{KEEPS_TRYING, Wait, is_worth_a_retry, scope::find};
 use crate::{
@@ -80,6 +80,7 @@ impl Reported {
             });
             return seen;
         }
+
         let services: Vec<&v1::Service> =
             wait.names().filter_map(|name| find(status, name)).collect();
         let gives_up = self.patience.has_ended(status, &services, now);
@@ -97,6 +98,7 @@ impl Reported {
                 continue;
             };
             awaited.note(&mut seen, service);
+
             let failure = match service.condition() {
                 _ if awaited.is_replaced(service) => replaced(service),
                 Condition::Ready | Condition::Stopped => {
@@ -120,6 +122,7 @@ impl Reported {
                 failed.push((service, failure));
             }
         }
+
         if !goes_on {
             seen.settled = failed.is_empty();
             let names = failed.iter().map(|(service, _)| &service.name);
@@ -137,7 +140,8 @@ impl Reported {
         seen
     }
 
-    /// An update that was under way during this wait counts as the attempt.
+    /// Returns the unchanged services to retry, each at most once. An update in progress during
+    /// this wait counts as the retry.
     fn retries(&mut self, status: &v1::Status, wait: &Wait) -> Vec<String> {
         let mut due = Vec::new();
         for service in wait.unchanged.iter().filter_map(|name| find(status, name)) {
@@ -176,7 +180,8 @@ impl Awaited {
         }
     }
 
-    /// On a compact screen, the bar counts the tasks.
+    /// Reports the service's task count. In compact output the progress bar does that, unless the
+    /// service is stopped.
     fn count(&mut self, seen: &mut RolloutProgress, service: &v1::Service, status: &v1::Status) {
         if !compact::is_on() || service.stopped {
             self.tell(seen, line(service, status));
@@ -232,8 +237,8 @@ impl Awaited {
     }
 }
 
-/// One error for all. A service that only waits for another one among them is named in the error of
-/// that one.
+/// Combines the failures into one error. A service that only waits for a failed dependency is
+/// listed under that dependency's error.
 fn result(failed: &[(&v1::Service, Failure)], wait: &Wait) -> Option<Failure> {
     let waits_for = |service: &v1::Service, other: &v1::Service| {
         service.name != other.name

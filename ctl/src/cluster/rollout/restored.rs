@@ -1,5 +1,5 @@
-//! Says what is declared after a return to an earlier version. That need not be all of this
-//! version: a database keeps an image that has run on its data.
+//! Describes what is deployed after a rollback. The rollback may be partial: a database keeps the
+//! new image once that image has run on its data.
 
 use super::{
     scope::{declared, find},
@@ -8,7 +8,8 @@ use super::{
 use disco_model::projects::project::ProjectName;
 use proto::v1;
 
-/// Like `, except for db (postgres:17)`. Empty if all services are as the version declares them.
+/// Describes the services that a rollback did not restore, as a suffix like
+/// `, except for db (removed)`. Empty if all were restored.
 pub fn exceptions(status: &v1::Status, project: &ProjectName) -> String {
     let describe = |name: &String| match find(status, name) {
         None => format!("{name} (removed)"),
@@ -19,8 +20,8 @@ pub fn exceptions(status: &v1::Status, project: &ProjectName) -> String {
     if names.is_empty() { String::new() } else { format!(", except for {}", names.join(", ")) }
 }
 
-/// The last line of an apply that the cluster has taken back. `has_waiting`: the error has named a
-/// service whose rollback waits, which is all that a node of an earlier release tells.
+/// Returns the final message of an apply that was rolled back. `has_waiting` means that the error
+/// named a service whose rollback is waiting; nodes of earlier releases report nothing more.
 pub(super) fn last_line(
     status: &v1::Status,
     project: &ProjectName,

@@ -1,4 +1,4 @@
-//! Which services a command answers for.
+//! Determines which services a command waits for and reports on.
 
 use disco_model::{
     projects::{deploy::service_of, project::ProjectName},
@@ -6,8 +6,7 @@ use disco_model::{
 };
 use proto::{states::Roll, v1};
 
-/// The services of a project. One that deploys another project works for that one, though the first
-/// project declares it.
+/// Returns the names of a project's services, except services that deploy another project.
 pub fn of_project(status: &v1::Status, project: &ProjectName) -> Vec<String> {
     let projects = status.projects.iter().filter_map(|other| ProjectName::parse(&other.name));
     let deploys: Vec<String> = projects.map(|other| service_of(&other)).collect();
@@ -15,7 +14,7 @@ pub fn of_project(status: &v1::Status, project: &ProjectName) -> Vec<String> {
     names.filter(|name| !deploys.contains(name)).collect()
 }
 
-/// Without the services that exist only for one build, migration or `disco run`.
+/// Returns a project's services, except temporary services for a build, a migration or `disco run`.
 pub fn declared<'a>(
     status: &'a v1::Status,
     project: &'a ProjectName,
@@ -26,7 +25,7 @@ pub fn declared<'a>(
         .filter(|service| project.owns(&service.name) && single_of(&service.name).is_none())
 }
 
-/// These services, and those of their project without which they do not start.
+/// Returns these services and their transitive dependencies within the same project.
 pub fn with_needed(status: &v1::Status, names: &[String]) -> Vec<String> {
     let mut open = Vec::from_iter(names.iter().rev());
     let mut all = Vec::new();
