@@ -1,5 +1,5 @@
-//! Nodes up to release 88f832cc do not judge their services, and keep a deadline only for an update.
-//! For them, `disco` derives the conditions, and limits its waits by itself.
+//! Derives service conditions and timeouts on the client. Nodes up to release 88f832cc report no
+//! conditions, and enforce a deadline only for updates.
 
 use super::status::is_healthy;
 use disco_model::services::condition::{Cause, Condition, Phase, Reason};
@@ -49,6 +49,7 @@ pub fn condition(service: &v1::Service, nodes: &[v1::Node]) -> Condition {
     };
     let healthy = new.iter().filter(|task| is_healthy(task, nodes)).count() as u32;
     let runs = (least..=service.desired).contains(&healthy) && others.is_empty();
+
     let note = |task: &v1::Task| format!("{}: {}", task.id, task.last_error);
     match (service.roll(), new.iter().find(|task| task.is(TaskState::Failed))) {
         _ if service.stopped => return Condition::Stopped,
@@ -59,6 +60,7 @@ pub fn condition(service: &v1::Service, nodes: &[v1::Node]) -> Condition {
         (Roll::Done, Some(task)) => return Condition::Failed(cause(Reason::Exited, note(task))),
         _ => {}
     }
+
     let wanted = || service.tasks.iter().filter(|task| task.wanted);
     let download = wanted().find_map(|task| {
         let percent = task.fetched.filter(|percent| *percent > 0 || task.last_error.is_empty())?;
@@ -100,6 +102,7 @@ impl Patience {
         if status.knows_conditions {
             return false;
         }
+
         let mut late = Vec::new();
         for service in services {
             let name = &service.name;
@@ -113,6 +116,7 @@ impl Patience {
                 _ => {}
             }
         }
+
         let lacks_room = |service: &&v1::Service| {
             service.condition().cause().is_some_and(|cause| cause.reason == Reason::Unplaced)
         };
@@ -120,6 +124,7 @@ impl Patience {
         if !late.is_empty() && late.iter().all(lacks_room) && status.ending_tasks == 0 {
             return still > UNPLACED_MAX;
         }
+
         // The cluster itself stops an update at its deadline.
         let has_deadline = |service: &&v1::Service| {
             service.roll() == Roll::Going
