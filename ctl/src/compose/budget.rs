@@ -1,4 +1,4 @@
-//! Bounds the memory and the time that one stack can take.
+//! Limits the memory and time spent on reading one stack.
 //!
 //! A few lines can stand for gigabytes: aliases, variables and `include` all multiply. A limit for
 //! each would still multiply with the others, so they all draw on one budget, before they do the

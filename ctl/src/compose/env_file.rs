@@ -147,6 +147,7 @@ fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
         // `expand` turns two dollar signs into one.
         ('$', "$$"),
     ];
+
     let mut value = String::new();
     let mut chars = text.char_indices().skip(1).peekable();
     while let Some((at, c)) = chars.next() {
@@ -157,6 +158,7 @@ fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
             value.push(c);
             continue;
         };
+
         match ESCAPES.iter().find(|(letter, _)| *letter == next) {
             _ if next == quote => value.push(quote),
             Some((_, meaning)) if quote == '"' => value.push_str(meaning),

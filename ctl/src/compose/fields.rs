@@ -234,6 +234,7 @@ fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
     let mut kept = None;
     let mut operator = None;
     let mut chars = line.text.char_indices();
+
     while let Some((at, c)) = chars.next() {
         let mut add = |c: char| {
             word.get_or_insert_default().push(c.encode_utf8(&mut [0; 4]), line.variable_at(at))
@@ -272,6 +273,7 @@ fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
             }
         }
     }
+
     words.extend(word);
     quote.is_none().then_some((words, operator))
 }

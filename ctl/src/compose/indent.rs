@@ -1,7 +1,7 @@
 //! Indents the lines that continue a `[`, a `{` or a quote.
 //!
-//! YAML 1.2 wants them deeper than their key. Compose does not care, so many files have the `]`
-//! right under the key.
+//! YAML 1.2 requires these lines to be indented further than their key. Compose does not, so many
+//! files have the `]` directly under the key.
 
 /// A line gets at most this many spaces, so that the text stays small.
 const SPACES_MAX: usize = 32;
@@ -35,6 +35,7 @@ pub fn continuations(text: &str) -> Option<String> {
                 Some(_) => text_of = Some(column),
             }
         }
+
         for (at, line) in rest[..length].split_inclusive('\n').enumerate() {
             if at > 0 && !line.trim().is_empty() {
                 result.extend(std::iter::repeat_n(' ', spaces));
@@ -43,6 +44,7 @@ pub fn continuations(text: &str) -> Option<String> {
         }
         rest = &rest[length..];
     }
+
     result.push_str(rest);
     (result.len() > text.len()).then_some(result)
 }

@@ -347,6 +347,7 @@ impl Loader<'_> {
                 place.error(format!("`extends` is nested more than {DEPTH_MAX} levels deep"))
             );
         }
+
         let text = |map: &Map, name: &str| match map.get(name).map(|node| &node.value) {
             Some(Value::Text(text)) => Some(text.text.clone()),
             _ => None,
@@ -359,6 +360,7 @@ impl Loader<'_> {
             ),
             _ => return Err(place.error("`extends` needs the name of a service")),
         };
+
         let others = file.map(|file| {
             self.services_of(plain_path(&place.file.folder.join(file)), variables, bases)
         });
@@ -367,6 +369,7 @@ impl Loader<'_> {
         let base = others.get(&name).ok_or_else(|| {
             place.error(format!("`extends` names the service `{name}`, which does not exist"))
         })?;
+
         let mut base = self.extended(base, others, variables, bases, depth + 1)?;
         merge::services(&mut base, service);
         Ok(base)

@@ -72,6 +72,7 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
         Some(Tag::Override) => return base.put(new),
         None => {}
     }
+
     let Some(known) = base.0.iter_mut().find(|known| known.name == new.name) else {
         return base.0.push(new);
     };
@@ -80,6 +81,7 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
     if new.value.is_null() && !is_replaced && within != MapKind::Pairs {
         return;
     }
+
     let before = Node {
         value: std::mem::replace(&mut known.value.value, Value::Null),
         ..known.value.clone()
@@ -144,6 +146,7 @@ fn long_form(name: &str, node: Node) -> Node {
         value: Node { place: place.clone(), value, tag: None },
         place,
     };
+
     let value = match (name, value) {
         (_, Value::List(items)) if PAIRS.contains(&name) => {
             let mut map = Map::default();

@@ -85,7 +85,7 @@ pub struct Stack {
     /// The options of `cluster.volume()` that volumes have in their `x-disco`, by their names.
     pub volumes: Options<String, Json>,
     pub descriptions: BTreeMap<String, String>,
-    /// Whatever the profiles of their services.
+    /// The services' images, including those of services in inactive profiles.
     pub images: Vec<ServiceImage>,
     /// Maps the names that Docker would give to containers to their services in the project.
     pub container_names: BTreeMap<String, String>,
@@ -215,6 +215,8 @@ fn read_with(
     let files =
         Files { project, read, budget: &budget, notes: &notes, sources: Default::default() };
     let loader = Loader { files: &files, reading, ledger: ledger.clone() };
+
+    // Load and merge the files, then apply the command line's overrides.
     let (documents, names, variables) = open(&loader, file, reading, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);
     let mut top = loader.stack(documents, &variables)?;
@@ -222,6 +224,7 @@ fn read_with(
     overrides::warn_of_misplaced_options(&top, &notes);
     names.check(file, &reading.name, &variables, &notes)?;
     let name = names.stack;
+
     check_sections(&top, file)?;
     let services = match top.get("services").map(|node| &node.value) {
         Some(Value::Map(services)) if !services.0.is_empty() => services,
@@ -233,12 +236,16 @@ fn read_with(
             services.0.len()
         )));
     }
+
+    // Select the services to start.
     let (started, inactive) =
         overrides::split_by_profiles(services, &name, &reading.adjustments, &variables)?;
     stored::check_fields(ledger, |service| full_name(&name, service), &top, &started)?;
     let document =
         config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
     let (started, left_out) = side_services::split(&started, &budget, &notes)?;
+
+    // Convert each selected service into a declaration.
     let secrets = Secrets::new(&name, ledger.clone());
     let traefik =
         Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
@@ -260,6 +267,8 @@ fn read_with(
         secrets: &secrets,
     };
     let declared = declare(&shared, &started)?;
+
+    // Collect the stack-wide information from the services.
     let full = |service: &Service| full_name(&name, service.name);
     let unprotected = declared
         .iter()
@@ -313,6 +322,7 @@ fn read_with(
     let file = file.to_owned();
     let warnings = notes.into_texts();
     let private_volumes = private_volumes(&top, &name);
+
     let mut stack = Stack {
         name,
         file,
@@ -387,7 +397,7 @@ pub fn variable(
     Ok(variables.get(name).map(str::to_owned))
 }
 
-/// Reads the documents, with their variables still in them.
+/// Reads the stack's YAML documents, without interpolating variables.
 fn open(
     loader: &Loader,
     file: &str,
@@ -404,6 +414,7 @@ fn open(
         &in_project(&reading.env_files),
         path.parent().unwrap_or(project),
     )?;
+
     if reading.merge.is_none() {
         loader.ledger.check_shown(variables.get("COMPOSE_FILE").unwrap_or_default())?;
     }
@@ -420,6 +431,7 @@ fn open(
     if reading.merge.is_none() && matches!(reading.name, Naming::Earlier) {
         compat::warn_of_other_files(loader, &path, &paths);
     }
+
     let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
     let names = Names::of(loader, &path, &documents, &reading.name, &variables)?;
     Ok((documents, names, variables))
@@ -453,6 +465,7 @@ fn declare<'a>(
             )));
         }
     }
+
     let declared = entries
         .iter()
         .map(|entry| service::declare(shared, entry))

@@ -53,7 +53,8 @@ impl Names {
         Ok(Names { stack, variable, wanted })
     }
 
-    /// Call this after the variables have been replaced.
+    /// Validates the stack's name, and warns if Compose would use a different name. Call this after
+    /// variable interpolation.
     pub fn check(
         &self,
         file: &str,
@@ -67,6 +68,7 @@ impl Names {
                 "{file}: the stack needs a `name` of 1 to {NAME_BYTES_MAX} letters and digits"
             ));
         }
+
         let say = format!("end its import in cluster.js with `with {{ name: \"{stack}\" }}`");
         match (wanted.as_ref().filter(|wanted| *wanted != stack), naming) {
             (_, Naming::Chosen(_)) => {}

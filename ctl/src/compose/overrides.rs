@@ -1,4 +1,4 @@
-//! Fits a stack's services to one command: its profiles and its flags.
+//! Applies a command's profiles and flags to a stack's services.
 
 use super::{
     budget::SizeBudget,
@@ -39,6 +39,8 @@ pub fn split_by_profiles<'a>(
         );
     }
     variables.ledger.check_shown(&active.concat())?;
+
+    // Naming a service on the command line activates its profiles.
     for service in services
         .0
         .iter()
@@ -46,6 +48,7 @@ pub fn split_by_profiles<'a>(
     {
         active.extend(profiles_of(service)?);
     }
+
     let mut started = Vec::new();
     let mut others = Vec::new();
     for service in &services.0 {
@@ -59,7 +62,8 @@ pub fn split_by_profiles<'a>(
     Ok((started, others))
 }
 
-/// Call it after the variables are replaced: the shell has done that for flags.
+/// Merges the command line's overrides into the services. Call this after variable interpolation,
+/// because the shell has already expanded the flags.
 pub fn override_fields(
     top: &mut Map,
     stack: &str,
@@ -71,6 +75,7 @@ pub fn override_fields(
     else {
         return Ok(());
     };
+
     for (typed, fields) in &adjustments.overrides {
         let file = Rc::new(File {
             name: "the command line".into(),
@@ -81,6 +86,7 @@ pub fn override_fields(
         else {
             continue;
         };
+
         for service in
             services.0.iter_mut().filter(|service| typed == "*" || is_meant(typed, stack, service))
         {
@@ -97,7 +103,8 @@ pub fn override_fields(
     Ok(())
 }
 
-/// Compose skips each field that begins with `x-`, so such a mistake would go unnoticed.
+/// Warns about misplaced or misspelled `x-disco` options. Compose ignores every field that begins
+/// with `x-`, so such a mistake would otherwise go unnoticed.
 pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
     fn below(node: &Node, notes: &Warnings) {
         match &node.value {
@@ -106,6 +113,7 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
             Value::Null | Value::Text(_) => {}
         }
     }
+
     fn check(entry: &Entry, notes: &Warnings) {
         let is_like = entry.name.starts_with("x-")
             && disco_model::base::spelling::nearest(&entry.name, [OWN.to_owned()].into_iter())
@@ -123,9 +131,11 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
             _ => below(&entry.value, notes),
         }
     }
+
     fn entries(node: &Node) -> &[Entry] {
         if let Value::Map(map) = &node.value { &map.0 } else { &[] }
     }
+
     let services = top.get("services").map(entries).unwrap_or_default();
     let fields = || services.iter().flat_map(|service| entries(&service.value));
     let own = top.get(OWN).map(entries).unwrap_or_default();
@@ -140,6 +150,7 @@ pub fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
             format!("`{name}` has no effect here: for all volumes, write `{right}`"),
         );
     }
+
     let is_used = fields().any(|field| field.name == OWN)
         || own.iter().any(|entry| {
             is_failover(&entry) || entry.name == "volumes" && !entries(&entry.value).is_empty()

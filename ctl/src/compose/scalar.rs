@@ -1,5 +1,5 @@
-//! What a value without quotes means to the YAML reader of Compose. It matters where Compose turns
-//! the value into text again: with `PIN: 0123`, a container gets `83`.
+//! Interprets unquoted YAML values as Compose does. This matters where Compose converts the value
+//! back to a string: with `PIN: 0123`, a container gets `83`.
 
 use serde_json::Value as Json;
 

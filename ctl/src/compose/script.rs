@@ -73,6 +73,7 @@ pub fn module(stack: &Stack) -> String {
 
         services.insert(name, options.into());
     }
+
     let mut value = json!({ "stack": stack.name, "file": stack.file, "services": services });
     if !later.is_empty() {
         value["later"] = later.into();

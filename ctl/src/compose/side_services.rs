@@ -1,7 +1,8 @@
-//! Leaves out the side services whose work Disco does itself.
+//! Omits auxiliary services whose job Disco does itself.
 //!
-//! Many stacks have a service with Docker's socket that only routes, updates or shows logs, and the
-//! others work without it. It runs if it is what the stack is for, and only reads.
+//! Many stacks have a service that uses Docker's socket only to route requests, update images or
+//! show logs. Such a service is kept if another service calls it, or if the stack has no ordinary
+//! service and it only reads from the socket.
 
 use super::{
     budget::SizeBudget,
@@ -50,6 +51,7 @@ pub fn split<'a>(
             left_out.push(side);
         }
     }
+
     if left_out.len() == services.len() {
         left_out.retain(|side| program(side).is_some_and(|program| WRITERS.contains(&program)));
     }
@@ -58,6 +60,7 @@ pub fn split<'a>(
         .copied()
         .filter(|service| left_out.iter().all(|side| side.name != service.name))
         .collect();
+
     for (side, instead) in left_out.iter().filter_map(|side| Some((side, replacement(side)?))) {
         if kept.is_empty() {
             return Err(side

@@ -263,6 +263,7 @@ impl Expansion<'_> {
         if rest.is_empty() {
             return self.plain(name, into);
         }
+
         let operator = [":-", ":?", ":+", "-", "?", "+"]
             .into_iter()
             .find(|operator| rest.starts_with(operator));
@@ -272,6 +273,7 @@ impl Expansion<'_> {
                  `:?`, `?`, `:+` or `+`"
             ));
         };
+
         let argument = &rest[operator.len()..];
         let value =
             self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));

@@ -343,6 +343,7 @@ impl<'a> Reader<'a> {
         }
         let spend = |bytes| self.budget.spend(bytes).map_err(|why| place.error(why));
         spend(VALUE_BYTES)?;
+
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let form = if style == ScalarStyle::Plain && tag.is_none() {
@@ -378,6 +379,7 @@ impl<'a> Reader<'a> {
             }
             _ => return Err(place.error("a value is missing")),
         };
+
         let tag = tag.map(|tag| known_tag(&tag, &place)).transpose()?.flatten();
         let node = Node { place, value, tag };
         // The parser counts anchors from 1; 0 means that there is none.
@@ -422,6 +424,7 @@ impl<'a> Reader<'a> {
             self.grow(map.0.len(), &key.place)?;
             let (event, span) = self.next()?;
             let value = self.node(event, span, depth + 1)?;
+
             let name = match key.value {
                 Value::Text(text) => text.text,
                 Value::Null => "null".to_owned(),
@@ -438,6 +441,7 @@ impl<'a> Reader<'a> {
                 None => map.0.push(Entry { name, place: key.place, value }),
             }
         }
+
         // The map's own entries take precedence over merged entries, wherever `<<` appears
         // (https://yaml.org/type/merge.html).
         for source in merged {

@@ -1,5 +1,5 @@
-//! Takes a Dockerfile as a stack with one service, so that all that reads a Compose file also runs
-//! a folder that has none.
+//! Converts a Dockerfile into a stack with one service, so that commands also work in a folder
+//! without a Compose file.
 
 pub mod syntax;
 
@@ -46,6 +46,7 @@ pub(super) fn as_compose(
         [] => ledger.note_unknown(&env_file),
         named => service["env_file"] = named.iter().map(whole).collect(),
     }
+
     let name = files.name_of(path);
     let passed = &reading.adjustments.build_args;
     let (args, others): (Vec<_>, Vec<_>) =
@@ -63,6 +64,7 @@ pub(super) fn as_compose(
             files.notes.warn(&name, why);
         }
     }
+
     // On a server, nobody has asked to open the port, and other apps may expose the same one.
     match port(text, given, passed, files.budget).map_err(|why| format!("{name}: {why}"))? {
         Some(port) if reading.at_localhost => service["ports"] = json!([format!("{port}:{port}")]),
@@ -113,6 +115,7 @@ fn port(
     let filled = |word: &str, value_of: &dyn Fn(&str) -> Option<String>| {
         expand(word, value_of, budget, &mut Vec::new()).map(|text| text.text).unwrap_or_default()
     };
+
     for words in instructions(text) {
         let Some((verb, words)) = words.split_first() else { continue };
         let known = |name: &str| stage.env.get(name).or(stage.args.get(name)).cloned();

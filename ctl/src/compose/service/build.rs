@@ -68,7 +68,7 @@ pub fn read(service: &mut Service, node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// The option for one field of `build`. `None`: it needs none.
+/// Converts one field of `build` into a Disco option. Returns `None` if no option is needed.
 fn option(
     service: &mut Service,
     Entry { name, place, value }: &Entry,

@@ -55,7 +55,7 @@ pub fn declaration(service: &Service) -> Result<(), String> {
     Err(cause.map_or(service.place, |option| place(service, option)).error(error))
 }
 
-/// Refuses services that wait for each other.
+/// Rejects dependency cycles between services.
 pub fn order(services: &[Service]) -> Result<(), String> {
     let mut waiting: BTreeMap<String, &Service> = services
         .iter()
@@ -70,6 +70,8 @@ pub fn order(services: &[Service]) -> Result<(), String> {
             .find(|name| waiting.contains_key(*name))
             .cloned()
     };
+
+    // Repeatedly remove the services that have no remaining dependency.
     loop {
         let free: Vec<String> = waiting
             .iter()
@@ -81,6 +83,7 @@ pub fn order(services: &[Service]) -> Result<(), String> {
         }
         free.iter().for_each(|name| _ = waiting.remove(name));
     }
+
     // Each one that is left waits for another one, so this way ends in a circle.
     let way = successors(waiting.values().next().copied(), |service| {
         waiting.get(&awaited(service, &waiting)?).copied()

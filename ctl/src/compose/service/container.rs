@@ -14,6 +14,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             service.set(option, true);
         }
     }
+
     let mut capabilities = Options::new();
     for (field, name) in [("cap_add", "add"), ("cap_drop", "drop")] {
         if let Some(node) = service.get(field) {
@@ -23,6 +24,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if !capabilities.is_empty() {
         service.set("capabilities", capabilities);
     }
+
     devices::read(service)?;
     if let Some(node) = service.get("shm_size")
         && node.size()? > 0
@@ -34,6 +36,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     {
         service.set("pids", node.number::<u32>()?);
     }
+
     match service.get("pid").map(|node| Ok::<_, String>((node, node.string()?))).transpose()? {
         Some((_, pid)) if pid == "host" => service.set("pid", "host"),
         Some((node, pid)) => {

@@ -1,5 +1,4 @@
-//! What a service's program finds around itself: kernel settings, limits, a terminal, groups, and
-//! the options of `security_opt`.
+//! Converts the fields for kernel settings, limits, the terminal, groups and `security_opt`.
 
 use super::Service;
 use crate::compose::yaml::{Node, Value};

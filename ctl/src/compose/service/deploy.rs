@@ -1,5 +1,5 @@
-//! Converts the Compose fields that set the number of copies of a service, the nodes on which the
-//! copies run, and how they are restarted and updated.
+//! Converts the Compose fields that set a service's number of replicas, their placement, and how
+//! they are restarted and updated.
 
 use super::container::{restart, size};
 use super::{Service, devices};
@@ -34,9 +34,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if let Some(policy) = policy {
         set_restart(service, policy);
     }
+
     if let Some(node) = service.get("scale") {
         service.set("replicas", node.number::<u32>()?);
     }
+
     if let Some(node) = service.get("deploy") {
         let known = [
             "replicas",

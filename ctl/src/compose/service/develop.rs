@@ -64,6 +64,7 @@ fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
     if !["rebuild", "restart", "sync", "sync+restart", "sync+exec"].contains(&action.as_str()) {
         return Err(format!("there is no action `{action}`"));
     }
+
     let command =
         node.field("exec").and_then(|exec| exec.field("command")).map(Node::words).transpose()?;
     let path = plain_path(&node.place.file.folder.join(text("path")?));
@@ -73,11 +74,14 @@ fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
     let build = build.filter(|(_, it)| !BuildSpec::is_address(&it.context)).map(|(_, it)| {
         (absolute(&it.context), it.dockerfile.unwrap_or_else(|| "Dockerfile".into()))
     });
+
+    // Check whether a bind mount already maps the watched path to the target.
     let is_mounted = mounts_of(&service.options).any(|(source, at)| {
         let below = path.strip_prefix(absolute(source)).map(|below| Path::new(at).join(below));
         source.starts_with('.') && below.is_ok_and(|at| Some(at) == target.as_ref().map(Into::into))
     });
     let at_first = node.field("initial_sync").or_else(|| node.field("x-initialSync"));
+
     Ok(WatchRule {
         service: full_name(service.shared.stack, service.name),
         rebuilds: action == "rebuild",

@@ -130,8 +130,8 @@ fn add(
     Ok(())
 }
 
-/// People write `device_cgroup_rules` to make a mounted folder of devices usable, which `devices`
-/// does. Call this after `volumes`.
+/// Approximates `device_cgroup_rules` by moving mounts under `/dev/` into `devices`, because the
+/// rules usually serve to make such mounts usable. Call this after `volumes` has been read.
 pub fn cgroup_rules(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("device_cgroup_rules").filter(|node| !is_empty(node)) else {
         return Ok(());

@@ -39,12 +39,15 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             }
         }
     }
+
     let place = &item.place;
     let folder = if section == "secrets" { "/run/secrets/" } else { "/" };
     let path = match target {
         Some(path) if path.starts_with('/') => path,
         name => format!("{folder}{}", name.as_deref().unwrap_or(&source)),
     };
+
+    // Get the content from the top-level `secrets` or `configs` entry.
     let secrets = service.shared.secrets;
     for (field, value) in service.defined(section, &source, place)?.fields(&[
         "file",
@@ -96,6 +99,7 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             }
             _ => continue,
         };
+
         if permissions.is_empty() {
             return Ok((path, content));
         }

@@ -55,6 +55,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             _ => {}
         }
     }
+
     if !health.is_empty() {
         service.set("health", health);
     }

@@ -25,13 +25,15 @@ pub fn read(service: &mut Service) {
     }
 }
 
-/// `file_bytes` and `files` are the driver's defaults. They count only if an option is set.
+/// Converts `max-size` and `max-file` into `logs.size`. `file_bytes` and `files` are the logging
+/// driver's defaults, used only if at least one of the options is set.
 fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mut files: u64) {
     let notes = service.shared.notes;
     let name = service.name;
     let options = node.field("options").map_or(&[][..], entries);
     let has_size = file_bytes.is_some() || options.iter().any(|option| option.name == "max-size");
     let mut is_set = false;
+
     for option in options.iter().filter(|option| !is_empty(&option.value)) {
         let value = option.value.string().unwrap_or_default();
         let lost = |why: &str| {
@@ -56,6 +58,7 @@ fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mu
             _ => lost("Disco reads max-size and max-file"),
         }
     }
+
     if let Some(bytes) = file_bytes
         && is_set
     {
@@ -81,6 +84,7 @@ fn read_syslog(service: &mut Service, node: &Node) {
                 format!("`logging.options.{}` of `{name}` has no effect: {why}", option.name),
             )
         };
+
         match option.name.as_str() {
             "syslog-address" => match address(&value) {
                 Some(to) if option.value.text().is_ok_and(|text| text.is_private()) => {

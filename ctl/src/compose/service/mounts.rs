@@ -1,4 +1,4 @@
-//! What a service mounts into its container: volumes, folders, files, and folders in memory.
+//! Converts a service's mounts: volumes, bind mounts and tmpfs.
 
 use super::{Service, fitting, full_name, plain_name};
 use crate::compose::{
@@ -75,6 +75,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             },
         ));
     }
+
     // Of two mounts at one path, the last one counts.
     let last: BTreeMap<&Path, usize> =
         mounts.iter().enumerate().map(|(at, (_, mount))| (Path::new(&mount.target), at)).collect();
@@ -96,6 +97,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             tmpfs.push(in_memory(&mount.target, &options.join(","), &item.place)?);
             continue;
         }
+
         let is_path =
             mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let mut binds = mount.binds.clone();
@@ -169,6 +171,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 }
             },
         };
+
         if source.starts_with('.') {
             service.mounts.push((source.clone(), item.place.to_string()));
         }
@@ -181,6 +184,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 mount.source
             )));
         }
+
+        // Write the mount as `SOURCE:TARGET:OPTIONS`.
         let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")]
             .into_iter()
             .filter_map(|(is_set, word)| is_set.then_some(word));
@@ -194,10 +199,12 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into(),
         );
     }
+
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
         tmpfs.push(in_memory(path, options, place)?);
     }
+
     if !volumes.is_empty() {
         service.set("volumes", volumes);
     }
@@ -250,6 +257,7 @@ fn short(service: &Service, place: &FilePosition, text: &str) -> Result<Mount, S
             );
         }
     };
+
     let mut mount =
         Mount { source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
     for option in options.split(',') {
@@ -343,6 +351,7 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
             _ => {}
         }
     }
+
     match mount.kind.as_deref() {
         Some("volume" | "bind" | "tmpfs") => Ok(mount),
         Some(other) => {
@@ -370,6 +379,7 @@ fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, 
     if node.is_null() {
         return Ok(Named::Volume(own, false));
     }
+
     let mut options = Options::new();
     let mut is_external = false;
     let mut named = None;
@@ -402,6 +412,7 @@ fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, 
             _ => {}
         }
     }
+
     // An external volume exists before the stack, so its name does not get the stack's name as a
     // prefix.
     let is_shared = is_external || named.is_some() && service.shared.is_on_machine;

@@ -32,7 +32,8 @@ pub fn read<'a>(service: &mut Service<'a>) -> Result<Option<&'a str>, String> {
     Ok(None)
 }
 
-/// The named service may itself share a network, so this follows them to the one that has it.
+/// Makes the service share another service's network, and returns that service's name. Follows a
+/// chain of `network_mode` references to the service that owns the network.
 fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> {
     let first = named(service, mode)?;
     let mut owner = first;
@@ -49,6 +50,7 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
             Some((_, mode)) if mode == "host" => mode,
             _ => format!("service:{}", full_name(service.shared.stack, &owner.name)),
         };
+
         if network != "host"
             && owner.value.field("cap_add").is_some_and(|all| {
                 all.strings().is_ok_and(|all| all.iter().any(|one| one.ends_with("NET_ADMIN")))
@@ -61,6 +63,7 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
             );
             service.shared.notes.warn(&mode.place, why);
         }
+
         service.set("network", network);
         return Ok(&first.name);
     }
@@ -111,6 +114,7 @@ fn join(service: &mut Service) -> Result<(), String> {
             node.texts()?.into_iter().map(|(place, name)| (&*name.text, place, &[][..])).collect()
         }
     };
+
     let mut networks = Vec::new();
     for (name, place, options) in listed {
         let network = network(service, name, place)?;
@@ -127,6 +131,7 @@ fn join(service: &mut Service) -> Result<(), String> {
             .or((network.is_external || network.is_named).then(|| network.name.clone()));
         networks.push(network);
     }
+
     // A container has one interface for all its networks.
     if let Some(mtu) = networks.iter().filter_map(|network| network.mtu).min() {
         service.set("mtu", mtu);
@@ -197,6 +202,7 @@ fn names(
             name => notes.warn(place, format!("`{name}` of a network has no effect")),
         }
     }
+
     service.spend(names.iter().map(|name| names.len() + name.len()).sum())?;
     let mut kept = Vec::new();
     for name in names.into_iter().filter(|name| !name.is_empty()) {
@@ -223,6 +229,7 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
         let why = format!("`{option}` of the network `{name}` has no effect");
         service.shared.notes.warn_once(&why, place, &why);
     };
+
     let mut is_external = false;
     let mut named = None;
     let mut is_internal = false;
@@ -263,6 +270,7 @@ fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Networ
             option => lost(option, place),
         }
     }
+
     let unnamed =
         || if is_external { name.to_owned() } else { format!("{}_{name}", service.shared.stack) };
     let is_named = named.is_some();

@@ -46,6 +46,7 @@ fn after(service: &mut Service) -> Result<Vec<String>, String> {
         !service.shared.left_out.contains(name)
             && !service.all().iter().any(|other| other.name == name && is_off(other))
     };
+
     let mut after = Options::new();
     let mut with = Vec::new();
     let mut add = |name: &str, condition: &str| {
@@ -68,6 +69,7 @@ fn after(service: &mut Service) -> Result<Vec<String>, String> {
                     _ => {}
                 }
             }
+
             match service.must_run(name, place) {
                 Err(_) if !required => {}
                 known => {
@@ -90,6 +92,7 @@ fn after(service: &mut Service) -> Result<Vec<String>, String> {
             add(&name.text, "started");
         }
     }
+
     if !after.is_empty() {
         service.set("after", after);
     }

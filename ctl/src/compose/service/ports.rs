@@ -58,6 +58,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         if !is_kept(service, &entry, at) {
             continue;
         }
+
         let is_local =
             service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
         if is_local && at.is_none() && entry.address.is_some() {
@@ -71,6 +72,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         is_confined |= at.is_some_and(|at| at.is_loopback());
         let at = at.or(is_local.then_some(Ipv4Addr::LOCALHOST.into()));
+
         let inside = entry.inside.clone();
         let outside = entry.outside.clone();
         // For one port, Docker takes a free one of the range. We take the first.
@@ -97,10 +99,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         });
         ports.extend(all.filter(|port| seen.insert(*port)));
     }
+
+    // If the ingress owns TCP port 80, the service does not publish that port itself.
     let is_for_ingress =
         |port: &Port| service.shared.ingress_has_port_80 && port.public == Some(80) && !port.is_udp;
     let behind_ingress = ports.iter().copied().find(is_for_ingress);
     ports.retain(|port| !is_for_ingress(port));
+
     // A port that is not published says only that the service has it, so it counts once.
     let mut named: BTreeSet<u16> =
         ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
@@ -112,6 +117,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     {
         service.set("hairpin", true);
     }
+
     if !ports.is_empty() {
         service.set("ports", ports.into_iter().map(option).collect::<Json>());
     }
@@ -237,6 +243,7 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
         is_udp: false,
         is_host_mode: false,
     };
+
     for (field, value) in node.fields(&[
         "target",
         "published",
@@ -261,6 +268,7 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
             _ => {}
         }
     }
+
     if *port.inside.start() == 0 {
         Err(node.place.error("a port needs a `target`"))
     } else {

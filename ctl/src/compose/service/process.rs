@@ -11,11 +11,13 @@ use std::{collections::BTreeMap, io::ErrorKind};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     read_command(service)?;
+
     let mut environment = Options::new();
     let pairs = service.get("environment").map_or(Ok(Vec::new()), |node| node.pairs(&['=']))?;
     if let Some(files) = service.get("env_file") {
         read_files(service, files, &pairs, &mut environment)?;
     }
+
     let mut unset = Vec::new();
     for pair in pairs {
         let secrets = service.shared.secrets;
@@ -38,6 +40,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             }
         };
     }
+
     if !unset.is_empty() {
         service.set("unset_env", unset);
     }
@@ -45,11 +48,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if !environment.is_empty() {
         service.set("env", environment);
     }
+
     for (field, option) in [("user", "user"), ("working_dir", "cwd")] {
         if let Some(node) = service.get(field) {
             service.set(option, node.string()?);
         }
     }
+
     let mut stop = Options::new();
     if let Some(node) = service.get("stop_signal") {
         stop.insert("signal".into(), signal(node)?.into());
@@ -103,6 +108,7 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         }
         Ok::<_, String>(Some((&node.place, words)))
     };
+
     let mut entrypoint = words("entrypoint")?;
     let mut command = words("command")?;
     if let (None, Some((place, words))) = (&entrypoint, &command)
@@ -114,6 +120,7 @@ fn read_command(service: &mut Service) -> Result<(), String> {
             .warn(place, "an empty `command` has no effect: the image's command runs");
         command = None;
     }
+
     // Only `command` can contain secrets. So if `entrypoint` has a private value, keep only its
     // first word, and move its other words to the start of `command`. The command line stays the
     // same, because the container runs `entrypoint` followed by `command`.
@@ -133,6 +140,7 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         arguments.extend(command.into_iter().flat_map(|(_, words)| words));
         command = Some((place, arguments));
     }
+
     for (option, words) in [("entrypoint", entrypoint), ("command", command)] {
         if let Some((_, words)) = words {
             service.set(option, words_of(service, &words, option));
@@ -186,7 +194,8 @@ fn signal(node: &Node) -> Result<String, String> {
     })
 }
 
-/// `own`: the service's `environment`, whose values the files can use.
+/// Adds the variables of `env_file` to `environment`. The files can refer to `own`, the service's
+/// Compose field `environment`.
 fn read_files(
     service: &Service,
     node: &Node,
@@ -202,6 +211,7 @@ fn read_files(
         variables.nested(name, own.get(name).copied().or(earlier))
     };
     let mut env_files = EnvFiles::new(&known, files.budget);
+
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
         _ => std::slice::from_ref(node),
@@ -222,6 +232,7 @@ fn read_files(
                 }
             }
         }
+
         let path = path.ok_or_else(|| item.place.error("an `env_file` needs a `path`"))?;
         let whole = plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?));
         // Outside of the project folder, the whole path differs between checkouts.
@@ -237,6 +248,7 @@ fn read_files(
                     .map_err(|why| item.place.error(format!("{path}:{why}")))?,
             ),
         };
+
         for (name, value) in variables.ledger.file(&file, lines) {
             let secret = secrets.variable(&name, service.name, &value);
             environment.insert(name, secret);

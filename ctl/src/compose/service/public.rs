@@ -4,7 +4,7 @@ use super::{Service, full_name, ports};
 use crate::compose::traefik::{LabelledService, PORT_OF_IMAGE};
 use serde_json::{Value as Json, json};
 
-/// Call this after `ports` has been read.
+/// Converts Traefik labels into the option `public`. Call this after `ports` has been read.
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("labels") else { return Ok(()) };
     let labels = node.pairs(&['='])?;
@@ -18,6 +18,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     {
         return Ok(());
     }
+
     let names_no_port = ["ports", "expose", "network_mode"]
         .iter()
         .all(|field| service.get(field).is_none())
@@ -29,6 +30,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         warn: &|place, why| notes.warn(place, why),
         spend: &|bytes| service.spend(bytes),
     };
+
     // What the user says for Disco replaces the labels.
     if service.get("x-disco").is_some_and(|options| options.field("public").is_some()) {
         if service.shared.traefik.protects(&labelled)? {
@@ -42,6 +44,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         return Ok(());
     }
+
     if let Some(why) = service.shared.traefik.unused {
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
         return Ok(());
@@ -64,6 +67,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
         return Ok(());
     }
+
     let routes = service.shared.traefik.routes(&labelled)?;
     let mut ports: Vec<u16> =
         routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();

@@ -16,16 +16,20 @@ use serde_json::{Map as Options, Value as Json, json};
 /// The fields inside options in which a number is text, too.
 const INNER_TEXTS: [&str; 2] = ["before", "labels"];
 
-/// Call this last: it changes what all other fields have set.
+/// Merges `x-disco` into the service's options. Call this last, because it overrides the other
+/// fields.
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("x-disco") else { return Ok(()) };
     let Value::Map(options) = &node.value else {
         return Err(node.place.error("`x-disco` must have options, like `public: example.org`"));
     };
+
     for entry in &options.0 {
         let option = entry.name.as_str();
         let mut value = json_of(service, &entry.value, option, option, false);
         name_services(service, option, &mut value);
+
+        // Normalize short forms, and remove the options that conflict with this one.
         match (option, &value) {
             ("image", Json::String(_)) => _ = service.options.remove("build"),
             ("build", Json::String(_) | Json::Object(_)) => _ = service.options.remove("image"),
@@ -55,6 +59,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         merge(&mut service.options, option, value);
     }
+
     if service.options.contains_key("public")
         && let Some(port) = service.exposed()
     {
@@ -151,6 +156,7 @@ fn name_services(service: &Service, option: &str, value: &mut Json) {
         };
         *value = names.iter().map(|name| (short(name), name.clone())).collect();
     }
+
     let names: Vec<&mut Json> = match (option, value) {
         ("after", Json::Object(all)) => {
             *all =
@@ -171,6 +177,7 @@ fn name_services(service: &Service, option: &str, value: &mut Json) {
         }
         _ => return,
     };
+
     for name in names {
         if let Json::String(text) = name {
             let (name, mode) = text.split_at(text.find(':').unwrap_or(text.len()));

@@ -1,5 +1,5 @@
-//! Finds the variables in fields that take no secret. The plan prints those fields, so a stored
-//! value never fills them.
+//! Finds variables in fields that cannot hold a secret. The plan prints those fields, so a value
+//! stored in the cluster is never substituted into them.
 
 use super::{Ledger, Obstacle};
 use crate::compose::yaml::{Entry, Map, Node, Value};
@@ -34,6 +34,7 @@ fn check<'a>(
     {
         return Ok(());
     }
+
     match &node.value {
         Value::Null => {}
         Value::List(items) => {

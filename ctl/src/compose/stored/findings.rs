@@ -1,4 +1,5 @@
-//! What the reading of stacks has found out about their variables, and what a plan says of it.
+//! The information about variables that is collected while stacks are read, and how a plan reports
+//! it.
 
 use super::{Entry, Obstacle};
 use disco_model::projects::plan_line::PlannedChange;

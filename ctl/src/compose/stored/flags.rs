@@ -1,4 +1,4 @@
-//! `--send-var` and `--remove-var`, by which a person overrules what the cluster has stored.
+//! The flags `--send-var` and `--remove-var`, which override the variables stored in the cluster.
 
 use super::{Findings, memory::DELETED};
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Decides whether the folder's value of a variable counts or the cluster's, while a stack is read.
+//! Chooses between the folder's value of a variable and the cluster's value, while a stack is read.
 //!
 //! The cluster's value is a *placeholder* here: a number between two noncharacters of Unicode. It
 //! passes through defaults, merges and the splitting of commands like any text. In a secret, the leader
@@ -88,7 +88,8 @@ impl Ledger {
         self.known.manifest.replaced.contains_key(name)
     }
 
-    /// The value that counts. `own`: that of the folder or the shell.
+    /// Returns the effective value of a variable, and records the decision. `own` is the value from
+    /// the folder or the shell.
     pub fn value<'a>(&'a self, file: &str, name: &str, own: Option<&'a str>) -> Option<&'a str> {
         if name == PROJECT_NAME && file == INTERPOLATED {
             return own;
@@ -103,6 +104,7 @@ impl Ledger {
             digest: self.known.digest(name, own),
             given_ms: self.known.given_ms(),
         };
+
         let stored = self.counterpart(file, name);
         let old = stored.map(|(old, _)| old);
         let mut value = own;
@@ -130,6 +132,7 @@ impl Ledger {
                 None => {}
             }
         }
+
         self.record(entry, value);
         Some(value)
     }

@@ -1,4 +1,5 @@
-//! What a folder remembers of its last apply, by which it tells an edited line from an outdated one.
+//! The folder's record of its last apply, used to distinguish an edited variable from an outdated
+//! one.
 
 use super::{Entry, Findings};
 use serde::{Deserialize, Serialize};
@@ -57,12 +58,14 @@ impl Memory {
                 memory.note_counted(name, read_ms);
             }
         }
+
         for (name, digest) in &found.lines {
             if !memory.digests.contains_key(name) && memory.unused.get(name) != Some(digest) {
                 memory.unused.insert(name.clone(), digest.clone());
                 memory.note_counted(name, read_ms);
             }
         }
+
         // Nothing that the folder itself gives or removes is newer than its lines. But a value from
         // the shell does not bring an outdated line up to date.
         for entry in found.entries.iter().chain(&found.removed) {
@@ -75,6 +78,7 @@ impl Memory {
                 memory.note_counted(&entry.name, entry.given_ms);
             }
         }
+
         for entry in found.entries.iter().chain(&found.removed) {
             let name = &entry.name;
             if entry.given_ms == read_ms + 1

@@ -1,8 +1,9 @@
-//! What is known of a project's variables beside the folder's own files.
+//! Tracks the project variables that are stored in the cluster.
 //!
-//! The cluster has their values, and gives none away. Each version has a [`Manifest`] that says which
-//! there are. The folder has a [`Memory`], by which it tells an edited value from an outdated one.
-//! The main rule: a line that the folder has not edited since its last apply replaces no newer value.
+//! The cluster stores the values but does not reveal them. Each version has a [`Manifest`] that
+//! lists its variables. The folder has a [`Memory`], which distinguishes an edited value from an
+//! outdated value. A line that has not been edited since the folder's last apply does not replace a
+//! newer value in the cluster.
 
 mod fields;
 mod findings;
@@ -195,8 +196,9 @@ impl Known {
         found.ended_overrides.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
     }
 
-    /// The manifest of a new version. `is_sent`: whether the version has this secret. One that names
-    /// services is not `is_whole`, and must leave what is known about the others.
+    /// Returns the manifest of a new version. `is_sent` says whether the version includes a secret.
+    /// `is_whole` is false if only some services are applied; the other services' entries are then
+    /// kept.
     pub fn next_manifest(
         &self,
         found: &Findings,
@@ -212,6 +214,7 @@ impl Known {
         };
         let mut entries: BTreeMap<_, _> =
             old.entries.iter().filter(stays).map(|entry| (entry.key(), entry)).collect();
+
         let mut replaced = old.replaced.clone();
         for entry in &found.entries {
             let takes_effect =
@@ -227,6 +230,7 @@ impl Known {
                 );
             }
         }
+
         let mut removed: BTreeMap<_, _> =
             old.removed.iter().map(|entry| (entry.key(), entry)).collect();
         if is_whole {
@@ -238,10 +242,12 @@ impl Known {
             }
         }
         removed.retain(|key, _| !entries.contains_key(key));
+
         let keeps_any = !found.names(Verdict::Kept).is_empty();
         let mut unreached = old.unreached.clone();
         unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && keeps_any);
         unreached.extend(found.unreached.iter().cloned());
+
         // A branch that uses such a variable again must be refused, and not get an empty value.
         let without_secret = old.entries.iter().filter(|entry| {
             entry.place != Place::Empty
@@ -251,6 +257,7 @@ impl Known {
         let without_secret: Vec<_> =
             without_secret.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
         let entries: Vec<_> = entries.into_values().cloned().chain(without_secret).collect();
+
         let is_complete = old.is_complete || is_whole;
         let mut env_files = old.env_files.clone();
         let mut unused = old.unused.clone();
@@ -261,6 +268,7 @@ impl Known {
         for entry in &found.entries {
             unused.remove(&entry.name);
         }
+
         Manifest {
             entries,
             removed: removed.into_values().cloned().collect(),

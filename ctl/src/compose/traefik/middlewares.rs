@@ -75,6 +75,7 @@ impl Middlewares {
             else {
                 continue;
             };
+
             let known = all.defined.entry(name.into()).or_insert(Some(Settings::new()));
             let value = label.value.unwrap_or_default();
             if let Some(lines) = logins(&value.text)
@@ -91,6 +92,7 @@ impl Middlewares {
                     .is_some_and(|other| other.text != value.text)
             });
         }
+
         for service in kept.iter().filter(|service| service.value.field("network_mode").is_none()) {
             all.hosts.insert(service.name.clone(), full_name(&service.name));
             if let Some(Ok(host)) = service.value.field("container_name").map(|name| name.string())
@@ -154,6 +156,7 @@ impl Middlewares {
         let text = value.text.as_str();
         let options = &mut effects.options;
         let other = |key: &str| settings.get(key).map(|value| value.text.as_str());
+
         match key.split_once('.').unwrap_or((key, "")) {
             ("redirectscheme", _) => effects.needs_https = true,
             // The nodes try another task anyway.
@@ -276,6 +279,7 @@ fn header(key: &str, value: &Text, settings: &Settings, options: &mut Json) -> O
             _ => return Some(()),
         },
     };
+
     options["headers"][side][name] = json!(text.trim());
     Some(())
 }

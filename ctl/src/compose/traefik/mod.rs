@@ -69,6 +69,7 @@ impl Traefik {
                 .iter()
                 .any(|setting| setting.to_ascii_lowercase().replace('_', ".").contains(text))
         };
+
         let reasons = [
             (
                 !reading.traefik,
@@ -84,6 +85,7 @@ impl Traefik {
             ),
         ];
         let unused = reasons.into_iter().find_map(|(is_true, why)| is_true.then_some(why));
+
         let middlewares = Middlewares::of(kept, left_out, secrets, full_name);
         let runs =
             reading.adjustments.has_traefik || kept.iter().any(|service| is_traefik(service));
@@ -109,6 +111,7 @@ impl Traefik {
         if !value(&labels, "traefik.enable").map_or(!self.needs_enable, is_true) {
             return Ok(Vec::new());
         }
+
         for (name, place) in ["tcp", "udp"]
             .iter()
             .flat_map(|protocol| named(&labels, &format!("traefik.{protocol}.routers.")))
@@ -118,11 +121,13 @@ impl Traefik {
                 format!("the route `{name}` is not published: it is not for HTTP; use `ports`"),
             );
         }
+
         let routers = self.routers(service, &labels)?;
         if let Some(last) = routers.get(ROUTES_MAX) {
             warn(last.place, format!("no route is published: there are more than {ROUTES_MAX}"));
             return Ok(Vec::new());
         }
+
         let chosen = self.claim(choose(&routers, warn), warn);
         for (name, _, router) in chosen.iter().filter(|(.., router)| router.protects) {
             if chosen.iter().any(|(wider, _, other)| includes(wider, name) && !other.protects) {
@@ -136,6 +141,7 @@ impl Traefik {
                 );
             }
         }
+
         let routes: Vec<Json> = chosen.iter().map(|(_, route, _)| (*route).clone()).collect();
         if let (Some((.., first)), Err(why)) = (chosen.first(), check(service.name, &routes)) {
             warn(first.place, format!("no route is published: {why}"));
@@ -205,8 +211,9 @@ impl Traefik {
     }
 }
 
-/// Traefik takes the first router that matches, and the nodes take the longest path. So a name that
-/// an earlier router includes is left out, unless only the later one is protected.
+/// Selects the routes to publish. Traefik uses the first matching router, whereas the ingress uses
+/// the longest path. A name that an earlier router covers is therefore omitted, unless only the
+/// later router is protected.
 fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -> Vec<Chosen<'a>> {
     let mut chosen: Vec<Chosen> = Vec::new();
     for router in routers.iter().filter(|router| !router.only_redirects) {
@@ -228,6 +235,7 @@ fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -
                 );
                 continue;
             }
+
             let earlier = chosen
                 .iter()
                 .filter(|(known, ..)| includes(known, name))
@@ -242,6 +250,7 @@ fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -
             }
         }
     }
+
     // The first name is shown as the service's address.
     chosen.sort_by_key(|(name, _, router)| (name.path.len(), router.place.line));
     chosen

@@ -57,6 +57,8 @@ impl<'a> Router<'a> {
         let (mut effects, of_middleware) =
             middlewares.effects(option("middlewares").unwrap_or_default());
         let protects = of_middleware.is_some() || effects.protects();
+
+        // Each of these obstacles prevents the router from being published.
         let obstacles = [
             of_middleware,
             options
@@ -76,6 +78,7 @@ impl<'a> Router<'a> {
             Some(why) => Err(why),
             None => names.iter().flatten().map(|name| effects.route(name)).collect(),
         };
+
         let priority =
             option("priority").and_then(|text| text.parse().ok()).filter(|priority| *priority != 0);
         let has_tls = options.contains_key("tls") || is_secure && !is_plain;
@@ -84,6 +87,7 @@ impl<'a> Router<'a> {
         let rank =
             (is_for_http, Reverse(priority.unwrap_or(option("rule").map_or(0, str::len) as i64)));
         let cost = effects.bytes * names.as_ref().map_or(1, Vec::len);
+
         Router {
             cost,
             has_tls,
@@ -152,6 +156,7 @@ fn add_service(
     {
         return Err(format!("it leads to `{service}`"));
     }
+
     match option("server.port") {
         Some(port) => {
             options["port"] = port.parse::<u16>().map_err(|_| "its port is not valid")?.into()
@@ -162,6 +167,7 @@ fn add_service(
                 only_port.ok_or("no label names the port (`loadbalancer.server.port`)")?.into()
         }
     }
+
     if let Some(scheme) =
         option("server.scheme").map(str::to_ascii_lowercase).filter(|scheme| scheme != "http")
     {
