@@ -1,8 +1,8 @@
-//! Finds what a command is about: the folder, its cluster or the machine's node, the files to read,
-//! and the project.
+//! Resolves a command's target: the folder, its cluster (or this machine's shared node), the files
+//! to read, and the project.
 //!
-//! Compose's flags never change cluster.js. They take the place of one of its imports, or else of
-//! the whole file.
+//! Compose's flags never edit cluster.js. For one command, they replace one of its imports or the
+//! whole script.
 
 use super::{
     context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},
@@ -132,8 +132,9 @@ impl Context {
     }
 }
 
-/// The project folder for these flags: that of the first file, unless the file lies below the
-/// current folder and has no project itself. Then the file can build and mount what is above it.
+/// Returns the first Compose file's directory as the project folder. Returns `None` if that
+/// directory is inside the current directory and is not a project itself, so that the file can
+/// build and mount paths above it.
 fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
     let directory = fs::canonicalize(flags.files.first()?).ok()?.parent()?.to_owned();
     let is_below = fs::canonicalize(".")
@@ -154,8 +155,8 @@ fn usual_file(folder: &Path) -> Option<String> {
     found.map(|path| path.display().to_string())
 }
 
-/// What `COMPOSE_FILE` in `.env` names in place of the usual file. A folder that has run the usual
-/// one keeps that.
+/// Returns the files that `COMPOSE_FILE` in `.env` selects instead of the default Compose file. A
+/// folder that has already run the default file keeps using it.
 pub fn files_of_env_file(folder: &Path) -> Option<ComposeFiles> {
     if std::env::var_os(COMPOSE_FILE).is_some() {
         return None;
@@ -212,6 +213,7 @@ impl ComposeInvocation {
         }
     }
 
+    /// Resolves Compose's flags to a Compose file, its read options and its project.
     fn chosen(
         self,
         context: &Context,
@@ -232,6 +234,8 @@ impl ComposeInvocation {
                     .hint("name one with -f"));
             }
         };
+
+        // Start with the options of the matching import, then apply `.env` and the flags.
         let here = directory(context, &file);
         let beside = imports
             .first()
@@ -256,6 +260,8 @@ impl ComposeInvocation {
         if !flags.env_files.is_empty() {
             reading.env_files = paths(&flags.env_files)?;
         }
+
+        // If cluster.js already imports this stack, replace only that import.
         let name = match &flags.name {
             Some(name) => Some(name.clone()),
             None => modules::stack_name_in(context, &file, &reading)?,
@@ -280,6 +286,8 @@ impl ComposeInvocation {
                 ..self
             });
         }
+
+        // Otherwise the stack becomes a project of its own.
         let name = name
             .unwrap_or_else(|| stack_name(&here.file_name().unwrap_or_default().to_string_lossy()));
         let project = ProjectName::parse(&name).filter(|project| {
@@ -297,12 +305,13 @@ impl ComposeInvocation {
             return Err(Failure::negative("this folder has a cluster, but no cluster.js")
                 .hint("name a project for it: `disco -p NAME …`"));
         }
+
         reading.name = Naming::Chosen(name);
         let replacement = Some(Replacement { import: IMPORT.into(), file, reading });
         Ok(ComposeInvocation { directory: Some(here), project: Some(project), replacement, ..self })
     }
 
-    /// The text that stands for cluster.js, if any.
+    /// Returns the generated script that replaces cluster.js for this command, if any.
     pub fn script(&self, project: &ProjectName) -> Option<String> {
         self.project.as_ref().map(|_| modules::script_for(project, &format!("\"./{IMPORT}\"")))
     }

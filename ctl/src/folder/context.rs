@@ -79,8 +79,8 @@ pub struct Context {
     /// The value of `--project`.
     pub project: Option<String>,
     pub call: ComposeInvocation,
-    /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts
-    /// then.
+    /// The folder of this machine's shared node, if this folder's project runs there. The node's
+    /// `.disco/` is then used instead of the project folder's.
     pub node: Option<PathBuf>,
     /// The folder was written for another cluster, and `--local` runs it on the machine's node.
     pub is_local_run: bool,
@@ -92,7 +92,7 @@ pub struct ComposeInvocation {
     pub flags: ComposeFlags,
     /// The folder of the first Compose file, if there is one.
     pub directory: Option<PathBuf>,
-    /// Set if the call is not about the folder's cluster.js.
+    /// Set if the command targets a project other than that of the folder's cluster.js.
     pub project: Option<ProjectName>,
     pub replacement: Option<Replacement>,
 }
@@ -105,7 +105,7 @@ pub struct Replacement {
     pub reading: ReadOptions,
 }
 
-/// By service.
+/// Build arguments, by service and then by argument name.
 pub type BuildArguments = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The content of `cluster.json`.
@@ -155,14 +155,14 @@ impl Drop for Lock {
 }
 
 impl Context {
-    /// The folder that has made the cluster, if that is the machine's.
+    /// Returns the context of the shared node's folder, if the project runs on that node.
     pub fn of_cluster(self) -> Context {
         let Some(folder) = self.node.clone() else { return self };
         let call = ComposeInvocation::default();
         Context { folder, node: None, is_local_run: false, project: None, call, ..self }
     }
 
-    /// Those of the last `disco build` of each service.
+    /// Returns the build arguments of each service's last `disco build`.
     pub fn build_arguments(&self, project: &ProjectName) -> Result<BuildArguments, Failure> {
         Ok(self.json(&format!("build-args.{}", project.name()))?.unwrap_or_default())
     }
@@ -375,7 +375,7 @@ impl Context {
         self.file(DRILL).exists()
     }
 
-    /// Makes or removes an empty file.
+    /// Creates or removes an empty marker file.
     pub fn set_mark(&self, name: &str, is_set: bool) -> Result<(), Failure> {
         if is_set { self.write(name, b"", 0o644) } else { self.remove(name) }
     }
@@ -439,6 +439,7 @@ impl Context {
                 fs::set_permissions(self.disco(), fs::Permissions::from_mode(0o700))
                     .map_err(|e| broken(&e))?;
             }
+
             let mut file = match lock_file::lock(&path) {
                 Ok(file) => file,
                 Err(LockError::Held { pid }) => {
@@ -455,6 +456,7 @@ impl Context {
                 }
                 Err(LockError::File(error)) => return Err(broken(&error)),
             };
+
             // A `destroy` removes the lock file while it holds the lock. A lock on a removed file
             // does not keep other processes out, so try again.
             let metadata = file.metadata().map_err(|e| broken(&e))?;

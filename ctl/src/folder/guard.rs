@@ -1,5 +1,5 @@
-//! The guard for each file that a project names. A project may come from somebody else, and what it
-//! reads goes to a cluster.
+//! Checks the paths that a project refers to. The project may be untrusted, and the files that it
+//! reads are sent to a cluster.
 
 use super::files::read_whole;
 use disco_model::machines::node_image::VOLUNTEER;

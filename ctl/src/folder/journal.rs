@@ -89,8 +89,11 @@ impl Journal {
         if file.metadata().map_err(read)?.len() > BYTES_MAX {
             return Err(JournalError::TooBig { path: path.to_owned() });
         }
+
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(read)?;
+
+        // Drop an incomplete last line, which an interrupted write leaves behind.
         let whole = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |i| i + 1);
         let mut warning = None;
         if whole < bytes.len() {
@@ -101,6 +104,7 @@ impl Journal {
                 .and_then(|_| file.sync_all())
                 .map_err(|source| JournalError::Write { path: path.to_owned(), source })?;
         }
+
         let damaged =
             |line, why: String| JournalError::Damaged { path: path.to_owned(), line, why };
         let mut records = Vec::new();
@@ -108,6 +112,7 @@ impl Journal {
         {
             records.push(serde_json::from_slice(line).map_err(|e| damaged(i + 1, e.to_string()))?);
         }
+
         let mut journal = Journal { path: path.to_owned(), file, records, warning, torn: false };
         if whole as u64 > BYTES_KEPT {
             journal.shorten()?;

@@ -1,5 +1,5 @@
-//! Tells the files that a local run has written from the user's own, so that a server gets only
-//! those.
+//! Distinguishes the user's files from files that a local run (`disco --local up`) has written, so
+//! that only the user's files are sent to a server.
 //!
 //! A local run mounts the project's folders themselves, and no file says who has written it. So
 //! `.disco/local-run/` keeps a copy of each writable path without the run's changes. While the run
@@ -54,7 +54,8 @@ pub struct LocalRun {
     _lock: File,
 }
 
-/// Call it before a local run starts services. `paths`: those that they may write to from now on.
+/// Starts tracking `paths`, which the services may write to. Call this before a local run starts
+/// services.
 pub fn begin(folder: &Path, paths: &[String]) -> Result<(), Failure> {
     if !paths.is_empty() {
         let own = folder.join(OWN);
@@ -79,7 +80,7 @@ pub fn begin(folder: &Path, paths: &[String]) -> Result<(), Failure> {
     run.save().map_err(failed)
 }
 
-/// Call it when all services of the local run have ended.
+/// Marks the local run as inactive. Call this when all of its services have stopped.
 pub fn end(folder: &Path) -> Result<(), Failure> {
     let Some(mut run) = LocalRun::open(folder)? else { return Ok(()) };
     run.record.is_active = false;
@@ -89,7 +90,7 @@ pub fn end(folder: &Path) -> Result<(), Failure> {
     run.save().map_err(failed)
 }
 
-/// What a local run has written in these paths is the user's from now on.
+/// Treats the files that a local run wrote under `paths` as the user's files from now on.
 pub fn adopt(folder: &Path, paths: &[String]) -> Result<(), Failure> {
     if paths.is_empty() {
         return Ok(());
@@ -114,7 +115,8 @@ fn failed(error: io::Error) -> Failure {
 }
 
 impl LocalRun {
-    /// `None`: no local run has had a writable path of this folder.
+    /// Locks the local run's record and brings it up to date. Returns `None` if the folder has no
+    /// such record.
     pub fn open(folder: &Path) -> Result<Option<LocalRun>, Failure> {
         let home = folder.join(OWN).join(HOME);
         if !home.exists() {
@@ -140,7 +142,7 @@ impl LocalRun {
         open().map_err(failed)
     }
 
-    /// The paths with changes of the run, each with its copy without them.
+    /// Returns each path that the run has changed, paired with a copy that lacks the run's changes.
     pub fn copies(&self) -> Vec<(PathBuf, PathBuf)> {
         let is_written = |root: &&String| self.record.written.keys().any(|name| is_in(root, name));
         let pair = |root: &String| (under(&self.folder, root), under(&self.copy_folder(), root));
@@ -175,8 +177,8 @@ impl LocalRun {
         remove(&under(&self.copy_folder(), path))
     }
 
-    /// Gives each change in this path to the user or to the run. Returns false, and changes nothing,
-    /// if the user's files are too large to be sent anyway.
+    /// Attributes each change under `path` to the user or to the local run. Returns false, without
+    /// recording the changes, if the user's files are too large to send.
     fn compare(&mut self, path: &str, mut author: Author) -> io::Result<bool> {
         let top = under(&self.folder, path);
         // Only the user can delete the path itself. An empty one is a new beginning too.
@@ -184,6 +186,7 @@ impl LocalRun {
             self.forget(path)?;
             author = Author::User;
         }
+
         let copies = self.copy_folder();
         let mut comparison = Comparison {
             folder: &self.folder,
@@ -200,6 +203,8 @@ impl LocalRun {
         if own_bytes > LOCAL_FILES_BYTES_MAX {
             return Ok(false);
         }
+
+        // Record the run's changes, and apply the user's edits to the saved copy.
         self.record.written.retain(|name, _| !is_in(path, name));
         self.record.written.extend(written);
         for (name, about) in edited {
@@ -239,6 +244,8 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    /// Compares a path with its saved copy, recursively. Records the run's changes in `written` and
+    /// the user's changes in `edited`.
     fn visit(&mut self, name: &Path, about: Option<Metadata>) {
         let [real, copy] = [self.folder, self.copies].map(|top| join(top, name));
         let is_other =
@@ -250,6 +257,7 @@ impl Comparison<'_> {
         {
             return;
         }
+
         let own = fs::symlink_metadata(&copy).ok();
         let is_folder = |about: &Option<Metadata>| about.as_ref().is_some_and(Metadata::is_dir);
         let now = stamp(&real, about.as_ref());
@@ -300,7 +308,7 @@ impl Comparison<'_> {
     }
 }
 
-/// See `Comparison::git`. It is empty without git or a repository.
+/// Maps each file that git tracks to whether it is modified. Empty without git or a repository.
 fn tracked(folder: &Path) -> BTreeMap<PathBuf, bool> {
     let mut git = Command::new("git");
     git.args(["-c", "core.fsmonitor=false", "ls-files", "-z", "-t", "--cached", "--modified"]);
@@ -314,7 +322,7 @@ fn tracked(folder: &Path) -> BTreeMap<PathBuf, bool> {
     files
 }
 
-/// As git decides it.
+/// Whether the file is binary by git's rule: a NUL among the first 8000 bytes.
 fn is_binary(path: &Path) -> bool {
     let mut start = Vec::new();
     let read = File::open(path).and_then(|file| file.take(8000).read_to_end(&mut start));
@@ -367,7 +375,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// `path`: as cluster.js has it.
+/// Joins `top` with a path as written in cluster.js, such as `./data`.
 fn under(top: &Path, path: &str) -> PathBuf {
     join(top, Path::new(path.trim_start_matches("./")))
 }
@@ -381,7 +389,7 @@ fn is_in(path: &str, key: &str) -> bool {
     path_of(key).starts_with(under(Path::new(""), path))
 }
 
-/// A name need not be UTF-8, so each byte becomes a character.
+/// Converts a path to a string key. Each byte becomes a character, because paths need not be UTF-8.
 fn key(name: &Path) -> String {
     name.as_os_str().as_bytes().iter().copied().map(char::from).collect()
 }

@@ -1,5 +1,5 @@
-//! The node that all of a user's Compose folders on this machine share, and which folder has which
-//! project there.
+//! The local node that all of a user's Compose folders share, and the record of which folder owns
+//! each project on that node.
 
 use super::{
     files::replace_file,
@@ -66,7 +66,7 @@ impl Machine {
         })
     }
 
-    /// By project.
+    /// Returns the owner of each project on the node, by project name.
     pub fn owners(&self) -> BTreeMap<String, Owner> {
         let read = |entry: fs::DirEntry| {
             Some((
@@ -108,7 +108,8 @@ impl Machine {
         })
     }
 
-    /// `folder`: where the project's owner is now.
+    /// Removes a project's ownership record. `folder` is the owner's current location; its marker
+    /// files are removed if it owns no other project.
     pub fn release(&self, project: &str, folder: &Path) -> Result<(), Failure> {
         let path = self.folder.join(OWNERS).join(project);
         fs::remove_file(&path).map_err(|e| {

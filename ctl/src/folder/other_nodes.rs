@@ -1,5 +1,5 @@
-//! The nodes of all users of this machine. Each user has a node of their own, so a folder that is
-//! unknown to ours may still run.
+//! Finds the local nodes of all users of this machine. Each user has a separate node, so a folder
+//! that the current user's node does not know may be running on another node.
 
 use super::{
     guard::OWN,
@@ -21,7 +21,8 @@ pub struct LocalCluster {
     pub folder: PathBuf,
 }
 
-/// Those with a running process. Nodes in containers are left out, because they cannot be reached.
+/// Returns the local clusters that have a running process. Nodes in containers are omitted, because
+/// they cannot be reached.
 pub fn running() -> BTreeSet<LocalCluster> {
     let network_of = |process: &Path| Some(fs::metadata(process.join("net/dev")).ok()?.ino());
     let own_network = network_of(Path::new("/proc/self"));
@@ -44,18 +45,21 @@ pub fn of_other_users() -> BTreeSet<LocalCluster> {
     nodes
 }
 
-/// The node of another user, or in another home, that has a project of this folder. `project`: only
-/// this one counts.
+/// Returns the node of another user, or in another home directory, that has a project of this
+/// folder. If `project` is given, other projects are ignored.
 pub fn holder_of(folder: &Path, project: Option<&str>) -> Option<LocalCluster> {
     let mark = folder.join(OWN).join(MARK);
     let marked_by = fs::metadata(&mark).ok().map(|about| about.uid());
     let is_copy = fs::read_to_string(&mark)
         .is_ok_and(|first| Path::new(&first) != folder && Path::new(&first).join(OWN).exists());
+
+    // The candidates are the running nodes and the node of the marker file's owner.
     let mut nodes = running();
     nodes.retain(|node| node.folder.ends_with(HOME));
     if let Some(uid) = marked_by {
         nodes.extend(account(uid).map(|(_, home)| LocalCluster { uid, folder: home.join(HOME) }));
     }
+
     let projects_on = |node: &Path| {
         let mut owners = Machine { folder: node.to_owned() }.owners();
         owners.retain(|_, owner| owner.is(folder) || owner.directory == folder);
@@ -75,6 +79,7 @@ pub fn holder_of(folder: &Path, project: Option<&str>) -> Option<LocalCluster> {
             }
         }
     }
+
     // Some node has left the mark. Its owner says which, unless a `chown -R` has changed that.
     if marked_by.is_none() || is_copy || own.is_some_and(|own| !projects_on(&own).is_empty()) {
         return None;
@@ -91,7 +96,7 @@ pub fn account(uid: u32) -> Option<(String, PathBuf)> {
     })
 }
 
-/// As sudo takes it.
+/// Returns the user's name, or else the numeric id, in the form that `sudo -u` accepts.
 pub fn user_name(uid: u32) -> String {
     account(uid).map_or_else(|| format!("'#{uid}'"), |(name, _)| name)
 }

@@ -20,8 +20,8 @@ struct Stage {
     copies: BTreeSet<Names>,
 }
 
-/// Whether the image has the `file` of a build context. `context`: its name, unless it is the main
-/// one. `target`: the stage that is built, unless it is the last.
+/// Whether `file` from a build context ends up in the image. `context` names the build context, and
+/// defaults to the main context. `target` names the stage to build, and defaults to the last stage.
 pub fn reaches_image(
     steps: &[Vec<String>],
     target: Option<&str>,
@@ -43,6 +43,7 @@ pub fn reaches_image(
             from.and_then(|name| find(&stages, name))
         };
         let source = source.cloned().unwrap_or_default();
+
         match (verb.as_str(), stages.last_mut()) {
             ("FROM", _) => {
                 stages.push(Stage { name: operands.get(2).cloned().unwrap_or_default(), ..source });
@@ -54,6 +55,7 @@ pub fn reaches_image(
             _ => {}
         }
     }
+
     let image = target.map_or(stages.last(), |name| find(&stages, name));
     image.is_some_and(|stage| !stage.copies.is_empty())
 }
@@ -85,7 +87,7 @@ impl Stage {
     }
 }
 
-/// By its name or number.
+/// Finds a build stage by name or index.
 fn find<'a>(stages: &'a [Stage], name: &str) -> Option<&'a Stage> {
     let named = stages.iter().find(|stage| stage.name.eq_ignore_ascii_case(name));
     named.or_else(|| stages.get(name.parse::<usize>().ok()?))

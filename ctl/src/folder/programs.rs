@@ -137,7 +137,7 @@ impl SearchPaths {
     }
 }
 
-/// Some architectures have two names.
+/// Normalizes an architecture's name, for example `amd64` to `x86_64`.
 fn canonical(arch: &str) -> &str {
     match arch {
         "amd64" => "x86_64",

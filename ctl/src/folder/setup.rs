@@ -52,8 +52,8 @@ pub fn kept(context: &Context) -> Result<Option<String>, Failure> {
     Ok(context.json::<Option<String>>(FILE)?.flatten())
 }
 
-/// The launch parameters for the cluster. A script that a takeover has found among them is not
-/// trusted.
+/// Adds this folder's `setup` script to the launch parameters. Any script already in the parameters
+/// is dropped: it may come from a takeover, and is not trusted.
 pub fn added_to(
     context: &Context,
     mut parameters: BTreeMap<String, String>,

@@ -174,6 +174,7 @@ impl PackedFiles {
             layer_bytes,
             documents,
         };
+
         let hash = |is_exact| {
             let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
             let written = packed.write_layer(&mut layer, is_exact);
@@ -366,6 +367,7 @@ impl Found {
         let kind = about.file_type();
         let owner = owner_of(about);
         let modified = about.mtime().clamp(0, TIME_MAX).cast_unsigned();
+
         if depth == LAYER_DEPTH_MAX {
             return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
         }
@@ -377,6 +379,7 @@ impl Found {
         if self.own == Some((about.dev(), about.ino())) {
             return Ok(());
         }
+
         if kind.is_dir() {
             let mut inside = fs::read_dir(&path)
                 .and_then(Iterator::collect::<io::Result<Vec<_>>>)

@@ -1,5 +1,5 @@
-//! Remembers which content of each mounted path this folder has applied. That tells an edit in this
-//! folder from a colleague's change or a rollback.
+//! Records the content that this folder has applied for each mounted path. The record distinguishes
+//! a local edit from a colleague's change or a rollback.
 
 use super::{context::Context, modules::Draft};
 use crate::terminal::message::Failure;

@@ -1,4 +1,4 @@
-//! Finds the services that a command names, and what they need.
+//! Finds the services that a command names, and their dependencies.
 
 use super::Modules;
 use crate::{
@@ -97,8 +97,8 @@ impl Modules {
         }
     }
 
-    /// For the full name of each service, and for that in the project: the shortest name that
-    /// commands take for it.
+    /// Maps each service's full name, and its name within the project, to the shortest name that
+    /// commands accept.
     pub fn short_names(
         &self,
         project: &ProjectName,

@@ -1,5 +1,5 @@
-//! A version before it is sent: what the folder has, what the command has chosen of it, and what
-//! was packed for it.
+//! A project version that has not been sent yet: the folder's modules, the parts that the command
+//! selected, and the packed files.
 
 use super::Modules;
 use crate::compose::{
@@ -51,8 +51,8 @@ impl Draft {
         Draft { scope: modules.file_scope.clone(), modules, ..Draft::default() }
     }
 
-    /// All other services stay as they are. `with_dependencies`: the choice includes the services
-    /// that these wait for.
+    /// Limits the draft to the named services, leaving other services unchanged.
+    /// `with_dependencies` also selects the services that they wait for.
     pub fn choose(&mut self, names: impl IntoIterator<Item = String>, with_dependencies: bool) {
         let mut open = Vec::from_iter(names);
         let mut chosen = BTreeSet::new();
@@ -81,7 +81,7 @@ impl Draft {
         }
     }
 
-    /// Those of the services that it starts.
+    /// Returns the images of the services that this draft starts.
     pub fn concerned_images(&self) -> impl Iterator<Item = &ServiceImage> {
         self.modules.images().filter(|one| {
             self.modules.needs.contains_key(&one.service) && self.concerns(&one.service)
@@ -121,7 +121,7 @@ impl Draft {
         self.modules.unprotected.iter().filter(|(service, _)| self.concerns(service))
     }
 
-    /// Those of the chosen services.
+    /// Returns the secrets of the selected services.
     pub fn secrets(&self) -> BTreeMap<String, Vec<u8>> {
         let needs = || self.scope.only.iter().filter_map(|name| self.modules.needs.get(name));
         let mut secrets = self.modules.secrets.clone();
@@ -148,7 +148,7 @@ impl Draft {
         ignored
     }
 
-    /// Those of the chosen services.
+    /// Returns the findings about the variables of the selected services.
     pub fn variables(&self) -> Findings {
         let mut found = self.modules.variables.clone();
         if !self.scope.only.is_empty() {
@@ -167,7 +167,8 @@ impl Draft {
         self.modules.known.next_manifest(&self.variables(), self.scope.only.is_empty(), is_sent)
     }
 
-    /// The scope and the list of files travel as modules, which every release stores.
+    /// Builds the plan request. The scope and the file list are sent as modules, because every
+    /// release stores modules.
     pub fn request(&self, project: &ProjectName) -> v1::PlanRequest {
         let secret = |(name, value): (String, Vec<u8>)| v1::StackSecret {
             stack: self.modules.secret_owners.get(&name).cloned().unwrap_or_default(),

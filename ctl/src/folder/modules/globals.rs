@@ -1,5 +1,5 @@
-//! Finds the names that a module uses although nothing defines them. A hook would fail at such a
-//! name long after the apply, or take the failure for that of a request.
+//! Finds undefined names in a module. Without this check, a hook would fail long after the apply,
+//! or would mistake the error for a failed request.
 //!
 //! A name counts as defined if the module declares it anywhere, or asks for its `typeof`.
 

@@ -1,4 +1,4 @@
-//! Compose's rules for images: when a tag is looked up, and which builds another one needs.
+//! Compose's rules for images: when a tag is resolved, and which builds depend on other builds.
 
 use super::Modules;
 use crate::compose::ServiceImage;
@@ -21,7 +21,8 @@ impl Modules {
         Some(BuildSpec::read(build?).ok()?.0)
     }
 
-    /// A name stands for one image in a project, so the strictest policy of its services counts.
+    /// Records each image's pull policy. If several services use one image name, the strictest
+    /// policy applies.
     pub(super) fn add_pull_policies(&mut self) {
         let mut scope = self.file_scope.clone();
         for image in self.images() {

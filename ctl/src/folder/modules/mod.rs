@@ -129,7 +129,8 @@ impl Modules {
         Modules::collect_with(context, &Known::default())
     }
 
-    /// For the names of services and volumes, which a checkout without `.env` has too.
+    /// Reads the modules only for the names of services and volumes. Works in a checkout without
+    /// `.env`.
     pub fn outline(context: &Context) -> Result<Modules, Failure> {
         Modules::collect_with(context, &Known { is_outline: true, ..Known::default() })
     }
@@ -143,7 +144,8 @@ impl Modules {
         }
     }
 
-    /// `has_traefik`: see `CommandOverrides::has_traefik`.
+    /// Reads cluster.js and everything that it imports. For `has_traefik`, see
+    /// `CommandOverrides::has_traefik`.
     fn read(context: &Context, known: &Known, has_traefik: bool) -> Result<Modules, Failure> {
         let given = context
             .call
@@ -161,6 +163,7 @@ impl Modules {
                 .into_iter()
                 .map(|(name, all)| (name, serde_json::json!({ "build": { "args": all } }))),
         );
+
         if given.is_err() && !Modules::are_there(context) {
             return Err(Failure::negative(format!(
                 "there is no {ENTRY} in {}",
@@ -175,6 +178,8 @@ impl Modules {
             .map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let mut found = Modules { known: known.clone(), ..Modules::default() };
+
+        // Collect the secrets that are passed through the environment.
         for name in env::var(SECRETS_VARIABLE).unwrap_or_default().split_whitespace() {
             if let Some(value) = env::var(name).ok().filter(|value| !value.is_empty()) {
                 let used = VariableUse {
@@ -187,6 +192,8 @@ impl Modules {
                 found.secret_owners.insert(name.into(), "preview".into());
             }
         }
+
+        // Follow the imports breadth-first. Each Compose file becomes a generated module.
         let mut volumes = BTreeMap::new();
         let mut readings = BTreeMap::new();
         let mut open = VecDeque::from([ENTRY.to_owned()]);
@@ -208,6 +215,7 @@ impl Modules {
                     ))
                     .because(why)
                 };
+
                 if is_built_in(&import.specifier) {
                     disco_script::check_names(&import.specifier, import.names.as_deref())
                         .map_err(refuse)?;
@@ -223,6 +231,7 @@ impl Modules {
                     }
                     continue;
                 }
+
                 let is_data = import.is_data();
                 let is_stack = readings.contains_key(&name);
                 if is_compose(&name) && modules.contains_key(&name) && is_data == is_stack {
@@ -240,6 +249,8 @@ impl Modules {
                         }
                         None => {}
                     }
+
+                    // Compose's flags may replace the imported file and its options.
                     let replacement = context
                         .call
                         .replacement
@@ -254,6 +265,7 @@ impl Modules {
                     if !context.folder.join(file).exists() {
                         return Err(refuse(format!("cannot read {file}: there is no such file")));
                     }
+
                     let mut adjusted =
                         ReadOptions { adjustments: adjustments.clone(), ..reading.clone() };
                     let mut stack = stack(context, file, &adjusted)?;
@@ -281,6 +293,7 @@ impl Modules {
                 check(&modules)?;
             }
         }
+
         check(&modules)?;
         if context.is_local_run {
             modules.insert(LOCAL_RUN.to_owned(), String::new());
@@ -354,7 +367,7 @@ impl Modules {
         }
     }
 
-    /// Where the variables are in a secret, as requests have it.
+    /// Encodes the positions of the variables within a secret, for a request.
     pub fn composition(&self, secret: &str) -> Option<Vec<u8>> {
         let mut uses = self.uses.get(secret)?.clone();
         for used in &mut uses {
@@ -432,7 +445,8 @@ fn with_files<T>(
     Ok((found, others.into_inner()))
 }
 
-/// A module with a syntax error gets none, because the error is reported when it runs.
+/// Returns the lint warnings for a module. Returns none after a syntax error, which is reported
+/// when the module runs.
 fn warnings(file: &str, source: &str) -> Vec<String> {
     let found = syntax::parse(source, |module, interner| {
         let mut found = globals::warnings(file, source, module, interner);

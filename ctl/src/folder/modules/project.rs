@@ -47,6 +47,7 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
     if context.call.project.is_some() || !Modules::are_there(context) {
         return Ok(context.call.project.clone().unwrap_or(ProjectName::FIRST));
     }
+
     let unreadable = |why| {
         Failure::negative(format!(
             "cannot tell which project this folder is: {ENTRY} cannot be read"
@@ -54,6 +55,7 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
         .because(why)
     };
     let text = read_file(&context.folder, ENTRY).map_err(unreadable)?;
+
     let unclear = |why: String| {
         Failure::negative("cannot tell which project this folder is").because(why).hint(rule)
     };
@@ -79,8 +81,8 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
     }
 }
 
-/// On the machine's node, the first project of a server is named after its stack, or else after its
-/// folder. Among several stacks, the one that has named it keeps doing so.
+/// Returns the name under which a server's first project runs on the local node: a stack's name, or
+/// else the folder's name. A name that the folder already owns is preferred.
 fn local_project(context: &Context, script: &str) -> ProjectName {
     let stacks = stacks_of(script).into_iter().filter_map(|(_, reading)| match reading.name {
         compose::read_options::Naming::Given(name) => Some(name),

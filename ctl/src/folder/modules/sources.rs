@@ -68,7 +68,8 @@ impl Sources {
         self.flags.extend(profiles.map(|profile| format!("--profile {profile}")));
     }
 
-    /// Empty if there are no Compose files. `None`: they are too large for the cluster.
+    /// Compresses the Compose files. Returns no bytes if there are no files, and `None` if the
+    /// result is too large for the cluster.
     pub fn packed(&self) -> Option<Vec<u8>> {
         if self.files.is_empty() {
             return Some(Vec::new());

@@ -1,4 +1,4 @@
-//! Fits the modules to one environment of an app: production, staging or a preview.
+//! Adapts the modules to one environment of an app: production, staging or a preview.
 
 use super::{ENTRY, Modules, project, stack_name_in, stacks_of};
 use crate::{
@@ -85,8 +85,9 @@ pub(super) fn site_override(stack: &Stack) -> Result<Option<(String, Value)>, Fa
     Ok(Some((service.to_owned(), json!({ "x-disco": { "public": name } }))))
 }
 
-/// Nobody can be asked, and a wrong guess would publish something like Adminer. So it is the only
-/// service, `web`, or the only one that is built and has a port; or a proxy in front of that one.
+/// Chooses the service to publish: `web`, the only service, or the only built service with a port.
+/// A proxy in front of that service takes precedence. Returns `None` if the choice is ambiguous,
+/// because a wrong guess could publish a tool like Adminer.
 fn site_of(services: &Value) -> Option<&str> {
     let services = services.as_object()?;
     let matching = |fits: &dyn Fn(&Value) -> bool| -> Vec<&str> {

@@ -50,7 +50,8 @@ pub fn parse<T: Send>(
     })
 }
 
-/// An estimate from above, which also counts what is in strings and comments.
+/// Estimates an upper bound for the parser's stack size, counting strings and comments too. Returns
+/// `None` if brackets are nested too deeply.
 fn stack_bytes(source: &str) -> Option<usize> {
     let (mut depth, mut deepest) = (0_usize, 0);
     for byte in source.bytes() {

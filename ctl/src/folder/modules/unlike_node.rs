@@ -1,4 +1,4 @@
-//! Finds code for which the interpreter, Boa 0.22, gives another value than Node, and no error.
+//! Finds code that silently gives a different result in the interpreter, Boa 0.22, than in Node.js.
 
 use boa_ast::{
     Expression, Module, Spanned,

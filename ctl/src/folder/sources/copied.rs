@@ -58,7 +58,8 @@ fn pattern_of(folder: &Path, source: &str) -> Option<String> {
     (!meets_link(folder, &parts)).then(|| parts.join("/"))
 }
 
-/// `COPY` follows a link that a source names or passes, but none inside a copied folder.
+/// Whether a source pattern names or passes through a symlink. `COPY` follows such links, but not
+/// links inside a copied folder.
 fn meets_link(folder: &Path, parts: &[&str]) -> bool {
     let Some((part, rest)) = parts.split_first() else { return false };
     let Ok(entries) = fs::read_dir(folder) else { return false };

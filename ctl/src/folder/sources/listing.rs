@@ -1,5 +1,5 @@
-//! What one walk through a build's folder has found. Listings are kept in `.disco`, so that a later
-//! command reads only the files that have changed, and sends only those to a node.
+//! A listing of the files in a build context. Listings are cached in `.disco`, so that a later
+//! command reads and sends only the files that have changed.
 
 use super::{Sources, named, pack, secrets::is_private, walk};
 use crate::folder::files::replace_file;
@@ -70,7 +70,7 @@ pub struct Listings {
 }
 
 impl Listings {
-    /// `disco`: the folder `.disco`, which need not exist.
+    /// Caches listings under `disco`, the path of `.disco`, if that folder exists.
     pub fn stored_in(disco: &Path) -> Listings {
         Listings { store: disco.is_dir().then(|| disco.join("sources")), ..Listings::default() }
     }
@@ -124,7 +124,7 @@ impl Listings {
         Some((label, Listing { folder: PathBuf::new(), entries, keys: Vec::new() }))
     }
 
-    /// A failure costs only time.
+    /// Caches the listing on disk. Errors are ignored: the next build reads the files again.
     pub fn save(&self, key: &Path, label: &str, listing: &Listing) {
         let (Some(store), Some(file)) = (&self.store, self.file(key)) else { return };
         let mut bytes = [FORM, label.as_bytes(), b"\0"].concat();
@@ -145,7 +145,8 @@ impl Listings {
 }
 
 impl Listing {
-    /// Also returns whether it knows more than `earlier`.
+    /// Lists the sources, reusing the unchanged entries of `earlier`. Also returns whether there
+    /// are new entries worth caching.
     fn take(sources: &Sources, earlier: &[Entry], now: SystemTime) -> io::Result<(Listing, bool)> {
         let folder = sources.folder.clone();
         let earlier = by_path(earlier);
@@ -172,6 +173,7 @@ impl Listing {
                 }
             });
         };
+
         let mut last = folder.clone();
         let keys = walk(&folder, &[sources.ignored()?, sources.unread()], &mut |path, about| {
             // An ignored folder is sent with its mode as long as an exception lies in it.
@@ -183,6 +185,7 @@ impl Listing {
             path.clone_into(&mut last);
             Ok(())
         });
+
         let keys = keys.map_err(|error| named(&folder, &error))?;
         Ok((Listing { folder, entries, keys }, has_news))
     }
@@ -216,7 +219,8 @@ impl Listing {
         private.map(|entry| entry.path.display().to_string())
     }
 
-    /// `earlier`: `None` for an empty folder.
+    /// Returns the paths that were changed or deleted since `earlier`. `None` stands for an empty
+    /// folder.
     pub fn since(&self, earlier: Option<&Listing>) -> Difference {
         let earlier = earlier.map_or(&[][..], |listing| &listing.entries);
         let (old, new) = (by_path(earlier), by_path(&self.entries));
@@ -258,7 +262,8 @@ fn by_path(entries: &[Entry]) -> HashMap<&OsStr, &Entry> {
     entries.iter().map(|entry| (&*entry.path, entry)).collect()
 }
 
-/// `now`: since 1970.
+/// Whether the file's last change is old enough that another change would get a different
+/// timestamp. `now` is the time since the Unix epoch.
 fn is_settled(about: &fs::Metadata, now: Duration) -> bool {
     let fraction = Duration::from_nanos(about.ctime_nsec().cast_unsigned());
     let tick = if fraction.is_zero() { COARSE_TICK } else { FINE_TICK };

@@ -44,19 +44,20 @@ impl Sources {
         Sources { folder: folder.to_owned(), lists, dockerfile, part: Vec::new() }
     }
 
-    /// `part`: from [`copied_paths`].
+    /// Restricts the sources to `part`, the result of [`copied_paths`].
     pub fn only(self, part: &[String]) -> Sources {
         Sources { part: part.to_vec(), ..self }
     }
 
-    /// What lies outside of the part.
+    /// Returns patterns that exclude everything outside `part`.
     fn unread(&self) -> Patterns {
         let exceptions = Vec::from_iter(self.part.iter().map(|path| format!("!{path}")));
         let all = (!self.part.is_empty()).then_some("*");
         Patterns::parse(&self.folder, all.into_iter().chain(exceptions.iter().map(String::as_str)))
     }
 
-    /// The list that counts. Docker does not know `.containerignore`, so that one comes last.
+    /// Returns the ignore file that applies. `.containerignore` comes last, because Docker does not
+    /// read it.
     pub fn ignore_file(&self) -> &Path {
         let [own, other, usual] = &self.lists;
         [own, usual, other].into_iter().find(|list| list.exists()).unwrap_or(usual)
@@ -117,8 +118,9 @@ impl Sources {
 
 type Visit<'a> = dyn FnMut(&Path, &fs::Metadata) -> io::Result<()> + 'a;
 
-/// Visits all in `folder` that none of the lists leaves out, sorted, and a folder before its content.
-/// It enters no link. Returns the folders with keys that the lists let through; it skips those.
+/// Visits every entry under `folder` that `ignored` does not exclude, in sorted order, each folder
+/// before its content. Does not follow symlinks. Folders that contain a cluster's keys are skipped,
+/// and their paths are returned.
 ///
 /// # Errors
 /// A folder cannot be read, or `visit` fails.
@@ -129,6 +131,7 @@ pub fn walk(folder: &Path, ignored: &[Patterns], visit: &mut Visit) -> io::Resul
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
     entries.sort_by_cached_key(fs::DirEntry::file_name);
+
     let mut keys = Vec::new();
     for entry in entries {
         let path = entry.path();
@@ -141,6 +144,7 @@ pub fn walk(folder: &Path, ignored: &[Patterns], visit: &mut Visit) -> io::Resul
         if !may_enter {
             continue;
         }
+
         let visited = entry.metadata().and_then(|about| {
             if is_ignored && !about.is_dir() {
                 return Ok(());

@@ -1,4 +1,5 @@
-//! Patterns as in `.dockerignore`, which `develop.watch` has too.
+//! Matches paths against patterns in the syntax of `.dockerignore`. `develop.watch` uses the same
+//! syntax.
 
 use crate::folder::files::read_whole;
 use std::{
@@ -60,6 +61,7 @@ impl Patterns {
         }
         let Ok(inside) = path.strip_prefix(&self.top) else { return (false, false) };
         let names = Vec::from_iter(inside.iter().map(|name| name.to_string_lossy()));
+
         let mut is_ignored = false;
         let mut may_return = false;
         // `reached[n]`: the first n parts match the names so far.
@@ -84,6 +86,7 @@ impl Patterns {
                     break;
                 }
             }
+
             if reached[parts.len()] {
                 (is_ignored, may_return) = (!is_exception, false);
             } else {
