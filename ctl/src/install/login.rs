@@ -43,6 +43,7 @@ pub async fn log_in(
     let beside = files.iter().map(|path| with_suffix(path, "-cert.pub"));
     let paths = keys.certificates.iter().cloned().chain(beside);
     let certificates = Vec::from_iter(paths.filter_map(|path| load_openssh_certificate(path).ok()));
+
     let mut tried = Vec::new();
     for credential in credentials {
         let key = credential.public_key();
@@ -66,6 +67,7 @@ pub async fn log_in(
             }
         }
     }
+
     let machine = machine.to_owned();
     Err(match tried.is_empty() {
         true => SshError::NoKey { machine, unusable },

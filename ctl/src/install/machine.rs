@@ -222,6 +222,7 @@ impl Machine {
         let program = context.places().find(&self.arch)?;
         let own_setup = setup::kept(context)?;
         let mut installed = InstallResult { sent: None, configured: config.is_some() };
+
         let steps = async {
             if !found.configured
                 && let Some(script) = own_setup
@@ -243,6 +244,7 @@ impl Machine {
             }
             self.set_up(config).await
         };
+
         let done: Result<(), SshError> = steps.await;
         done.map_err(|e| e.failure(what))?;
         Ok(installed)

@@ -176,6 +176,7 @@ impl Session {
             channel.set_env(false, name, value).await?;
         }
         channel.exec(true, command).await?;
+
         let (mut read, write) = channel.split();
         let writing = async {
             // A command may end before it has read all of its input. In that case, its exit status
@@ -185,6 +186,7 @@ impl Session {
             }
             std::future::pending::<()>().await;
         };
+
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
         let mut code = None;
@@ -204,6 +206,7 @@ impl Session {
                 }
             }
         };
+
         or(reading, writing).await;
         if code.is_none() && !signal {
             return Err(russh::Error::Disconnect);
@@ -252,6 +255,7 @@ pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Ses
         },
         ..client::Config::default()
     };
+
     let refused = Arc::new(Mutex::new(None));
     let check = HostKeyCheck {
         expected: expected.clone(),
@@ -259,6 +263,7 @@ pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Ses
         refused: refused.clone(),
     };
     let config = Arc::new(config);
+
     let mut proxy = None;
     let handshake = async {
         let connected = match &target.client {
@@ -294,12 +299,14 @@ pub(super) async fn connect(target: SshTarget, patience: Duration) -> Result<Ses
             }
         })
     };
+
     let silent = |_| SshError::Silent { machine: machine.clone(), seconds: patience.as_secs() };
     let connected = timeout(patience, handshake).await.map_err(silent).flatten();
     let mut handle = connected.map_err(|error| match proxy {
         Some(proxy) => proxy.explain(&machine, error),
         None => error,
     })?;
+
     let login = log_in(&mut handle, &target, &machine);
     let slow = |_| SshError::Slow {
         machine: machine.clone(),

@@ -1,4 +1,5 @@
-//! Gets a script past the user's login shell, which may be fish or tcsh, and may print a greeting.
+//! Runs a script regardless of the user's login shell, which may be fish or tcsh, and may print a
+//! greeting.
 
 use std::fmt::Write as _;
 

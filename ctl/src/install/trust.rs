@@ -72,6 +72,7 @@ impl HostKeySource {
                     expected.revoked.extend(known.revoked);
                     expected.authorities.extend(known.authorities);
                 }
+
                 // Report unsupported key types only after reading all files, because a later file
                 // may list a key that can be checked.
                 if let (true, Some((path, kinds))) = (expected.keys.is_empty(), others) {
