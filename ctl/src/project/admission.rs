@@ -53,6 +53,7 @@ pub async fn through(
             ));
         }
     };
+
     match reached {
         Some(address) => addresses = vec![address.to_owned()],
         None if addresses.is_empty() => addresses.push(fallback.to_owned()),

@@ -1,4 +1,4 @@
-//! Keeps a drill and a real cluster from sharing a folder.
+//! Keeps a restore drill (`disco restore --drill`) and a real cluster from sharing a folder.
 
 use crate::{folder::context::DRILL_PASSED, project::Project, terminal::message::Failure};
 use std::collections::BTreeMap;

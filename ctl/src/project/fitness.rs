@@ -1,5 +1,5 @@
-//! Judges whether a machine is fit to be a node. The facts come from a login, from the machine's
-//! node, or from this machine itself.
+//! Checks whether a machine meets the requirements for a node. The facts come from an SSH login,
+//! from the machine's node, or from the local machine.
 
 use super::intent::Finding;
 use crate::terminal::{message::Failure, text::plain};
@@ -96,7 +96,8 @@ impl MachineFacts {
         facts
     }
 
-    /// For a small or full machine without swap, if its disk has room for a swap file.
+    /// Recommends a swap file for a machine that is short of memory and has no swap, if there is
+    /// enough disk space.
     pub fn swap_advice(&self, name: &str) -> Option<Finding> {
         let memory = self.memory?;
         let is_short =
@@ -119,12 +120,14 @@ impl MachineFacts {
         Some(Finding::warning("no_swap", Failure::negative(plain(&what)).hint(remedy)))
     }
 
-    /// `name`: like `host 10.0.0.1`.
+    /// Returns a finding for each requirement that the machine does not meet. `name` identifies the
+    /// machine in messages, for example `host 10.0.0.1`.
     pub fn findings(&self, name: &str) -> Vec<Finding> {
         let mut found = Vec::new();
         let mut warn = |code, what: String, remedy: &str| {
             found.push(Finding::warning(code, Failure::negative(plain(&what)).hint(remedy)))
         };
+
         let mut numbers = self
             .kernel
             .split(|c: char| !c.is_ascii_digit())
@@ -142,6 +145,7 @@ impl MachineFacts {
                 &remedy,
             );
         }
+
         let lacks = |wanted| {
             self.controllers
                 .as_ref()
@@ -174,6 +178,7 @@ impl MachineFacts {
                 remedy,
             );
         }
+
         if let Some(count) = self.user_ids.filter(|count| *count <= u64::from(USER_INGRESS)) {
             warn(
                 "few_user_ids",
@@ -181,6 +186,7 @@ impl MachineFacts {
                 "give this system container at least 100000 user and group ids (`lxc.idmap`)",
             );
         }
+
         if let Some(free) = self.disk_free.filter(|free| *free < DISK_FREE_MIN) {
             let remedy = "delete files or enlarge the disk: images, volumes and logs need room";
             warn(
@@ -196,6 +202,7 @@ impl MachineFacts {
                 "run fewer programs there, or add memory",
             );
         }
+
         if self.ahead_ms.unsigned_abs() >= CLOCK_OFF_MAX_MS {
             let by = rough(self.ahead_ms.unsigned_abs());
             let direction = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
@@ -207,6 +214,7 @@ impl MachineFacts {
                 remedy,
             );
         }
+
         if !self.missing.is_empty() {
             let failure =
                 Failure::negative(plain(&format!("{name} lacks {}", self.missing.join(", "))));
@@ -219,8 +227,8 @@ impl MachineFacts {
     }
 }
 
-/// How far a clock is ahead at least, if it showed `wall_ms` at some moment while this machine's
-/// clock was in `asked_ms`.
+/// Returns the smallest possible offset of a remote clock, positive if that clock is ahead. The
+/// remote clock showed `wall_ms` at some local time within `asked_ms`.
 pub fn ahead_ms(wall_ms: u64, asked_ms: &RangeInclusive<u64>) -> i64 {
     wall_ms.wrapping_sub(wall_ms.max(*asked_ms.start()).min(*asked_ms.end())).cast_signed()
 }

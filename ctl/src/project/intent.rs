@@ -1,5 +1,5 @@
-//! What client.js is going to ask for, and what a provider finds when it checks that before
-//! anything is bought.
+//! The steps that client.js will request, and the results of the provider's checks on those steps.
+//! The checks run before any billable resource is created.
 
 use crate::terminal::message::Failure;
 use serde_json::Value;

@@ -74,7 +74,7 @@ pub struct Project {
     pub backup: Option<ClusterBackup>,
     /// What `disco restore` has found beside `backup`.
     pub places: restore::RestorePlaces,
-    /// What takes the place of `backup` once the cluster has it.
+    /// Replaces `backup` once the cluster has accepted the backup.
     pub restored: Option<restore::RestoreSource>,
     /// Set by `disco restore --drill`.
     pub drill: Option<drill::Drill>,
@@ -119,8 +119,8 @@ pub trait ProviderBackend: Sync {
         project.take_options(options)
     }
 
-    /// Whether an interrupted `disco destroy` has already ended all machines. If so, only files in
-    /// `.disco/` are left to remove.
+    /// Whether an interrupted `disco destroy` has already terminated all machines. If so, only
+    /// files in `.disco/` are left to remove.
     fn is_half_removed(&self, _context: &Context) -> Result<bool, Failure> {
         Ok(false)
     }
@@ -177,18 +177,17 @@ pub trait ProviderBackend: Sync {
     /// If the cluster does not answer, starts its nodes again.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure>;
 
-    /// Gets a certificate for this folder, which has none, on a machine of its running cluster. Never
-    /// begins a cluster.
+    /// Gets a certificate for this folder from a machine of its running cluster. Never creates a
+    /// cluster.
     async fn readmit(&self, project: &mut Project) -> Result<(), Failure>;
 
-    /// Called before machines are ended. Checks that the provider shows this cluster's machines.
-    /// With another account's credentials, the provider would show no machines, as if they had all
-    /// ended.
+    /// Checks that the provider lists this cluster's machines, before they are terminated. With
+    /// another account's credentials the list would be empty, as if all machines were already gone.
     async fn check_is_visible(&self, _project: &mut Project) -> Result<(), Failure> {
         Ok(())
     }
 
-    /// Whether no machine is left to end.
+    /// Whether no machine is left to terminate.
     fn is_gone(&self, _project: &mut Project) -> Result<bool, Failure> {
         Ok(false)
     }
@@ -332,8 +331,8 @@ pub trait ProviderBackend: Sync {
         Vec::new()
     }
 
-    /// Whether client.js asks for other machines than the cluster launches. `args`: see
-    /// [`PlannedSteps::instance_args`]. Asks no cloud.
+    /// Whether client.js requests a different kind of machine than the cluster launches. Makes no
+    /// request to the cloud. For `args`, see [`PlannedSteps::instance_args`].
     fn wants_other_machines(&self, _context: &Context, _options: &Options, _args: &Value) -> bool {
         false
     }
@@ -358,7 +357,7 @@ pub trait ProviderBackend: Sync {
         false
     }
 
-    /// What costs money now, as words for the user. Asked after a bootstrap has failed.
+    /// Describes the resources that currently cost money. Called after a bootstrap has failed.
     fn billed(&self, _project: &mut Project) -> Vec<String> {
         Vec::new()
     }
@@ -423,6 +422,7 @@ impl Project {
             client: None,
             lock,
         };
+
         let path = project.context.file(JOURNAL);
         if path.exists() {
             if project.must_be_forgotten()? {
@@ -728,7 +728,8 @@ impl Project {
         }
     }
 
-    /// The hint for a cluster that has just sent no status. `if_lost` is not for a server that runs.
+    /// Returns the hint for a failed status request. `if_lost` is used only if no node appears to
+    /// be running.
     pub fn silence_hint(&mut self, if_lost: String) -> String {
         match self.client() {
             Ok(Some(client)) => client.hint_if_running().map_or(if_lost, str::to_owned),

@@ -130,6 +130,7 @@ impl Project {
         if self.client()?.is_none() {
             self.kind()?.ssh_install(self).await?;
         }
+
         self.hand_over_places(&backup.clusters());
         let own_bucket = backup.own_buckets().next().cloned();
         let aws = self.kind()?.adopt_buckets(self, &mut backup)?;
@@ -139,6 +140,8 @@ impl Project {
             open.extend(Storage::at_aws(&bucket, &aws).map(Arc::new));
         }
         let images = (!open.is_empty()).then(|| StoredImages::new(open, &backup));
+
+        // Save the chosen backup in `.disco/` before sending it.
         if !self.is_restored()
             && let Some((name, file)) = &self.places.chosen
         {
@@ -150,6 +153,7 @@ impl Project {
             Some(drill) => drill.volumes = backup.state.make_drill(),
             None => self.adopt_files(&mut backup, images.as_ref()),
         }
+
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
         self.end(
             STEP,
@@ -157,11 +161,14 @@ impl Project {
             |()| String::new(),
         )?;
         self.context.set_mark(RESTORING, false)?;
+
+        // Store the buckets' new access keys as secrets.
         for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
             let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
             let written = self.cluster_client()?.change(&project, set).await;
             written.map_err(|e| e.failure("the cluster does not take the bucket's new key"))?;
         }
+
         (self.backup, self.restored) =
             (None, Some(RestoreSource { state: backup.state, images: images.map(Arc::new) }));
         self.progress.line("the cluster has the services, keys and secrets of the backup");
@@ -183,8 +190,8 @@ impl Project {
         }
     }
 
-    /// A mount keeps its files if the bucket has them whole. Otherwise it takes equal files of this
-    /// folder.
+    /// Chooses the files for each restored mount: the backup's files if they are complete,
+    /// otherwise matching files from this folder.
     fn adopt_files(&self, backup: &mut ClusterBackup, stored: Option<&StoredImages>) {
         let own = modules::project(&self.context).ok();
         let mut checked = BTreeMap::new();

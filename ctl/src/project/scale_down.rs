@@ -1,4 +1,4 @@
-//! Guards backups of volumes, and mounted files, against a lower number of nodes.
+//! Protects volume backups and mounted files from being lost when the cluster is scaled down.
 
 use crate::{
     cluster::client::Client,
@@ -9,8 +9,8 @@ use crate::{
 use proto::{states::NodeState, v1};
 use std::io::{IsTerminal as _, stdin};
 
-/// The nodes with backups among which the leader may have to choose. It ends lost and drained
-/// machines first, and then those without any data.
+/// Returns the nodes with backups that a scale-down to `nodes` might terminate. The leader
+/// terminates lost and drained machines first, then machines without data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
     let machines = machines(status);
     let surplus = machines.len().saturating_sub(nodes as usize);
@@ -45,7 +45,7 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
         .collect()
 }
 
-/// The node of each machine that the cluster keeps so far.
+/// Returns the node ids of the machines that are neither terminated nor due to be.
 fn machines(status: &v1::Status) -> Vec<&str> {
     let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !machine.is_over();
     status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect()
@@ -79,7 +79,7 @@ pub async fn check_folders(
     Ok(())
 }
 
-/// The data of removed volumes that a person could still bring back.
+/// Describes the removed volumes on this node whose data can still be recovered.
 fn trashed_on<'a>(status: &'a v1::Status, node: &'a v1::Node) -> impl Iterator<Item = String> {
     let all = status
         .given_up_volumes

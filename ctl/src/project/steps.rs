@@ -57,8 +57,8 @@ pub async fn scale(
     project.end(SCALE, outcome, |()| nodes.to_string())
 }
 
-/// Gives a changed `setup` to a cluster that launches machines. client.js usually skips all steps
-/// if the cluster is healthy.
+/// Sends a changed `setup` script to a cluster that launches machines. This is done separately
+/// because client.js usually skips all steps if the cluster is healthy.
 pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     if !setup::was_ever_set(&project.context) {
         return Ok(());
@@ -74,6 +74,7 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     let Some(parameters) = project.kind()?.launches_with(&project.context, &[])? else {
         return Ok(());
     };
+
     let configure = v1::ConfigureRequest {
         launch: setup::added_to(&project.context, parameters)?,
         ..Default::default()
@@ -89,6 +90,7 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
             .failure("cannot give `setup` to the cluster")
             .hint("a cluster of an earlier release needs `disco upgrade` first"));
     }
+
     project
         .progress
         .line("`setup` has changed for new machines; the existing ones stay as they are");

@@ -69,6 +69,8 @@ impl Project {
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));
+
+        // A drill, a restore or a different cluster name rules out a takeover.
         if self.drill.is_some() {
             return Err(found.hint("a drill needs machines of its own; in a folder without client.js, it runs on this machine"));
         }
@@ -93,6 +95,7 @@ impl Project {
                      lost, write its name in client.js to take it over",
                 ));
         }
+
         let question = format!(
             "{} of cluster {shown}, which another folder has made. Take the cluster over?",
             stranger.machines
@@ -105,6 +108,7 @@ impl Project {
             }
             Decision::Refused => false,
         };
+
         if !agreed {
             let found = match &self.consent.take_over {
                 Some(named) if *named != id.to_string() => {
