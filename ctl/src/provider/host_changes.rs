@@ -1,4 +1,5 @@
-//! Only a bootstrap carries out a change of hosts.js, so `plan`, `apply` and `up` point to it.
+//! Makes `plan`, `apply` and `up` suggest `disco bootstrap` when hosts.js has changed, because only
+//! a bootstrap applies such a change.
 
 use super::inventory::Inventory;
 use crate::{

@@ -108,6 +108,7 @@ impl Inventory {
                 None => self.hosts.push(entry),
             }
         }
+
         self.hosts.retain(|entry| entry.listed || entry.touched);
         // The sort is stable: machines that client.js does not list keep their order, at the end.
         let place = |entry: &Entry| {

@@ -46,6 +46,7 @@ pub(super) async fn examine(
         )
         .await;
     }
+
     let Some(given) = options.of_provider::<AwsOptions>() else { return found };
     let mut notes = AwsRecord::default();
     match AwsRecord::read(context)
@@ -58,6 +59,7 @@ pub(super) async fn examine(
         }
     }
     found.region = Some(notes.region.clone());
+
     let cluster = context
         .own_cluster()
         .ok()
@@ -73,6 +75,7 @@ pub(super) async fn examine(
             return found;
         }
     };
+
     match account(&aws) {
         Ok(account) => found.account = account,
         Err(finding) => {
@@ -80,6 +83,7 @@ pub(super) async fn examine(
             return found;
         }
     }
+
     if intent.instance_args.is_null() {
         return found;
     }
@@ -190,6 +194,7 @@ fn quotas(
     let taken = |quota: &Quota, of: &str| {
         format!("quota {} is {} {of}, and {} are in use", quota.code, quota.limit, quota.used)
     };
+
     let mut findings = Vec::new();
     let kind = launch.get(parameter::INSTANCE_TYPE).map_or("", String::as_str);
     let cpus = aws.cpu_quotas(kind, launch.get(SPOT).is_some_and(|spot| spot == "true"))?;
@@ -211,6 +216,7 @@ fn quotas(
             failure.hint(format!("{}, or ask for fewer or smaller machines", raise(first))),
         ));
     }
+
     if let Some(full) = intent
         .has_address
         .then(|| aws.address_quota())

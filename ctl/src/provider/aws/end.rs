@@ -141,6 +141,8 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
     let mut told = BTreeSet::new();
     let mut empty_looks = 0;
     let wrong = |e| failed("cannot remove everything")(e).hint("run `disco destroy` again");
+
+    // Repeat until `EMPTY_LOOKS` consecutive passes find nothing to delete.
     loop {
         let mut is_done = false;
         let mut has_found = false;
@@ -150,6 +152,7 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
                 progress.line(line);
             }
         };
+
         if aws.delete_billed(&mut tell).map_err(wrong)?
             && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)?
         {
@@ -169,6 +172,7 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
                 }
             }
         }
+
         empty_looks = if is_done && !has_found { empty_looks + 1 } else { 0 };
         if empty_looks == EMPTY_LOOKS {
             return Ok(());

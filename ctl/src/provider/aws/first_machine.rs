@@ -111,6 +111,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let address = reached(&aws, &notes, &first)?;
     let target = target(&notes, address.clone());
     let shown = target.shown();
+
     // The first login replaces the host key.
     let connected = if notes.host_key.is_some() {
         let tell = |error: &SshError| {
@@ -134,6 +135,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         }
     })?;
     exchange_host_key(project, &machine).await?;
+
     let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
     let site = project.settled()?;
     let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
@@ -158,12 +160,14 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
     project.progress.line(format!("{} ({}): {sent}, installed", first.id, machine.arch));
+
     // Later launches need the digests. Store them before getting the certificate: once the folder
     // has a certificate, a repeated bootstrap skips this function.
     let digests = keep_programs(project, &machine).await?;
     let notes = AwsRecord::change(&project.context, |notes| notes.parameters.extend(digests))?;
     let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
     admission::through(project, &machine, &first.id, Some(&reached), &first.address).await?;
+
     let configure = v1::ConfigureRequest {
         launch: setup::added_to(&project.context, notes.parameters)?,
         ..Default::default()

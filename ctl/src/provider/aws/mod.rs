@@ -544,6 +544,7 @@ async fn until_running(
                 }
             }
         }
+
         if started.elapsed() > RUNNING_MAX {
             return Err(Failure::negative(format!("instance {id} does not run"))
                 .because(format!("timed out after {} s", RUNNING_MAX.as_secs()))
@@ -584,6 +585,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsR
             value_of(parameter::IMAGE)
         ));
     }
+
     let group = aws
         .ensure_group(notes.vpc.as_deref())
         .map_err(failed("cannot create the security group"))?;
@@ -597,6 +599,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsR
     };
     let allow = callers(aws, &notes)?;
     aws.open_port(&group, &allow).map_err(failed("cannot open the nodes' port"))?;
+
     AwsRecord::change(&context, |notes| {
         notes.parameters.insert(parameter::GROUP.into(), group);
         notes.parameters.insert(parameter::INSTANCE_PROFILE.into(), profile);
@@ -700,6 +703,8 @@ async fn launch(
             }
             Err(error) => error,
         };
+
+        // Fall back to an on-demand instance if a spot instance is unavailable.
         let spot = first.parameters.get(shared::SPOT).is_some_and(|spot| spot == "true");
         let refusal = if let ProviderError::Cloud { source, .. } = &error {
             source.code().map(|code| (source, code))
@@ -719,6 +724,7 @@ async fn launch(
             notes = AwsRecord::change(&project.context, |notes| notes.first_on_demand = true)?;
             continue;
         }
+
         if !is_too_early(&error) || started.elapsed() > UNKNOWN_MAX {
             if notes.first.is_none() && refusal.is_some_and(|(source, _)| launched_nothing(source))
             {

@@ -51,6 +51,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         return Err(Failure::negative("the cluster's release does not know `cpu_credits`")
             .hint("run `disco upgrade` first, and finish the upgrade"));
     }
+
     let aws = provider(project)?;
     let given = machine_choice(args);
     let now = |name: &str| notes.parameters.get(name).cloned();
@@ -69,6 +70,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
     let chosen = kept
         .or_else(|_| aws.resolve(&choice))
         .map_err(failed("cannot choose an instance type and image"))?;
+
     let is_arm = chosen[parameter::ARCHITECTURE] != "x86_64";
     let (arch, program) = ARCHITECTURES[usize::from(!is_arm)];
     if !notes.parameters.contains_key(program) {
@@ -77,6 +79,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
             .because("it was made without the discod for them")
             .hint("choose a type with the present processor"));
     }
+
     notes.parameters.extend(chosen);
     notes.parameters.remove(ZONES);
     notes
@@ -86,6 +89,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         aws.limit_role(&notes.parameters)
             .map_err(failed("cannot let the nodes' role launch such machines"))?;
     }
+
     let configure = ConfigureRequest {
         launch: setup::added_to(&project.context, notes.parameters.clone())?,
         ..Default::default()
@@ -96,6 +100,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         .await
         .map_err(|e| e.failure("the cluster does not accept its options"))?;
     notes.write(&project.context)?;
+
     let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK]
         .map(|name| &notes.parameters[name]);
     let credits = cpu_credits(&notes.parameters)

@@ -1,6 +1,6 @@
-//! Gives the runner of a machine a new program. Only root may do that, so `disco` logs in, with the
-//! rights of the AWS account. The cluster has no say in this: it names a machine, and that must be
-//! one of those that EC2 lists for the cluster.
+//! Upgrades the runner's binary on a machine. That requires root, so `disco` logs in using the AWS
+//! account's permissions. The cluster only names the machine, which must be an instance that EC2
+//! lists for the cluster.
 
 use super::{AwsRecord, failed, first_machine, login, of_folder};
 use crate::{

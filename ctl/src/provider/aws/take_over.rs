@@ -137,6 +137,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
              works already",
         ));
     }
+
     AwsRecord::change(&project.context, |notes| {
         notes.parameters = status.launch.clone().into_iter().collect();
         // An attacker who has the lost folder may have changed the cluster's parameters. So do not
@@ -153,6 +154,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
         notes.vpc = if notes.parameters.contains_key(parameter::SUBNET) { group.vpc } else { None };
         (notes.taking_over, notes.keeps_role) = (false, true);
     })?;
+
     let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE]
         .map(|name| plain(status.launch.get(name).map_or("?", String::as_str)));
     project.progress.line(format!(
@@ -215,6 +217,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
             Err(why) => project.progress.line(why.in_one_line()),
         }
     }
+
     for (instance, machine, _) in nodes.iter().filter(|(.., keys)| keys.is_manager) {
         let forward = machine.forward_socket().await?;
         match admission::connect_through(project, &forward).await {
@@ -235,6 +238,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
             }
         }
     }
+
     Err(failure.hint(
         "docs/reference/aws.md says what a takeover needs, including the policy; \
          `disco bootstrap` tries again",

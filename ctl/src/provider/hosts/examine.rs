@@ -93,6 +93,7 @@ async fn one(
             machine.arch,
         ))
     };
+
     let (facts, installed, arch) = match visit.await {
         Ok(seen) => seen,
         Err(failure) => {
@@ -105,6 +106,7 @@ async fn one(
             )];
         }
     };
+
     let name = format!("host {}", entry.address);
     let mut found = facts.findings(&name);
     found.extend(facts.swap_advice(&name));
@@ -121,6 +123,7 @@ async fn one(
     found.extend(
         checks.into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))),
     );
+
     let address = entry.node_address();
     found.extend(port(
         &entry.address,

@@ -127,6 +127,7 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
         let visit = visit(entry.clone(), inventory.target(entry)?);
         visits.push((entry.touched, project.spawner.0.spawn(visit)));
     }
+
     let mut found = Visits { own: Vec::new(), foreign: Vec::new() };
     let mut silent = None;
     for (touched, visit) in visits {
@@ -142,6 +143,7 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
             Err(_) => {}
         }
     }
+
     if !found.own.is_empty() {
         return Ok(found);
     }

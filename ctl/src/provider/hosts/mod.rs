@@ -272,6 +272,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     if project.client()?.is_none() || project.status(time_limits).await?.is_some() {
         return Ok(());
     }
+
     let (cluster, _) = cluster_of(project)?;
     let mut has_node = false;
     let mut failures = Vec::new();
@@ -309,6 +310,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
             failures.push(failure);
         }
     }
+
     if !has_node && failures.is_empty() {
         return Err(existing_nodes::all_are_lost());
     }
@@ -318,6 +320,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
         project.progress.step("the cluster answers");
         return Ok(());
     }
+
     let failure = Failure::negative("the cluster does not answer")
         .because(format!("no leader within {} s", COME_BACK_MAX.as_secs()));
     let failure = failures.into_iter().fold(failure, |all, one| all.because(one.in_one_line()));

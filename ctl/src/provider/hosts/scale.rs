@@ -52,6 +52,7 @@ pub async fn scale(
         ))
         .hint("add machines to `hosts`"));
     }
+
     ssh_install(project).await?;
     let refused = format!("cannot scale to {nodes}");
     let (wanted, surplus) = listed.split_at(nodes as usize);
@@ -75,11 +76,13 @@ pub async fn scale(
     }
     let reply =
         node_count::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
+
     ensure(project, wanted).await?;
     super::labels::give(project, wanted).await?;
     for entry in dismissible(project, surplus, &refused).await? {
         dismiss(project, &entry).await?;
     }
+
     let progress = project.progress;
     let reached =
         node_count::until_ready(project.cluster_client()?, nodes, |words| progress.line(words))
@@ -171,6 +174,8 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
         let entry = entry.clone();
         visits.push(project.spawner.0.spawn(visit(entry, target)));
     }
+
+    // Start the installations, and set aside the hosts whose address has changed.
     let mut failures = Vec::new();
     let mut installs = Vec::new();
     let mut moves = Vec::new();
@@ -185,6 +190,8 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
         };
         failures.extend(begun.await.err());
     }
+
+    // Wait for the installations, and then for the new nodes to join.
     let mut joining = Vec::new();
     for install in installs {
         match install.work.await {
@@ -199,6 +206,7 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     for (entry, machine) in joining {
         failures.extend(joined(project, &entry, &machine).await.err());
     }
+
     // Change the addresses one at a time, because each of these nodes restarts and may be a
     // manager.
     for (visit, address) in moves {
@@ -209,11 +217,13 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
             followed.err()
         });
     }
+
     if failures.is_empty() {
         for entry in former {
             renew(project, entry).await?;
         }
     }
+
     let mut failures = failures.into_iter();
     let Some(first) = failures.next() else { return Ok(()) };
     failures.for_each(|other| project.progress.line(other.in_one_line()));
@@ -292,6 +302,7 @@ async fn prepare(
     if is_member(project, entry, &found).await? {
         return Ok((found, None));
     }
+
     if found.configured {
         // The node may be joining right now, and the cluster may list a joining node before the
         // node has stored its identity. So stop the node, then check the disk and the cluster
@@ -305,6 +316,7 @@ async fn prepare(
             return Ok((found, None));
         }
     }
+
     // The host has no identity that the cluster accepts, so the nodes listed at this address can
     // never return. Remove them, and let the host join as a new node.
     for node in nodes_at(project, entry).await? {
@@ -322,6 +334,7 @@ async fn prepare(
             .await
             .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
     }
+
     let token = token(project).await?;
     let seeds = seeds(project).await?;
     let config = NodeConfig {

@@ -1,4 +1,5 @@
-//! Buys the first machine, and installs a node on it over SSH. Port 22 is closed again afterwards.
+//! Launches the first machine, and installs a node on it over SSH. Port 22 is closed again
+//! afterwards.
 
 use super::{
     LOOK_AGAIN, cloud,
@@ -107,13 +108,15 @@ pub fn asked(notes: &CloudRecord, args: &Value) -> Value {
     json!({ "options": notes.given.options, "instance_type": args["instance_type"], "image": args["image"] })
 }
 
-/// Chooses the machines of a running cluster anew. Returns whether they are others now.
+/// Reselects the kind of machine that a running cluster launches. Returns whether the choice
+/// changed.
 pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
     let (cloud, notes) = cloud(project)?;
     let asked = Some(asked(&notes, args));
     if notes.asked == asked || notes.key.is_none() {
         return Ok(false);
     }
+
     let offer = match CloudOffer::ask(&cloud, args) {
         // Perhaps nothing has changed, and the cluster's type is only sold out.
         Err(failure) if notes.asked.is_none() => {
@@ -122,6 +125,7 @@ pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
         }
         offer => offer?,
     };
+
     let stored: Value = notes
         .parameters
         .get(SETTINGS)
@@ -134,6 +138,7 @@ pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
     {
         return CloudRecord::change(&project.context, |notes| notes.asked = asked).map(|_| false);
     }
+
     if !notes.parameters.contains_key(&super::program_parameter(offer.architecture())) {
         let failure = Failure::negative(format!(
             "the cluster cannot launch machines for {}",
@@ -160,6 +165,7 @@ fn set_up(
         .warnings
         .iter()
         .for_each(|warning| project.progress.line(format!("warning: {}", plain(warning))));
+
     let callers = cloud.callers(notes)?;
     let given = json!({ "settings": offer.settings, "public_key": public_key });
     let settings = cloud
@@ -177,6 +183,7 @@ fn set_up(
         ))
         .because(rule));
     }
+
     let notes = CloudRecord::change(&project.context, |notes| {
         notes.parameters.insert(SETTINGS.into(), settings);
         (notes.price, notes.asked) = (price, Some(asked(notes, args)));
@@ -289,6 +296,7 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
     let_us_in(project)?;
     let reached = reached_at(first.clone());
     let machine = log_in(project, notes, host_of(&reached)).await?;
+
     let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
     let cluster = project.settled()?.cluster.clone();
     let config = NodeConfig {
@@ -308,6 +316,7 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
         .install(&project.context, &found, found.cluster.is_none().then(|| config.text()))
         .await?;
     project.progress.line(format!("{id} ({}): discod is installed", machine.arch));
+
     // All machines have one architecture, so new ones fetch the program that this one runs.
     let arch = machine.arch.to_string();
     let program = places.find(&machine.arch)?;

@@ -345,6 +345,7 @@ impl ProviderBackend for Script {
         };
         let mut findings =
             Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
+
         let offer = Cloud::of_folder(context).and_then(|known| {
             let (id, notes) = known
                 .map_or((ClusterId(0), CloudRecord::default()), |(cloud, notes)| {
@@ -361,6 +362,7 @@ impl ProviderBackend for Script {
                 Ok(CloudOffer::default())
             }
         });
+
         let bill = offer.as_ref().unwrap_or(&CloudOffer::default()).bill(intent.nodes);
         match offer {
             Ok(offer) => {
