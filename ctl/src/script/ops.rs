@@ -57,6 +57,7 @@ impl Ops {
                 .await?
                 .into());
         }
+
         let mut project = self.project.lock().await;
         let options = Options::read(&args["cluster"])
             .ok_or_else(|| Failure::error(format!("`{op}` was called without a cluster")))?;
@@ -66,6 +67,7 @@ impl Ops {
                 site.cluster.name, options.name
             )));
         }
+
         match op {
             "cluster.healthy" => Ok(steps::healthy(&mut project).await?.into()),
             "cluster.start_instance" => project.kind()?.start_instance(&mut project, args).await,

@@ -221,6 +221,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             finding.line()
         ));
     }
+
     let most = proto::with_timeout(SILENT_MAX, nodes_max(context)).await.flatten();
     if out.json {
         let findings = found.findings.iter().map(|finding| {
@@ -239,6 +240,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
         }
         return out.document(&plan).map(|()| Exit::Changes);
     }
+
     out.say(format!(
         "there is no cluster yet; `disco bootstrap` would create `{}`:",
         plain(&options.name)
@@ -250,6 +252,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             plain(region)
         ))?;
     }
+
     let bill = |named: Option<String>, nodes| {
         named.or_else(|| site.bill(&asked.instance_args, nodes)).unwrap_or_else(|| {
             format!("+ {nodes} nodes on the {} provider, at no cost\n", options.provider)
