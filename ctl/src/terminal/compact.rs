@@ -1,5 +1,5 @@
-//! The compact screen of the everyday commands: steps pass by in the last line, and only results,
-//! questions and warnings stay. Pipes, `--json` and `--verbose` get every line.
+//! Compact output for the everyday commands. Each step overwrites the terminal's last line, so only
+//! results, questions and warnings remain. Pipes, `--json` and `--verbose` get every line.
 
 use super::meter;
 use std::{

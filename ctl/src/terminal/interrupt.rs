@@ -1,4 +1,4 @@
-//! Lets a command clean up after Ctrl-C. A second one ends it at once.
+//! Lets a command clean up after Ctrl-C. A second Ctrl-C exits immediately.
 
 use super::message::Failure;
 use async_channel::{Receiver, Sender};

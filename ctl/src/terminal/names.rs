@@ -1,5 +1,5 @@
-//! Gives a service one name on a compact screen: `web`, as in the Compose file, for `shop-web` and
-//! `shop/shop-web`. On any other screen nothing is learnt, so all names stay.
+//! Shortens service names in compact output: `shop-web` and `shop/shop-web` become `web`, as in the
+//! Compose file. Other output keeps the full names.
 
 use disco_model::base::spelling::nearest;
 use std::{

@@ -46,6 +46,7 @@ impl Table {
                     .max(self.headings[c].len())
             })
             .collect();
+
         let mut text = String::new();
         let mut line = |cells: Vec<(&str, String)>| {
             let last = cells.iter().rposition(|(plain, _)| !plain.is_empty()).unwrap_or(0);
@@ -60,6 +61,7 @@ impl Table {
             }
             text.push('\n');
         };
+
         line(self.headings.iter().map(|h| (*h, paint_heading(h))).collect());
         for row in &self.rows {
             line(row.iter().enumerate().map(|(c, cell)| (cell.as_str(), paint(c, cell))).collect());
