@@ -133,7 +133,7 @@ impl DataDir {
         self.path.join(name)
     }
 
-    /// `None` if the node has no identity yet.
+    /// Reads the node's identity. Returns `None` if the node has none yet.
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
@@ -216,12 +216,15 @@ impl DataDir {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(failed("read", &path)(source)),
         };
+
         let damaged = |error: DecodeError| DataDirError::Damaged {
             path: path.clone(),
             what: error.to_string(),
         };
         let Assignment { index, tasks, sealed, links, ingress } =
             codec::decode(&bytes).map_err(damaged)?;
+
+        // The ingress table and the secrets are stored encrypted.
         let ingress = ingress.and_then(|sealed| sealer.open(INGRESS, &sealed));
         let ingress = ingress
             .map(|ingress| codec::decode(&ingress))
@@ -231,6 +234,7 @@ impl DataDir {
         let secrets = sealed.and_then(|sealed| sealer.open(ASSIGNMENT.as_bytes(), &sealed));
         let secrets =
             secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
+
         Ok(Some(NodeOrders {
             index,
             tasks,
@@ -270,15 +274,18 @@ impl DataDir {
             projects: _,
             shutdown: _,
         } = orders;
+
         let ingress =
             (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let sealed = (!secrets.is_empty())
             .then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
+
         self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress }))
             .inspect_err(|_| {
                 // Report the write error, even if this clean-up fails too.
                 let _ = fs::remove_file(self.file(ASSIGNMENT));
             })?;
+
         // The orders are all that a node with a damaged store has. This thread must not wait for
         // the disk again (see `save`).
         let path = self.file(ASSIGNMENT);

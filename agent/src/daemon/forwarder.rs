@@ -19,7 +19,8 @@ struct Arguments {
     runner: PathBuf,
 }
 
-/// `arguments`: those after the name of the role.
+/// Runs the ingress, or the process that forwards connections between services. `arguments` are the
+/// arguments after the role's name.
 pub(super) fn main(role: ResidentProcess, arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Err(error) =

@@ -95,6 +95,7 @@ impl Keys {
     pub(crate) async fn renew_when_due(self, api: Arc<Api>) {
         let mut retry = RETRY_MIN;
         let mut last_reason = String::new();
+
         loop {
             let wait = match self.trust.renewal() {
                 None => CHECK_INTERVAL,
@@ -119,6 +120,7 @@ impl Keys {
                     }
                 },
             };
+
             let alarm = async {
                 async_io::Timer::after(wait.mul_f32(0.5 + disco_pki::random_fraction() / 2.0))
                     .await;

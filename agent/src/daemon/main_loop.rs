@@ -94,12 +94,14 @@ impl MainLoop {
         }
         let mut alarm = async_io::Timer::never();
         let mut set_for: Option<Instant> = None;
+
         loop {
             while let Some(effect) = self.replica.poll_effect() {
                 if let Some(ended) = self.carry_out(effect) {
                     return ended;
                 }
             }
+
             // Each message postpones the deadline, but setting the timer is expensive, because it
             // wakes the reactor's thread. We therefore set the timer only if the new deadline is
             // earlier than the old one. As a result, the timer sometimes fires too early, which
@@ -114,6 +116,7 @@ impl MainLoop {
                 alarm.set_at(deadline);
                 set_for = Some(deadline);
             }
+
             let tick = async {
                 (&mut alarm).await;
                 Some(Input::Tick)
@@ -126,11 +129,14 @@ impl MainLoop {
             if matches!(first, Input::Tick) {
                 set_for = None;
             }
+
+            // Also handle the inputs that are already waiting, up to one batch.
             self.take_in(first);
             for _ in 1..BATCH {
                 let Some(next) = self.inbox.try_next() else { break };
                 self.take_in(next);
             }
+
             if let Some(service_manager) = &mut self.service_manager {
                 service_manager.beat(self.clock.now().mono);
             }
@@ -156,6 +162,8 @@ impl MainLoop {
         self.replica.handle(input, self.clock.now());
     }
 
+    /// Passes one effect of the replica to the driver that performs it. Returns `Some` if the main
+    /// loop must exit.
     fn carry_out(&mut self, effect: Effect) -> Option<LoopExit> {
         match effect {
             Effect::Persist { number, batch } => match &self.store {

@@ -103,7 +103,8 @@ impl MemoryMeter {
     }
 }
 
-/// A runner forgets its kills when it rests or restarts.
+/// Adds the recent out-of-memory kills from `earlier` that the report lacks. The runner forgets its
+/// kills when it exits or restarts.
 fn with_earlier_kills(
     mut report: MemoryReport,
     earlier: &[MemoryKill],

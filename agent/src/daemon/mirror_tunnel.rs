@@ -1,5 +1,5 @@
-//! `discod __mirror`: the runner starts it as root, and it goes on in the background as the
-//! daemon's user.
+//! `discod __mirror` carries a mirrored volume's DRBD connection to the other node. The runner
+//! starts the process as root, and it continues in the background as the daemon's user.
 
 use super::process::detach::{Detached, detach};
 use disco_model::base::codec;
@@ -14,7 +14,8 @@ use std::{
     process::ExitCode,
 };
 
-/// Descriptor 3 brings the order. It is closed when the tunnel is ready, or gets the error.
+/// Runs a mirror's tunnel process. The runner sends its order over descriptor 3. This process
+/// closes that descriptor when the tunnel is ready, or writes an error to it.
 pub(super) fn main() -> ExitCode {
     syscall::tune_memory();
     let mut runner = syscall::take_descriptor_3().map(UnixStream::from);

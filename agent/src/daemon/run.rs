@@ -208,6 +208,7 @@ fn print_error(error: &RunError) -> ExitCode {
     ExitCode::from(FAILED)
 }
 
+/// Sets up the daemon's process, and runs the node until it stops.
 fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     // The first process of a container must reap orphans, such as a runner that has ended.
     if std::process::id() == 1
@@ -216,6 +217,7 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     {
         return Err(RunError::System("become the container's init", syscall::become_init(child)));
     }
+
     // Lock the data dir before the fork. If another daemon holds the lock, the foreground process
     // can still report the error to its caller. The child inherits the lock.
     let mut data_dir = DataDir::open(&config.data_dir)?;
@@ -227,6 +229,7 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
             Detached::Done | Detached::StarterGone => return Ok(()),
         }
     }
+
     // Early, because it also makes later page faults map less.
     syscall::give_back_memory();
     data_dir.write_pid()?;
@@ -234,12 +237,15 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     if matches!(config.provider, Some(ProviderConfig::Local { .. })) {
         moved_folder::watch(data_dir.path());
     }
+
     let programs =
         ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;
     upgrade::become_chosen(&programs).map_err(RunError::Programs)?;
+
     let tried = Store::try_in_child(&data_dir.file(STORE));
     let signals_fd =
         signals::block_signals().map_err(|error| RunError::System("block signals", error))?;
+
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
     // Do not use `smol::block_on`. It makes this thread compete with the reactor's thread for
@@ -252,6 +258,7 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
         spawner,
         Program { store: programs.clone(), build },
     )))?;
+
     if !ended.failed {
         upgrade::become_next(&programs)
             .map_err(|error| RunError::System("start the next program", error))?;
@@ -259,7 +266,8 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
     if ended.failed { Err(RunError::Ended(ended.why)) } else { Ok(()) }
 }
 
-/// `tried`: the result of `Store::try_in_child`.
+/// Loads or obtains the node's identity, and then runs the node. `tried` is the result of
+/// `Store::try_in_child`.
 async fn node(
     config: Config,
     (data_dir, tried): (DataDir, Result<(), StoreError>),

@@ -32,8 +32,8 @@ use std::{
 /// How long tasks are given to exit before they are killed.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
-/// `arguments`: the arguments after the word `runner`. If the daemon starts the runner, the runner
-/// goes to the background as soon as its socket exists.
+/// Runs `discod runner` with the arguments after the word `runner`. If the daemon starts the
+/// runner, the runner goes to the background as soon as its socket exists.
 pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let arguments: Vec<OsString> = arguments.collect();
@@ -95,6 +95,7 @@ fn parse(
     let mut user = None;
     let mut socket = None;
     let mut inherited = None;
+
     while let Some(argument) = parser.next()? {
         match argument {
             Arg::Long("folder") => folder = Some(PathBuf::from(parser.value()?)),
@@ -112,6 +113,7 @@ fn parse(
             other => return Err(other.unexpected()),
         }
     }
+
     let missing = |name: &str| lexopt::Error::from(format!("`--{name}` is missing"));
     let starter = match (node, user) {
         (Some(node), None) => Starter::Daemon(node),
@@ -121,6 +123,7 @@ fn parse(
         },
         _ => return Err("either `--node` or `--user` is needed".into()),
     };
+
     let setting = RunnerSettings {
         folder: folder.ok_or_else(|| missing("folder"))?,
         logs: logs.ok_or_else(|| missing("logs"))?,

@@ -15,7 +15,7 @@ pub(super) struct SavedState {
 }
 
 impl SavedState {
-    /// `key`: the node's own key.
+    /// Loads the saved state. `key` is the node's own key, which encrypts the saved secrets.
     ///
     /// # Errors
     /// The list of managers cannot be read.
@@ -46,6 +46,7 @@ impl SavedState {
         })
     }
 
+    /// Saves what an input reveals: that the cluster has been created, or who its managers are.
     /// Call this with each input before the replica handles it.
     pub(super) fn note(&mut self, input: &Input) {
         match input {

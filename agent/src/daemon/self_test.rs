@@ -311,7 +311,8 @@ fn is_alike(one: &NodeCondition, other: &NodeCondition) -> bool {
     }
 }
 
-/// A full disk stays full until it is no longer short, so that its problem does not come and go.
+/// Returns a node condition if the disk is failing or full. A full disk must drop below a lower
+/// threshold to recover, so that the condition does not flap.
 fn judge(
     DiskState { disk, free, used_percent, failure, lacks_inodes, .. }: DiskState,
     before: &[NodeCondition],

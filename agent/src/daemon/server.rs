@@ -52,11 +52,13 @@ impl Server {
             callbacks: api.peers.callbacks(),
             ..server_limits()
         };
+
         let port = Listener::tcp(config.listen, trust.server_tls())
             .map_err(|error| ListenError(config.listen.to_string(), error))?;
         let path = data_dir.file("control.sock");
         let socket = Listener::unix(&path)
             .map_err(|error| ListenError(path.display().to_string(), error))?;
+
         Ok(Server {
             port,
             socket,

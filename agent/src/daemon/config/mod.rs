@@ -161,6 +161,8 @@ impl Config {
         if line.check {
             return Ok(Invocation::Check);
         }
+
+        // Flags take precedence over environment variables, and variables over the file.
         for key in KEYS {
             if let Some(value) = variable(&key.variable()).filter(|v| !v.is_empty()) {
                 let origin = SettingOrigin::Variable(key.variable());
@@ -172,6 +174,7 @@ impl Config {
                     .or_insert(Setting { origin, value: RawValue::Text(value) });
             }
         }
+
         line.file = line
             .file
             .or_else(|| variable("DISCO_CONFIG").filter(|v| !v.is_empty()).map(PathBuf::from));
@@ -179,6 +182,7 @@ impl Config {
         if let Some(path) = &file {
             from_file(path, &mut settings)?;
         }
+
         let mut config = Sources { settings }.checked()?;
         config.file = file;
         config.detach = line.detach;
@@ -288,7 +292,8 @@ struct Line {
     check: bool,
 }
 
-/// Returns `None` if help was asked for.
+/// Parses the command line, and adds its settings to `settings`. Returns `None` if the user asked
+/// for help.
 fn flags(
     arguments: impl IntoIterator<Item = OsString>,
     settings: &mut BTreeMap<&'static str, Setting>,
@@ -297,6 +302,7 @@ fn flags(
     let invalid = |e: lexopt::Error| ConfigError::Arguments { why: e.to_string() };
     let mut parser = lexopt::Parser::from_args(arguments);
     let mut line = Line::default();
+
     while let Some(argument) = parser.next().map_err(invalid)? {
         let name = match argument {
             Arg::Short('h') | Arg::Long("help") => return Ok(None),
@@ -334,6 +340,7 @@ fn flags(
                 });
             }
         };
+
         let Some(key) = KEYS.iter().find(|key| key.flag() == name) else {
             let known = KEYS
                 .iter()
@@ -344,6 +351,7 @@ fn flags(
                 nearest: nearest(&name, known).map(|n| format!("--{n}")),
             });
         };
+
         let origin = SettingOrigin::Flag(format!("--{name}"));
         let value = if key.is_switch() {
             parser.optional_value().unwrap_or_else(|| "true".into())
@@ -352,6 +360,7 @@ fn flags(
         };
         let value =
             value.into_string().map_err(|_| ConfigError::NotText { origin: origin.clone() })?;
+
         if settings
             .insert(key.name, Setting { origin: origin.clone(), value: RawValue::Text(value) })
             .is_some()
@@ -359,6 +368,7 @@ fn flags(
             return Err(ConfigError::Arguments { why: format!("{origin} is given twice") });
         }
     }
+
     Ok(Some(line))
 }
 
@@ -378,7 +388,10 @@ fn from_file(
             why: format!("it is larger than {} bytes", limits::CONFIG_BYTES_MAX),
         });
     }
+
     let table: toml::Table = text.parse().map_err(|e| ConfigError::syntax(path, &text, &e))?;
+
+    // Flatten the `provider` section into keys like `provider.kind`.
     let mut flat = Vec::new();
     for (name, value) in table {
         match value {
@@ -388,6 +401,7 @@ fn from_file(
             value => flat.push((name, value)),
         }
     }
+
     for (name, value) in flat {
         let Some(key) = KEYS.iter().find(|key| key.name == name) else {
             if let Some(key) =
@@ -400,9 +414,11 @@ fn from_file(
             let nearest = nearest(&name, KEYS.iter().map(|key| key.name.to_owned()));
             return Err(ConfigError::UnknownKey { key: name, path: path.into(), nearest });
         };
+
         let origin = SettingOrigin::File { key: key.name, path: path.into() };
         settings.entry(key.name).or_insert(Setting { origin, value: RawValue::Toml(value) });
     }
+
     Ok(())
 }
 
@@ -456,6 +472,8 @@ impl Sources {
         }
     }
 
+    /// Builds the configuration: parses each setting, applies the defaults, and rejects settings
+    /// that conflict.
     fn checked(&self) -> Result<Config, ConfigError> {
         let originate = self.take("originate", RawValue::switch)?.unwrap_or(false);
         self.conflict("token", "token_file", "a node has one token")?;
@@ -472,6 +490,7 @@ impl Sources {
                 return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
             }
         }
+
         let advertise = self.take("advertise", RawValue::advertised)?;
         let by_default = || {
             listens_by_default(
@@ -484,6 +503,7 @@ impl Sources {
         {
             self.conflict("advertise", "listen", why)?;
         }
+
         let mut config = Config {
             data_dir: self.take_path("data_dir")?.ok_or(ConfigError::NoDataDir)?,
             file: None,
@@ -543,6 +563,7 @@ impl Sources {
             instance: self.take("instance", RawValue::name)?,
             provider: self.provider()?,
         };
+
         if config
             .image
             .as_ref()
@@ -550,6 +571,7 @@ impl Sources {
         {
             config.labels.insert(node_image::LABEL.into(), node_image::OWN.into());
         }
+
         // Without seeds, each machine that starts from the image would originate a cluster of its
         // own.
         if let Some(setting) = self.settings.get("image")
@@ -557,6 +579,9 @@ impl Sources {
         {
             return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
         }
+
+        // Two heartbeats must fit into the shortest election timeout, and the minimum timeout must
+        // be below the maximum.
         let timings = [
             config.heartbeat_interval_ms * 2,
             config.election_timeout_min_ms,
@@ -569,6 +594,7 @@ impl Sources {
                 max_ms: config.election_timeout_max_ms,
             });
         }
+
         Ok(config)
     }
 
@@ -580,6 +606,7 @@ impl Sources {
         let binary = self.take_path("provider.binary")?;
         let region = self.take("provider.region", RawValue::region)?;
         let endpoint = self.take("provider.endpoint", RawValue::endpoint)?;
+
         let Some(kind) = kind else {
             let keys = ["provider.root", "provider.binary", "provider.region", "provider.endpoint"];
             let stray = keys.iter().find_map(|name| self.settings.get(name));
@@ -587,6 +614,7 @@ impl Sources {
                 Err(ConfigError::Needs { origin: setting.origin.clone(), other: "provider.kind" })
             });
         };
+
         let needs = |other| ConfigError::Needs {
             origin: self.settings["provider.kind"].origin.clone(),
             other,

@@ -23,7 +23,8 @@ pub enum Detached {
     StarterGone,
 }
 
-/// Call this before the first thread starts.
+/// Forks the daemon into the background, and prints the child's process id. Call this before the
+/// first thread starts.
 ///
 /// # Errors
 /// The process already has other threads, or fork(2), setsid(2) or an operation on stdio fails.

@@ -33,7 +33,8 @@ pub(crate) const FILTER_ALLOWED: &str =
     "off, error, warn, info, debug or trace, then any number of `,target=level`";
 
 impl LogFilter {
-    /// `None` if the text does not have the syntax of `FILTER_ALLOWED`.
+    /// Parses a log filter. Returns `None` if the text does not have the syntax of
+    /// `FILTER_ALLOWED`.
     pub fn parse(text: &str) -> Option<LogFilter> {
         let mut filter = LogFilter { default: LevelFilter::Info, targets: Vec::new() };
         for part in text.split(',').map(str::trim) {
@@ -147,6 +148,7 @@ impl Log for Logger {
         if !self.enabled(record.metadata()) {
             return;
         }
+
         // A poisoned lock is safe to use: no panic leaves this state half changed.
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
         let flow = if record.target() == SCRIPT { &mut flows.script } else { &mut flows.own };
@@ -155,6 +157,7 @@ impl Log for Logger {
         else {
             return;
         };
+
         let wall_ms = wall_ms();
         let mut lines = String::new();
         if dropped > 0 {
@@ -172,6 +175,7 @@ impl Log for Logger {
             &record.args().to_string(),
             self.colour,
         );
+
         if !write_without_waiting(lines.as_bytes(), self.into_file) {
             flow.dropped += dropped + 1;
         }
@@ -266,8 +270,8 @@ impl Flow {
         Flow { burst, per_second, left: burst, refilled_ms: 0, dropped: 0, written: 0 }
     }
 
-    /// `None`: drop this line. Otherwise write it; the number says how many lines were dropped
-    /// since the last written one.
+    /// Applies the rate limit to one log line. Returns `None` if the line must be dropped, and
+    /// otherwise the number of lines dropped since the last written line.
     fn admit(&mut self, now_ms: u64) -> Option<u64> {
         let gained = now_ms.saturating_sub(self.refilled_ms) * self.per_second / 1000;
         if gained > 0 {

@@ -120,7 +120,8 @@ impl Registries<'_> {
         }
     }
 
-    /// If the replica does not return a login, the caller tries without one: most images need none.
+    /// Returns the project's login for the image's registry. Errors count as no login, because most
+    /// images need none.
     async fn login(&self, image: &Image) -> Option<RegistryLogin> {
         self.replica
             .registry_login(self.project, image.registry())
@@ -143,7 +144,8 @@ impl Registries<'_> {
         }
     }
 
-    /// The port that an image with a full name has for a service. `before`: what it had last time.
+    /// Returns the port that a service's image exposes. The image's name must be a full name.
+    /// `before` is the previous result, which is also used if the lookup fails.
     async fn port(
         &self,
         before: Option<Option<u16>>,
@@ -196,6 +198,7 @@ pub(super) async fn resolve<'a>(
     let mut services: Vec<_> = services.collect();
     let containers = services.iter().filter_map(|(_, spec)| spec.container.as_ref());
     let answers = registries.look_up(containers.map(|it| &it.image), known).await;
+
     let mut warnings = Vec::new();
     let mut moved = Vec::new();
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
@@ -206,6 +209,8 @@ pub(super) async fn resolve<'a>(
             spec.public.as_mut().is_some_and(|public| mem::take(&mut public.if_exposed));
         let Some(container) = &mut spec.container else { continue };
         let image = &mut container.image;
+
+        // Use the published image instead of a build, where that is possible.
         if let (Some(name), Some(_)) =
             (registries.scope.published.get(*service), owner(&image.name))
         {
@@ -224,12 +229,16 @@ pub(super) async fn resolve<'a>(
                 )),
             }
         }
+
         let name = registries.project.image_name(&image.name);
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
         let is_sent = owner(&name).is_some() || name == BUILDER;
         let policy = registries.scope.pull_policy(&name);
         let before = if policy == Some(PullPolicy::Always) { None } else { before };
+
+        // Find the image's digest. The registry's answer is needed only if no digest is settled
+        // yet.
         let now = match found.get(&name).copied().or(registries.settled(&name, known)) {
             Some(digest) => digest,
             None if is_sent && registries.is_plan => continue,
@@ -295,6 +304,7 @@ pub(super) async fn resolve<'a>(
                 }
             },
         };
+
         if pushed().is_none()
             && before != Some(now)
             && known.last(&name).is_some_and(|last| last != now)
@@ -304,6 +314,8 @@ pub(super) async fn resolve<'a>(
         found.insert(name.clone(), now);
         image.digest = Some(now);
         let image = Image { name, digest: Some(now) };
+
+        // A public service that declares no port gets the port that its image exposes.
         if lacks_port {
             // After a rollback, a service may run without the port that its image has.
             let before = known.ports.get(*service).filter(|port| port.is_some() || if_exposed);
@@ -341,6 +353,8 @@ pub(super) async fn resolve<'a>(
                 }
             }
         }
+
+        // Record the folders that the image declares as volumes.
         if known.local_volumes.is_some() && container.image_volumes.is_none() {
             let paths = match volumes.get(&now) {
                 Some(paths) => paths.clone(),
@@ -356,6 +370,7 @@ pub(super) async fn resolve<'a>(
             container.image_volumes = Some(ImageVolumes::At(image_volumes::plain(&paths)));
         }
     }
+
     let specs = services.iter().map(|(name, spec)| (*name, &**spec));
     let roaming = backups.map(|backups| image_volumes::roaming(specs, backups)).unwrap_or_default();
     image_volumes::add(
@@ -367,6 +382,8 @@ pub(super) async fn resolve<'a>(
         known.local_volumes.as_ref(),
         &roaming,
     )?;
+
+    // Except in a plan, the cluster must already have all local files.
     for (service, spec) in &services {
         if !registries.is_plan
             && let Some(path) =
@@ -378,6 +395,8 @@ pub(super) async fn resolve<'a>(
             ));
         }
     }
+
+    // Report the stateful services whose image tag now points to another digest.
     let mut moved_tags = BTreeMap::new();
     for (service, spec) in &services {
         let Some(container) = &spec.container else { continue };

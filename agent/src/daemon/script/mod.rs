@@ -291,6 +291,8 @@ impl Runner {
             self.client,
             self.sequence,
         );
+
+        // Run the call until it finishes, or until the lane is told to stop.
         let replica = self.replica.clone();
         let words = self.words.clone();
         let interrupted = async {
@@ -310,6 +312,7 @@ impl Runner {
         };
         let outcome = or(async { Ok(self.carry_out(call, &ops).await) }, interrupted).await;
         self.sequence = ops.last_sequence();
+
         let mut outcome = match outcome {
             Ok(outcome) => outcome,
             Err(LaneMessage::EndForMemory) => {
@@ -325,6 +328,7 @@ impl Runner {
                 return self.stop();
             }
         };
+
         if let Err(error) = &outcome {
             ops.log(error);
         }
@@ -351,6 +355,9 @@ impl Runner {
                 .map_err(|error| error.in_words())
                 .and_then(|outcome| outcome);
         }
+
+        // Reuse the loaded script, unless its version or permissions have changed, or the call is
+        // `Configure`.
         let version = (call.modules.version, call.modules.permissions);
         let mut loaded = match self.loaded.take() {
             Some(loaded) if loaded.version == version && call.hook != ScriptHook::Configure => {
@@ -358,6 +365,7 @@ impl Runner {
             }
             _ => LoadedScript { version, host: self.host_of(call) },
         };
+
         let mut outcome = self.once(&mut loaded.host, call, ops).await;
         // The functions of `every` and `on` may not be safe to repeat.
         if matches!(outcome, Err(ScriptError::Killed { .. }))
@@ -371,10 +379,13 @@ impl Runner {
             );
             outcome = self.once(&mut loaded.host, call, ops).await;
         }
+
         self.loaded = Some(loaded);
         outcome.map_err(|error| ops.storable_error(&error))?
     }
 
+    /// Makes one attempt to run the call's hook. The outer error comes from the script or its
+    /// executor. The inner error says why the script's declaration cannot be used.
     async fn once(
         &self,
         host: &mut ScriptHost,
@@ -414,10 +425,12 @@ impl Runner {
                         declared.declaration
                     }
                 };
+
                 // Its memory would add to that of the look-ups, downloads and starts that follow.
                 if is_plan(call) || report.registrations.is_empty() && !host.has_role_hooks() {
                     host.stop();
                 }
+
                 let scope = call.modules.scope();
                 report.left_out = scope.narrow(&mut declaration.services);
                 if let Some(name) = declaration
@@ -434,6 +447,7 @@ impl Runner {
                 if let Err(why) = self.node_facts.complete_bucket(&mut declaration) {
                     return Ok(Err(why));
                 }
+
                 let is_plan = is_plan(call);
                 let files = FileList::of(&call.modules.files);
                 if let Some(options) = &mut declaration.backups {
@@ -444,6 +458,7 @@ impl Runner {
                 {
                     return Ok(Err(why));
                 }
+
                 let registries = Registries {
                     images: &self.node_facts.images,
                     replica: &self.replica,
@@ -475,6 +490,7 @@ impl Runner {
                         });
                     }
                 }
+
                 if is_plan {
                     match self.rootless_warnings(&declaration).await {
                         Ok(warnings) => report.warnings.extend(warnings),
@@ -493,6 +509,7 @@ impl Runner {
                 report.value = host.evaluate(expression, &self.node_facts.cluster, ops).await?
             }
         }
+
         report.has_drifted = host.has_drifted();
         report.stopped = ops.take_stopped_timers();
         report.refusal = ops.take_refusal();
@@ -512,7 +529,8 @@ impl Runner {
             .map_err(|why| format!("service `{service}`: {why}"))
     }
 
-    /// What differs for each service if the nodes run without root. Fails if one cannot work then.
+    /// Returns warnings about how each service behaves differently if the nodes run without root.
+    /// Fails if a service cannot work without root.
     async fn rootless_warnings(&self, declaration: &Declaration) -> Result<Vec<String>, String> {
         if self.node_facts.tasks_of_all.is_none() || !is_rootless() {
             return Ok(Vec::new());

@@ -92,8 +92,8 @@ pub(super) struct ScriptFunctions {
 }
 
 impl ScriptFunctions {
-    /// `sequence` is the sequence number of the previous write request. New requests continue
-    /// counting from there.
+    /// Creates the functions that a script can use during one call. `sequence` is the sequence
+    /// number of the previous write request. New requests continue counting from there.
     pub(super) fn new(
         replica: ReplicaHandle,
         node_facts: &NodeFacts,
@@ -141,9 +141,9 @@ impl ScriptFunctions {
         self.output.as_ref().map(RefCell::take).unwrap_or_default()
     }
 
-    /// The error of a failed call as the cluster may store it. After a hook has got output of a
-    /// task, its exception may repeat that output with secrets in it. Such an exception goes only
-    /// to the script's log, and to a person who waits for the call.
+    /// Returns a failed call's error in a form that the cluster may store. If the hook has read a
+    /// task's output, its exception may contain secrets from that output. The full text then goes
+    /// only to the script's log, and to a user who waits for the call.
     pub(super) fn storable_error(&self, error: &ScriptError) -> String {
         let words = error.in_words();
         match (error, self.output_source.take()) {
@@ -194,12 +194,14 @@ impl ScriptFunctions {
         nodes.into_iter().find(|node| node["id"] == id).unwrap_or_default()
     }
 
+    /// Handles a script's call to a built-in function, such as `service.scale`.
     async fn answer(&self, function: &str, args: &Value) -> Result<Value, String> {
         let text_argument = |name: &str| args[name].as_str().unwrap_or_default().to_owned();
         let service = || self.project.full_name(&text_argument("name"));
         let number_argument = |name: &str| {
             args[name].as_u64().and_then(|number| u32::try_from(number).ok()).unwrap_or(0)
         };
+
         match function {
             "cluster.healthy" => {
                 self.status().await.map(|status| status.problems.is_empty().into())
@@ -283,6 +285,7 @@ impl ScriptFunctions {
             "service.set" => {
                 let name = text_argument("name");
                 let mut spec = Box::new(read_service(&text_argument("name"), &args["spec"])?);
+
                 let registries = Registries {
                     images: &self.images,
                     replica: &self.replica,
@@ -300,6 +303,7 @@ impl ScriptFunctions {
                 )
                 .await?;
                 self.project.use_full_names(&mut spec);
+
                 if let Some(permissions) = self.permissions {
                     permissions
                         .check_service(&service(), &spec, spec.external.as_deref())
@@ -418,7 +422,8 @@ impl ScriptFunctions {
         Ok(proxy.url.as_str().into())
     }
 
-    /// A service of a stack also has the name that its Compose file gives it.
+    /// Finds the project's service with this host name. A service of a stack also matches by the
+    /// name that its Compose file gives it.
     async fn service_at(&self, host: &str) -> Result<Option<String>, String> {
         let suffix = format!("-{host}");
         let mut of_stacks = Vec::new();

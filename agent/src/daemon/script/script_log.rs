@@ -1,5 +1,5 @@
-//! Keeps what a project's script prints beside the logs of tasks, so that `disco logs` reads it and
-//! the node deletes it like those.
+//! Stores the output of a project's script with the task logs, so that `disco logs` can read it and
+//! the same retention applies.
 
 use crate::drivers::api::Api;
 use disco_model::{

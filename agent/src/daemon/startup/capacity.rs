@@ -1,4 +1,4 @@
-//! Finds out at the start how much of its machine this node has for tasks.
+//! Determines at startup how much of the machine's resources this node offers to tasks.
 
 use crate::daemon::config::Config;
 use disco_model::cluster::share::{ResourceShare, ShareOffer};
@@ -33,8 +33,8 @@ pub(in crate::daemon) fn of(config: &Config) -> ShareOffer {
     ShareOffer { lent, room: ResourceShare { memory, cpus_milli, disk }, ..ShareOffer::default() }
 }
 
-/// A line at the end of disco.toml may land in `[labels]`. It is no error, because such a label may
-/// be meant.
+/// Warns about labels that look like resource limits. A setting appended to disco.toml may land in
+/// `[labels]` by mistake. This is not an error, because the label may be intended.
 pub(super) fn warn_of_labels(config: &Config) {
     for (key, value) in config.labels.iter().filter(|(key, value)| looks_like_share(key, value)) {
         log::warn!(
@@ -61,13 +61,16 @@ fn number(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// `cpu.max` has a quota or `max`, and a period.
+/// Parses `cpu.max`, which holds a quota and a period, into thousandths of a CPU. Returns `None` if
+/// the quota is `max`.
 fn quota_milli(text: &str) -> Option<u32> {
     let (quota, period) = text.trim().split_once(' ')?;
     quota.parse::<u64>().ok()?.checked_mul(1000)?.checked_div(period.parse().ok()?)?.try_into().ok()
 }
 
-/// A container sees its own group at the top. `machine::cpus` knows the quota of cgroup v1.
+/// Returns the lowest cgroup v1 memory limit of this process's group and its ancestors. In a
+/// container, the process's own group appears at the top. `machine::cpus` handles the CPU quota of
+/// cgroup v1.
 fn memory_of_v1() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = Path::new("/sys/fs/cgroup/memory")
@@ -75,7 +78,8 @@ fn memory_of_v1() -> Option<u64> {
     own.ancestors().filter_map(|group| number(&group.join("memory.limit_in_bytes"))).min()
 }
 
-/// The daemon may not open the device. Sysfs counts sectors of 512 bytes.
+/// Returns a block device's size in bytes. The daemon may not open the device, so this reads sysfs,
+/// which counts sectors of 512 bytes.
 fn size_of_device(device: &Path) -> Option<u64> {
     Some(
         512 * number(

@@ -55,10 +55,12 @@ pub(crate) async fn look_around(
         }
         std::future::pending().await
     };
+
     let looking = async {
         let began = Instant::now();
         let mut forming = ClusterFormation::new(node, config.originate_after_ms, 0);
         let mut has_told = false;
+
         loop {
             // A machine may boot before its network is up.
             let is_blind = image.is_some_and(Image::has_project)
@@ -74,6 +76,7 @@ pub(crate) async fn look_around(
                     seen
                 }
             };
+
             let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
             // Other configurations may list only the other nodes.
             seen.is_outsider =
@@ -89,12 +92,14 @@ pub(crate) async fn look_around(
                 };
                 log::warn!("this node waits, and starts no cluster: `seeds` {why}");
             }
+
             if forming.looked(&seen, now) == FormationStep::Originate {
                 return Ok(FormationResult::Originate);
             }
             async_io::Timer::after(PAUSE).await;
         }
     };
+
     or(looking, answering).await
 }
 

@@ -23,8 +23,9 @@ use disco_pki::TlsTrust;
 use disco_provider::unit;
 use std::path::Path;
 
-/// The node's certificate must already be installed in `trust`. `advertised`: where other nodes
-/// reach this node.
+/// Builds the replica's configuration from the node's settings and saved state. The node's
+/// certificate must already be installed in `trust`. `advertised` is the address at which other
+/// nodes reach this node.
 ///
 /// # Errors
 /// This node originates a cluster from an image, and the image cannot be read.
@@ -40,6 +41,7 @@ pub(crate) fn replica_config(
     let seeds = config.seeds.iter().cloned().map(ManagerAddress::unknown);
     capacity::warn_of_labels(config);
     let offer = capacity::of(config);
+
     Ok(replica::Config {
         node: identity.node,
         boot: u64::from_be_bytes(disco_pki::random_bytes()),
