@@ -1,5 +1,5 @@
-//! Lets a push, a pull or a copy that does not fit ask the node for room. `daemon/disk_cleaner.rs`
-//! makes it.
+//! Lets a push, pull or backup that does not fit request more disk space. `daemon/disk_cleaner.rs`
+//! frees the space.
 
 use async_channel::{Receiver, Sender};
 use std::{
@@ -34,7 +34,8 @@ impl SpaceRequests {
         let _ = self.news.0.try_send(());
     }
 
-    /// How many bytes are missing, if `left` are there. A wish that is met is forgotten.
+    /// Returns how many more bytes must be freed, given that `left` bytes are free. Forgets a
+    /// request that is satisfied or has expired.
     pub(crate) fn missing(&self, left: u64) -> Option<u64> {
         let mut wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
         wanted.take_if(|(bytes, at)| *bytes <= left || at.elapsed() > WANTED_FOR);

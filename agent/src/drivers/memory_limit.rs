@@ -17,7 +17,8 @@ use std::{
 pub(crate) struct MemoryLimits(Vec<PathBuf>);
 
 impl MemoryLimits {
-    /// `None`: there is no v2 hierarchy with the memory controller, so the limits are unknown.
+    /// Finds the cgroups that can limit this process's memory. Returns `None` if there is no v2
+    /// hierarchy with the memory controller.
     pub(crate) fn find() -> Option<MemoryLimits> {
         let own = groups::own()?;
         let groups: Vec<PathBuf> = own

@@ -1,4 +1,4 @@
-//! Ends the daemon of a local instance whose project folder was renamed.
+//! Makes the daemon of a local instance exit if its project folder was renamed.
 //!
 //! The node's processes know only the old path. They would make that folder again, and start tasks
 //! there on empty volumes. Running tasks go on, until `disco` restarts the node in its new place.
@@ -12,15 +12,16 @@ use std::{
 
 static DATA_DIR: OnceLock<(File, PathBuf)> = OnceLock::new();
 
-/// `data_dir` has no symbolic links.
+/// Remembers the data dir's location for `exit_if_moved`. `data_dir` must contain no symbolic
+/// links.
 pub(crate) fn watch(data_dir: &Path) {
     if let Ok(open) = File::open(data_dir) {
         DATA_DIR.get_or_init(|| (open, data_dir.to_owned()));
     }
 }
 
-/// Call it before work that makes folders. The process ends as in a crash, because an orderly end
-/// would write to the old path too.
+/// Exits the process if the data dir has been moved. Call this before work that creates folders.
+/// The process exits without cleanup, because a graceful shutdown would write to the old path too.
 pub(crate) fn exit_if_moved() {
     if let Some((open, known)) = DATA_DIR.get()
         && let Ok(path) = fs::read_link(format!("/proc/self/fd/{}", open.as_raw_fd()))

@@ -24,7 +24,7 @@ pub async fn post(notice: Notice) -> Result<(), String> {
     helpers::unblock(move || send(&notice.url, Some(&body(&notice)))).await
 }
 
-/// A GET request, which all watchers accept.
+/// Sends a heartbeat as a GET request, which all monitoring services accept.
 ///
 /// # Errors
 /// As [`post`].

@@ -83,7 +83,8 @@ impl ProgramInfo {
 }
 
 impl ProgramStore {
-    /// `commands_known`: the newest kind of command that the running program understands.
+    /// Opens the store of programs, and deletes unfinished files. `commands_known` is the newest
+    /// kind of command that the running program understands.
     ///
     /// # Errors
     /// The record exists, but it cannot be read.
@@ -106,12 +107,14 @@ impl ProgramStore {
             Err(error) if error.kind() == ErrorKind::NotFound => InstalledPrograms::default(),
             Err(error) => return Err(error),
         };
+
         let artifacts = Artifacts::new(data_dir);
         for unfinished in fs::read_dir(&folder).into_iter().flatten().flatten() {
             if unfinished.file_name().to_string_lossy().starts_with(UNFINISHED) {
                 fs::remove_file(unfinished.path())?;
             }
         }
+
         let record = Mutex::new(record);
         let restarts = AtomicBool::new(false);
         let writes = AtomicU32::new(0);
@@ -275,11 +278,13 @@ impl ProgramStore {
                        that hangs: replace the container's image";
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
+
         let own = self.own()?;
         self.keep_own(&own)?;
         if !self.has(wanted) {
             return Err(Error::new(ErrorKind::NotFound, "this node does not have that program"));
         }
+
         let about = check(&self.path(wanted.as_str()))?;
         if about.commands_known < commands_needed {
             let why = format!(
@@ -289,6 +294,7 @@ impl ProgramStore {
             );
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
+
         let is_installed = self.running().is_none();
         self.change(|record| {
             if is_installed {

@@ -13,7 +13,8 @@ use ring::{
 };
 use serde_json::{Value, json};
 
-/// The key's id and the key, as the authority has given them to its customer.
+/// Parses the external account binding (EAB): the key id and HMAC key that the certificate
+/// authority gave to its customer.
 ///
 /// # Errors
 /// What the user must do.

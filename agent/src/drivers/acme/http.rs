@@ -29,8 +29,8 @@ pub(super) struct Http {
 }
 
 impl Http {
-    /// `root`: the root certificate (PEM) that is used to verify the server. `None`: trust the root
-    /// certificates that browsers or this machine trust.
+    /// Creates an HTTPS client that verifies the server with the root certificate `root` (PEM).
+    /// With `None`, it trusts the root certificates that browsers or this machine trust.
     ///
     /// # Errors
     /// The certificate cannot be read.

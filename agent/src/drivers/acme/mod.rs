@@ -101,7 +101,8 @@ fn is_problem(error: &Error, name: &str) -> bool {
         == Some(name)
 }
 
-/// rcgen's default is P-384. `instant_acme` cannot sign with that, and it makes handshakes slower.
+/// Generates a P-256 key. rcgen defaults to P-384, which `instant_acme` cannot sign with, and which
+/// makes handshakes slower.
 fn p256_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
@@ -128,6 +129,7 @@ impl Session {
         let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
         Key::from_pkcs8_der(pkcs8())
             .map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
+
         let open = |may_register: bool| {
             let keys = (Key::from_pkcs8_der(pkcs8())?, PrivateKeyDer::Pkcs8(pkcs8()));
             let url = authority.url.clone();
@@ -138,6 +140,7 @@ impl Session {
                 block_on(builder.from_key(keys, url))
             }
         };
+
         // Some of these authorities want the binding in each registration, also for a key that they
         // know.
         let made = match open(true) {
@@ -192,6 +195,7 @@ impl Session {
             }
             other => other,
         };
+
         let mut order = block_on(self.account.order(url.to_owned())).map_err(failed)?;
         let mut until = Instant::now() + PATIENCE;
         loop {
@@ -203,6 +207,7 @@ impl Session {
             {
                 block_on(proof.remove(&mut order)).map_err(failed)?;
             }
+
             match (status, key) {
                 (OrderStatus::Invalid, _) => {
                     return Ok(CertificateResult::Refused {
@@ -248,6 +253,7 @@ impl Session {
                 }
                 (OrderStatus::Processing, Some(_)) => {}
             }
+
             let wait = self.http.retry_after().unwrap_or(LOOK_AGAIN).max(LOOK_AGAIN);
             if Instant::now() + wait > until {
                 return Ok(CertificateResult::Pending {

@@ -64,6 +64,7 @@ fn addresses_of(name: &str) -> BTreeSet<IpAddr> {
     found.map(|address| address.ip()).collect()
 }
 
+/// Checks that the name's addresses lead to this cluster, by requesting a test challenge from them.
 fn check(
     name: &str,
     addresses: BTreeSet<IpAddr>,
@@ -77,6 +78,7 @@ fn check(
         );
         return Err(NameProblem { why, has_address: false });
     }
+
     for address in addresses.into_iter().take(ADDRESSES_MAX) {
         let token = format!("{TEST_TOKEN}{}", hex::encode(disco_pki::random_bytes::<16>()));
         let record = if address.is_ipv4() { "A" } else { "AAAA" };
@@ -98,6 +100,7 @@ fn check(
             ),
             Err(error) => format!("port {port} cannot be reached there ({error}): open it"),
         };
+
         let why = format!("{name} leads to {address}, but {what}, or correct the {record} record");
         return Err(NameProblem { why, has_address: true });
     }

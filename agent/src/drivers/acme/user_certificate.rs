@@ -35,6 +35,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
         .first()
         .ok_or("it has no certificate (a block that begins with -----BEGIN CERTIFICATE-----)")?
         .contents();
+
     let key = others
         .iter()
         .find(|part| part.tag().ends_with("PRIVATE KEY"))
@@ -47,6 +48,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     let key = SecretValue::new(pem::encode(key).into_bytes());
     let usable = PrivateKeyDer::from_pem_slice(key.as_bytes())
         .map_err(|_| "its private key cannot be read")?;
+
     let ders = chain.iter().map(|part| CertificateDer::from(part.contents().to_vec())).collect();
     CertifiedKey::from_der(ders, usable, &proto::crypto_provider()).map_err(
         |error| match error {
@@ -56,6 +58,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
             other => format!("it cannot be read: {other}"),
         },
     )?;
+
     let certificate = CertificateDer::from(first);
     let certificate = ParsedCertificate::try_from(&certificate)
         .map_err(|error| format!("it cannot be read: {error}"))?;

@@ -68,6 +68,7 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
              digits",
         )
     })?;
+
     admit(api, request).await?;
     let busy = || {
         refusal(
@@ -81,9 +82,11 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
     let unreadable = |error: io::Error| {
         (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the program: {error}"))
     };
+
     let outgoing = api.artifacts.send(wanted).await.map_err(unreadable)?;
     let outgoing = outgoing
         .ok_or_else(|| refusal(StatusCode::NOT_FOUND, "this node does not have that program"))?;
+
     let length = outgoing.length;
     let sending = ArtifactStream::begin(
         api.peers.spawner(),
@@ -109,6 +112,7 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     if !throttle.may_check(source_of(request.extensions()), Instant::now()) {
         return Err(too_many());
     }
+
     let shown =
         request.headers().get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let text = shown
@@ -135,6 +139,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
             }
         },
     };
+
+    // The pass is missing or wrong. Limit and delay the refusals, to slow down guessing.
     if !throttle.may_guess(Instant::now()) {
         return Err(too_many());
     }

@@ -65,8 +65,8 @@ pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (RepositoryAccess, Plai
     spawner.0.spawn(upload).detach();
 }
 
-/// The images go first, so that the stored file names none that is still on its way. If one
-/// fails, the file is stored without it.
+/// Uploads a cluster backup and its images. The images go first, so that the backup never refers to
+/// an image that is still being uploaded. The backup is stored even if an image fails.
 async fn store(
     api: &Arc<Api>,
     access: &RepositoryAccess,

@@ -1,4 +1,5 @@
-//! Has a node build the archive of a push (`disco_model::projects::builds`).
+//! Runs an image build on a node, and returns the image's archive to be pushed
+//! (`disco_model::projects::builds`).
 //!
 //! This manager passes the client's sources to `disco-build`, and its log back. A build that has
 //! begun needs no leader. The code `unavailable` tells the client that another try may succeed.
@@ -55,7 +56,8 @@ pub(super) struct Build {
 }
 
 impl Build {
-    /// What the caller gets of its order for the image `name`.
+    /// Checks that the caller may build the image `name`, and returns the build order. Only an
+    /// administrator's order keeps its `options`.
     ///
     /// # Errors
     /// It may not build, or the order is malformed.
@@ -96,6 +98,7 @@ impl Build {
         let (task, status) = build.until_started().await?;
         let node = status.nodes.iter().find(|node| node.id == task.node).ok_or_else(gone)?;
         build.log(format!("building on {} ({})\n", node.name, order.architecture).into()).await;
+
         let given = api.images.files_for_build(logins(api, &order.project).await?, known).await;
         let given: Vec<Vec<u8>> = given.chunks(PIECE).map(<[u8]>::to_vec).collect();
         // The program notices if the sources are not complete.
@@ -107,6 +110,7 @@ impl Build {
             .chain(stream::once(Input::End(v1::Done {})))
             .map(|input| v1::ExecInput { input: Some(input) })
             .chain(closed);
+
         let start = v1::ExecStart { task: task.id, ..Default::default() };
         let outputs =
             exec::on_node(api, from_proto::node_id(&node.id)?, &node.address, start, input).await?;

@@ -336,7 +336,7 @@ impl CopyEndpoint {
         Ok(CopyEndpoint { what, input, outputs, heard: Instant::now() })
     }
 
-    /// A side in this process.
+    /// Creates an endpoint that is served within this process.
     pub(super) fn new(
         what: &'static str,
         serve: impl FnOnce(RequestStream) -> VolumeReplies,
@@ -345,7 +345,8 @@ impl CopyEndpoint {
         CopyEndpoint { what, input, outputs: with_signs(serve(pieces)), heard: Instant::now() }
     }
 
-    /// `work`: `KEEP`, `PRUNE` or `PLACE`.
+    /// Opens a connection to the node or bucket that stores a backup repository. `work` is `KEEP`,
+    /// `PRUNE` or `PLACE`.
     pub(super) async fn of_keeper(
         api: &Arc<Api>,
         access: &RepositoryAccess,
@@ -459,9 +460,11 @@ async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
     async_io::Timer::at(*free_at).await;
 }
 
+/// Runs a backup or restore, by relaying messages between the volume's node and the repository.
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
     prepare(api, order).await?;
     fetch(api, order).await?;
+
     let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, KEEP).await?;
     let ask = v1::VolumeAsk {
         name: order.name.clone(),
@@ -470,6 +473,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
         ..Default::default()
     };
     let mut holder = CopyEndpoint::open(api, &order.holder, ask).await?;
+
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
     let advance = |progress| {
         api.replica.report(Input::CopyAdvanced {
@@ -478,6 +482,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
         })
     };
     let outcome = relay(holder, keeper, order.rate, advance).await?;
+
     // During a long copy, the node may have deleted the images as unused.
     fetch(api, order).await?;
     Ok(match (outcome, order.fill_from.is_some()) {
@@ -512,6 +517,7 @@ pub(super) async fn relay(
         }
         keeper.check()?;
         holder.check()?;
+
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
             None
@@ -520,6 +526,7 @@ pub(super) async fn relay(
         let from_keeper = async { Some((false, keeper.next().await)) };
         let next: Option<(bool, Result<Vec<u8>, Status>)> =
             from_holder.or(from_keeper).or(late).await;
+
         match next {
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {

@@ -53,7 +53,8 @@ fn of_daemon(data_dir: &Path) -> Vec<DiskUse> {
     found
 }
 
-/// Those of the paths that exist and are no empty folder, and those on a network share.
+/// Returns two subsets of `paths`: the paths that exist and are not empty folders, and the paths on
+/// a network share.
 pub(super) async fn filled_and_shared(api: &Api, paths: &[String]) -> (Vec<String>, Vec<String>) {
     // A network file system may hang, and must not take one helper thread after the other.
     static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
@@ -96,7 +97,7 @@ async fn has_cdi_device(api: &Api, device: &str) -> bool {
         && api.runner.is_filled(device).await.unwrap_or(false)
 }
 
-/// `None`: the files cannot be listed.
+/// Returns a folder's checksums and size, or `None` if its files cannot be listed.
 pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<(Vec<u64>, FolderSize)> {
     let (_, shared) = filled_and_shared(api, std::slice::from_ref(&query.path)).await;
     if query.skips_share && !shared.is_empty() {

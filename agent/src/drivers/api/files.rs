@@ -31,7 +31,8 @@ use tonic::Status;
 /// The value of `VolumeAsk.work`.
 pub(super) const FILES: &str = "files";
 
-/// Serves a user's request.
+/// Serves a user's request for the files of a task, volume or backup, forwarding it to another node
+/// if necessary.
 ///
 /// # Errors
 /// There is no such task, volume or backup, or its node cannot be reached.
@@ -45,6 +46,7 @@ pub(super) async fn anywhere(
     if let Some(repository) = files.repository {
         return of_backup(api, repository, files, work).await;
     }
+
     let status = api.leaders_status(principal).await?;
     // What is written during a move might stay behind.
     let is_usable = |volume: &&v1::Volume| !work.action.writes() || volume.moves_to.is_empty();
@@ -64,9 +66,11 @@ pub(super) async fn anywhere(
         files.volumes = here.filter(is_usable).map(|volume| volume.number).collect();
         &task.node
     };
+
     let node = status.nodes.iter().find(|known| known.id == *node);
     let node = node.ok_or_else(|| refuse("not_found", "its node is not in the cluster"))?;
     let id = from_proto::node_id(&node.id)?;
+
     ask.files = Some(files);
     if id == api.node {
         return here(api, ask, pieces).await;
@@ -75,8 +79,8 @@ pub(super) async fn anywhere(
     Ok(Box::pin(api.peers.volume_stream(id, &node.address, input).await?))
 }
 
-/// `wanted` names a task or a service. Of a service's tasks, one that runs is the best, and then
-/// the newest one that has run.
+/// Finds a task by its id or by its service's name. Among a service's tasks, prefers a running
+/// task, and then the newest task that has run.
 fn task_named<'a>(status: &'a v1::Status, wanted: &str) -> Result<&'a v1::Task, Status> {
     let tasks = status.services.iter().flat_map(|service| {
         service.tasks.iter().filter(move |task| task.id == wanted || service.name == wanted)

@@ -18,6 +18,9 @@ use proto::{
 };
 use tonic::Status;
 
+/// Looks up the newest digest of a service's image, and reports whether it differs from the
+/// deployed digest.
+///
 /// # Errors
 /// There is no such service, it uses no image, or the registry does not know the image.
 pub(super) async fn newest_image(
@@ -31,6 +34,7 @@ pub(super) async fn newest_image(
             "this node is a worker; only managers query registries",
         ));
     }
+
     let is_admin = principal == Principal::Admin;
     let status = api.leaders_status(principal).await?;
     let known = status.services.iter().find(|known| known.name == service);
@@ -43,6 +47,7 @@ pub(super) async fn newest_image(
     if name.is_empty() {
         return Err(invalid("service", service));
     }
+
     let pushed = status.images.iter().find(|image| image.name == full_name(name));
     let digest = match pushed {
         // Only `disco apply` makes this image. A newer one is from an apply that was declined or
@@ -69,8 +74,8 @@ pub(super) async fn newest_image(
     Ok(v1::NewestImageReply { name: name.clone(), is_new: digest != known.image_digest, digest })
 }
 
-/// No registry is asked for a pushed image that a restore lacks. Only the status of an administrator
-/// has that list.
+/// Fails if `image` is a pushed image that is missing after a restore, so that no registry is asked
+/// for it. Only an administrator's `status` lists such images.
 fn check_is_not_missing(status: &v1::Status, image: &str) -> Result<(), Status> {
     for coded in &status.problem_codes {
         if let Some(Problem::Restoring { name, why, .. }) = Problem::read(&coded.into())

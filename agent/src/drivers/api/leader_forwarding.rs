@@ -111,6 +111,7 @@ impl Api {
             Wire::Eval(_) => SCRIPT_HOOK_MS_MAX,
             _ => REQUEST_TIMEOUT_MS,
         };
+
         let request = match request.clone() {
             Wire::Write(write) => {
                 let (id, op) = from_proto::write(write, || {
@@ -139,6 +140,7 @@ impl Api {
                 self.joining(request, &session)?
             }
         };
+
         let answer = async { Ok(self.replica.ask(principal.clone(), request).await) };
         let timeout = Duration::from_millis(timeout_ms) + GRACE;
         let timeout = async move {

@@ -1,4 +1,4 @@
-//! What a node's machine has beside the cluster: its addresses, and the containers of its Docker.
+//! Reports facts about a node's machine, such as its addresses and its Docker containers.
 
 use super::Api;
 use crate::drivers::docker::list::{Container, Port};
@@ -63,6 +63,7 @@ pub(super) async fn here(
         addresses: addresses.collect(),
         ..Default::default()
     };
+
     (reply.filled_paths, reply.shared_paths) =
         super::disk_use::filled_and_shared(api, &asked.paths).await;
     if let Ok(query) = codec::decode(&asked.neighbours)
@@ -75,11 +76,14 @@ pub(super) async fn here(
         reply.folder_sums = sums;
         (reply.folder_bytes, reply.folder_digest) = (size.bytes, size.digest);
     }
+
     if asked.disk_use {
         reply.disk_use = super::disk_use::here(api).await?;
         (reply.disk, reply.disk_free) =
             disco_os::free_space::size(api.programs.data_dir()).unwrap_or_default();
     }
+
+    // If requested, add one page of Docker's containers.
     let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else {
         return Ok(reply);
     };

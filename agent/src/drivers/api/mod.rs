@@ -124,6 +124,7 @@ impl Api {
     ) -> Arc<Api> {
         let Drivers { logs, runner, images, prefetch, links, ingress, docker, programs, copies } =
             drivers;
+
         Arc::new(Api {
             node,
             replica,

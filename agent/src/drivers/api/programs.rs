@@ -61,14 +61,17 @@ impl Api {
         if self.has_program(digest.clone()).await {
             return Ok(Done {});
         }
+
         let _one_at_a_time = self.snapshots.try_lock().ok_or_else(|| {
             refuse("busy", "this node is already receiving a program or a snapshot")
         })?;
         self.activity.note(ActivityKind::Asked);
+
         let (sender, received) = async_channel::bounded(AHEAD);
         let programs = self.programs.clone();
         let total = first.total;
         let taken = helpers::unblock(move || programs.take(&digest, total, &received));
+
         let mut left = first.total;
         let mut piece = Some(first);
         while let Some(v1::ProgramPiece { data, .. }) = piece {
@@ -82,6 +85,7 @@ impl Api {
             }
             piece = next(&mut pieces).await?;
         }
+
         drop(sender);
         taken.await.map_err(refused)?;
         Ok(Done {})
@@ -187,6 +191,7 @@ impl Api {
             }
             other => return Err(invalid("step", other)),
         };
+
         // Build the reply first: a restarting node answers no more requests.
         let reply = self.program_reply().await;
         let is_confirmed = matches!(follows, Some(Input::Confirmed));

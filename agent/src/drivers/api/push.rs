@@ -67,6 +67,9 @@ struct Push {
     progress_sender: Sender<Told>,
 }
 
+/// Receives or builds an image, copies it to the other managers, and records it in the cluster.
+/// Returns a stream of progress messages.
+///
 /// # Errors
 /// This node is not a manager, the name is malformed, or the caller may not push this image. All
 /// other errors end the stream.
@@ -78,6 +81,7 @@ pub(super) async fn push(
     let first = next(&mut pieces)
         .await?
         .ok_or_else(|| refuse("invalid", "the first message must have the image's name"))?;
+
     let owner = owner(&first.name);
     if let Principal::Deploy(project, _) = &principal
         && owner.as_ref() != Some(project)
@@ -99,6 +103,7 @@ pub(super) async fn push(
     if !api.authorizer.is_manager(api.node) {
         return Err(refuse("not_a_manager", "this node is a worker; managers keep pushed images"));
     }
+
     let order =
         first.build.map(|start| Build::allowed(&principal, &first.name, &start)).transpose()?;
     let joins = first
@@ -106,6 +111,7 @@ pub(super) async fn push(
         .map(|digest| digest.split_whitespace().take(1).map(str::parse).collect())
         .transpose();
     let joins = joins.map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
+
     let (progress_sender, progress_receiver) = async_channel::bounded(AHEAD);
     let is_admin = principal == Principal::Admin;
     let push =
@@ -116,6 +122,7 @@ pub(super) async fn push(
             Err(status) => drop(push.progress_sender.send(Err(status)).await),
         }
     });
+
     // The stream owns the async task, so dropping the stream cancels the task.
     Ok(Box::pin(stream::unfold(
         (progress_receiver, work),
@@ -140,6 +147,7 @@ impl Push {
         // The sender leaves their layers out, and they may lose their names before it is done.
         let _pin = self.api.images.pin(&related);
         let known = self.api.images.layers_of(related.clone()).await;
+
         let archive: Replies<Vec<u8>> = match order {
             Some(order) => {
                 Box::pin(Build::start(
@@ -155,12 +163,15 @@ impl Push {
                 Ok(next(&mut pieces).await?.map(|piece| (piece.data, pieces)))
             })),
         };
+
         let info = |Blob { digest, bytes }| v1::FileInfo { digest: digest.bytes().to_vec(), bytes };
         let known_layers = known.into_iter().map(info).collect();
         self.tell(Progress::Ready(v1::PushReady { known_layers })).await;
+
         let readable = if self.is_admin { None } else { Some(related) };
         let image = self.receive(archive, readable).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
+
         let digest = image.digest.to_string();
         let bytes = image.bytes;
         let set = v1::ImageSet {
@@ -189,10 +200,12 @@ impl Push {
     ) -> Result<NewImage, Status> {
         // A build takes long to send its first piece, and must not hold up other pushes meanwhile.
         let mut piece = archive.next().await.transpose()?;
+
         let failed =
             |error: io::Error| refuse("internal", format!("cannot read the archive: {error}"));
         let (own_end, child_end) = UnixStream::pair().map_err(failed)?;
         let mut own_end = Async::new(own_end).map_err(failed)?;
+
         let feed = async {
             while let Some(data) = &piece {
                 if own_end.write_all(data).await.is_err() {
@@ -205,6 +218,7 @@ impl Push {
             drop(own_end);
             pending().await
         };
+
         let taken = async {
             self.api
                 .images
@@ -218,6 +232,7 @@ impl Push {
                 })
         };
         let image = taken.or(feed).await?;
+
         // Read the rest of the upload, because the archive may have padding after its last file.
         while archive.next().await.transpose()?.is_some() {}
         Ok(image)
@@ -238,6 +253,7 @@ impl Push {
             .first()
             .map(|node| (node.id, node.address.clone()))
             .ok_or_else(|| refuse("not_a_manager", "this node is a worker"))?;
+
         let mut managers = here.into_iter().map(|node| node.name).collect::<Vec<_>>();
         let mut missing = Vec::new();
         let mut copying = Vec::new();
@@ -256,6 +272,8 @@ impl Push {
             );
             copying.push((node.name, percent, self.api.peers.spawner().0.spawn(copy)));
         }
+
+        // Wait for all transfers, and meanwhile report the progress of the slowest.
         let percents: Vec<Arc<AtomicU32>> =
             copying.iter().map(|(_, percent, _)| percent.clone()).collect();
         let all = async {

@@ -35,6 +35,8 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: TransferOrder) -> smol::Task<()> 
 async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
     let mut from = Keeper(CopyEndpoint::of_keeper(api, &order.from.1, order.from.0, KEEP).await?);
     let mut to = Keeper(CopyEndpoint::of_keeper(api, &order.to.1, order.to.0, KEEP).await?);
+
+    // Copy only the files that the destination lacks.
     let mut files = from.files().await?;
     if files.is_empty() {
         return Err(refuse("not_found", "their folder is gone"));
@@ -42,6 +44,7 @@ async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
     for name in to.files().await?.keys() {
         files.remove(name);
     }
+
     let bytes: u64 = files.values().sum();
     let [FileAnswer::Room(room)] = to.call(FileRequest::Room).await?[..] else {
         return Err(wrong_reply());
@@ -51,10 +54,12 @@ async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
             format!("they have {}, and the new node has room for {}", size(bytes), size(room));
         return Err(refuse("unavailable", why));
     }
+
     let config = from.read(CONFIG, 0).await?;
     to.send(FileRequest::Put { name: CONFIG.into(), length: bytes_of(&config) }).await?;
     to.write(config).await?;
     to.answers().await?;
+
     for (name, length) in files {
         to.send(FileRequest::Put { name: name.clone(), length }).await?;
         for at in (0..length).step_by(PART_BYTES as usize) {

@@ -242,6 +242,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
                 .map(|()| v1::VolumeData::default())
                 .map_err(|error| refuse("unavailable", error.to_string()));
         }
+
         let work = match ask.work.as_str() {
             LOOK => VolumeWork::Look,
             FILL => VolumeWork::Fill,
@@ -251,6 +252,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
                 return Err(refuse("invalid", format!("`work` has the unknown value `{other}`")));
             }
         };
+
         let broken = |error: std::io::Error| {
             refuse(
                 "unavailable",
@@ -269,6 +271,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
                 DiskOrder { name: ask.name, number: ask.number, id, turn, opens, may_format };
             connection.write_message(&codec::encode(&order)).await.map_err(broken)?;
         }
+
         if work == VolumeWork::Fill {
             let mut is_complete = false;
             while let Ok(piece) = pieces.recv().await {
@@ -292,6 +295,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
                 return Err(refuse("unavailable", "the data ended early"));
             }
         }
+
         match connection.answer().await.map_err(broken)? {
             VolumeAnswer::Data(VolumeData { path, exists, bytes, files, is_partial }) => {
                 Ok(v1::VolumeData { path, exists, bytes, files, partial: is_partial })
@@ -324,6 +328,8 @@ async fn import(
     let begin =
         v1::VolumeImport { name: ask.name.clone(), node: node.to_string(), import, replace };
     write(&api, principal.clone(), Op::VolumeImport(begin)).await?;
+
+    // Look up the volume that the cluster has created for this import, and fill it.
     let status = api.leaders_status(principal.clone()).await?;
     let new = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
     let v1::Volume { number, size, .. } =
@@ -340,6 +346,8 @@ async fn import(
         }
         Err(status) => Err(status),
     };
+
+    // Put the new volume into use, or delete it if the import has failed.
     let done = match arrived {
         Ok(data) => {
             let restore = v1::VolumeRestore { number, replace, import: Some(import) };

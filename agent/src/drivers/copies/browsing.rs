@@ -111,7 +111,8 @@ fn send_snapshots(
     Ok(())
 }
 
-/// `top`: the name of the selected file or folder.
+/// Converts a file from a backup into an archive entry. `top` is the name of the selected file or
+/// folder.
 fn entry_of(file: StoredFile, top: &[u8], action: FilesAction) -> Entry {
     let StoredFile { path, kind, mode, owner: (uid, gid), modified, bytes, attributes } = file;
     let (kind, link, size) = match kind {

@@ -32,7 +32,8 @@ pub(crate) struct BucketFiles {
 }
 
 impl BucketFiles {
-    /// `spool`: a folder for files that are waiting to be uploaded.
+    /// Opens a repository in a bucket. `spool` is a folder for files that are waiting to be
+    /// uploaded.
     ///
     /// # Errors
     /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no

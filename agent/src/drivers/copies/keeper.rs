@@ -124,7 +124,8 @@ impl NodeFiles {
         File::open(&self.folder.0)
     }
 
-    /// A tenth of the disk, but at most 10 GiB, is for this node's own images and volumes.
+    /// Returns the disk space reserved for this node's own images and volumes: a tenth of the disk,
+    /// but at most 10 GiB.
     fn spared(&self) -> io::Result<u64> {
         Ok((free_space::size(&self.folder.0)?.0 / 10).min(10 << 30))
     }
@@ -186,8 +187,8 @@ impl RepositoryStore for NodeFiles {
         Ok(Some(folder))
     }
 
-    /// How much the backup needs is not known. The next attempt stores all again, so it asks for
-    /// more than this one has got.
+    /// Asks the node to free disk space. The backup's total size is unknown, and the next attempt
+    /// stores everything again, so this asks for more than the current attempt has written.
     fn lacks_room(&self, length: u64) {
         self.room.want(self.spared().unwrap_or(0) + self.written + length);
     }

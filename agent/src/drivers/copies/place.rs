@@ -1,4 +1,5 @@
-//! The files of a place that belong to no repository: the cluster backups and their images.
+//! Stores the files of a backup location that belong to no repository: the cluster backups and
+//! their images.
 
 use super::keeper::RepositoryStore;
 use disco_copies::RepositoryStorage;

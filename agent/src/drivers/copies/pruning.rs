@@ -25,10 +25,12 @@ const NICE: i32 = 5;
 /// If memory runs out, this process goes first.
 const OOM_SCORE: i32 = 1000;
 
-/// The last message is `CopyOutcome::Ready`, `Damaged` or `Failed`.
+/// Runs the child process that prunes a backup repository. Its last message is
+/// `CopyOutcome::Ready`, `Damaged` or `Failed`.
 pub(crate) fn main() -> ExitCode {
     syscall::tune_memory();
     let _ = (syscall::lower_priority(NICE), syscall::set_oom_score(OOM_SCORE));
+
     let Ok(mut stream) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else {
         return ExitCode::FAILURE;
     };
@@ -40,6 +42,7 @@ pub(crate) fn main() -> ExitCode {
     let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else {
         return ExitCode::FAILURE;
     };
+
     let mut files = RemoteRepository::new(stream, false);
     let expired = ExpiredSnapshots {
         up_to: up_to.as_deref(),
@@ -56,6 +59,7 @@ pub(crate) fn main() -> ExitCode {
         }
         Err(error) => CopyOutcome::Failed(with_causes(&error)),
     };
+
     if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() {
         ExitCode::SUCCESS
     } else {

@@ -26,6 +26,8 @@ const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";
 
+/// Sets the A and AAAA records of `name`. A TXT record marks the records that this cluster has
+/// created, and other records are never changed.
 pub(crate) fn set_addresses(
     access: &DnsAccess,
     name: &str,
@@ -37,6 +39,7 @@ pub(crate) fn set_addresses(
     };
     let mut known = client.record_sets(&zone, name)?;
     known.retain(|set| ["A", "AAAA", "CNAME"].contains(&set.kind.as_str()));
+
     // A wildcard name has its own marker, because `*.example.org` and `example.org` can belong to
     // different clusters.
     let marker_name = name
@@ -53,6 +56,7 @@ pub(crate) fn set_addresses(
         set.kind == "TXT" && set.values.iter().any(|value| value.contains(&access.mark()))
     });
     let is_own = marker.as_ref().is_some_and(|marker| marker.values == marker_of(&known).values);
+
     let wanted = sets_of(name, addresses);
     let mut changes = Vec::new();
     if let Some(other) = known.first()
@@ -73,6 +77,7 @@ pub(crate) fn set_addresses(
             wanted.iter().filter(|set| !known.contains(set)).cloned().map(RecordChange::Upsert),
         );
     }
+
     let new = marker_of(&wanted);
     match marker {
         Some(marker) if wanted.is_empty() => changes.push(RecordChange::Delete(marker)),
@@ -80,6 +85,7 @@ pub(crate) fn set_addresses(
         _ if wanted.is_empty() => {}
         _ => changes.push(RecordChange::Upsert(new)),
     }
+
     // Route 53 applies the changes atomically, so the marker always matches the addresses.
     if changes.is_empty() {
         Ok(())
@@ -120,12 +126,14 @@ pub(super) fn set_text(
     let client = client(access)?;
     let zone = zone_of(&client, name)?.ok_or_else(|| NO_ZONE.to_owned())?;
     let known = client.record_sets(&zone, name)?.into_iter().find(|set| set.kind == "TXT");
+
     let text = quoted(text);
     let mut values = known.as_ref().map(|set| set.values.clone()).unwrap_or_default();
     values.retain(|value| *value != text);
     if is_wanted {
         values.push(text);
     }
+
     let change = match known {
         Some(known) if values.is_empty() => RecordChange::Delete(known),
         None if values.is_empty() => return Ok(()),
@@ -137,6 +145,8 @@ pub(super) fn set_text(
         }),
     };
     let change = client.change_record_sets(&zone, &[change])?;
+
+    // After adding a value, wait until Route 53's servers have it.
     let begun = Instant::now();
     while is_wanted && !client.is_change_known(&change)? {
         if begun.elapsed() > KNOWN_MAX {

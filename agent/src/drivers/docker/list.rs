@@ -88,7 +88,7 @@ fn runs(state: &str) -> bool {
 }
 
 impl Listed {
-    /// `docker run --link` adds names like `/web/db`.
+    /// Returns the container's name, skipping aliases like `/web/db` that `docker run --link` adds.
     fn name(&self) -> &str {
         self.names
             .iter()

@@ -1,5 +1,5 @@
-//! Watches the node's Docker, which is the truth about its containers. An event only says that it
-//! is time for a new list.
+//! Watches the containers of the node's Docker. Docker's list is the source of truth: an event only
+//! triggers a new listing.
 //!
 //! The replica learns about the containers that services name. Their addresses go straight into
 //! this node's link table, so links follow a restart without a leader.

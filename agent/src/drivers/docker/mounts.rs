@@ -73,6 +73,7 @@ fn container(own: &[Mount], theirs: &[Mount], cluster: &str, pid: u32) -> Option
     if own.iter().any(|it| it.point == "/" && it.device == top.device && it.root == top.root) {
         return None;
     }
+
     // Only Disco names layers by descriptors. Without a mark, this is `disco cp`, or a task of an
     // earlier release, which has the usual source in that place.
     let has_usual_source = theirs.iter().any(|mount| mount.source == "devpts");
@@ -91,6 +92,8 @@ fn container(own: &[Mount], theirs: &[Mount], cluster: &str, pid: u32) -> Option
             NeighbourIdentity::Unknown { program: program.trim().into(), pid }
         }
     };
+
+    // Translate the container's writable mounts into paths on this machine.
     let mut mounts = Vec::new();
     for mount in theirs.iter().filter(|mount| mount.is_writable && mount.point != "/") {
         for ours in own.iter().filter(|ours| ours.device == mount.device) {

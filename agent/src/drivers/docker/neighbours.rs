@@ -77,6 +77,7 @@ fn answer(
     for folder in &mut query.folders {
         folder.path = without_links(&folder.path);
     }
+
     let asked = socket_of(host).and_then(|socket| {
         // On a thread, because the mount of any container may hang.
         let (sender, answer) = mpsc::channel();
@@ -88,6 +89,7 @@ fn answer(
     if !query.folders.is_empty() {
         neighbours.extend(mounts::other_containers(runner, cluster, &ids)?);
     }
+
     for folder in &query.folders {
         let project = query.project_folder.as_deref().or_else(|| project_around(&folder.path));
         for shared in neighbours.iter().filter_map(|other| folder.shared_with(other, project)) {
@@ -96,6 +98,7 @@ fn answer(
             }
         }
     }
+
     report.shared.sort_by_key(|shared| !shared.is_second_writer);
     report.shared.truncate(FINDINGS_MAX);
     report.containers.truncate(FINDINGS_MAX);
@@ -104,7 +107,8 @@ fn answer(
     Ok(report)
 }
 
-/// `None` while Docker is off: systemd would start it for a call, and with it its containers.
+/// Returns the path of Docker's socket. The default socket is returned only while Docker runs,
+/// because a connection would make systemd start Docker and its containers.
 fn socket_of(docker_host: &str) -> Option<PathBuf> {
     let is_docker =
         |(pid, _)| fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"dockerd\n");
@@ -132,6 +136,7 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
             .await?;
         io::Result::Ok(serde_json::from_slice::<Value>(&json)?)
     };
+
     let containers = get("/containers/json?all=1").await?;
     let volumes = get("/volumes").await?;
     let volumes = items(&volumes["Volumes"]);
@@ -142,9 +147,11 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
                 || query.project_folder.is_some() && folder_of(object) == query.project_folder
         })
     };
+
     let mut found = DockerAnswer::default();
     let of_stack = volumes.iter().filter(|volume| is_of_stack(volume));
     found.report.volumes.extend(of_stack.map(|volume| text(&volume["Name"]).to_owned()));
+
     for container in items(&containers) {
         let id = text(&container["Id"]);
         let names = items(&container["Names"]).iter().map(|it| text(it).trim_start_matches('/'));
@@ -161,6 +168,8 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
             let mounted = items(&container["Mounts"]).iter().filter_map(|it| it["Name"].as_str());
             found.report.volumes.extend(mounted.map(str::to_owned));
         }
+
+        // Inspect only the containers that can write to one of the queried folders.
         let mounts = writable_mounts(container, volumes);
         let overlaps = |(source, _): &(String, String)| {
             query.folders.iter().any(|it| contains(source, &it.path) || contains(&it.path, source))
@@ -174,6 +183,7 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
             found.ids.pop();
             continue;
         };
+
         let runs = details["State"]["Running"] == true;
         let returns = details["HostConfig"]["RestartPolicy"]["Name"] == "always"
             && details["State"]["Status"] == "exited";
@@ -188,6 +198,7 @@ async fn ask_docker(socket: &Path, query: &NeighbourQuery) -> io::Result<DockerA
             found.neighbours.push(Neighbour { identity, runs, mounts });
         }
     }
+
     found.report.volumes.sort();
     found.report.volumes.dedup();
     Ok(found)

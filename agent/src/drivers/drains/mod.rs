@@ -47,7 +47,8 @@ impl Drains {
         Drains { logs, ingress, replica, mail: Arc::default() }
     }
 
-    /// `node` is this node's name.
+    /// Passes the new orders to the drain threads, and starts a thread for each new service. `node`
+    /// is this node's name.
     pub(crate) fn set(&self, node: &str, mut orders: DrainOrders) {
         let mut mail = self.mail();
         for (service, news) in mail.iter_mut() {

@@ -56,8 +56,8 @@ impl Queue {
         self.length.saturating_sub(self.sent)
     }
 
-    /// How many of the waiting bytes the full log has pushed out. The next batch begins with a line
-    /// that says so.
+    /// Returns how many unsent bytes were dropped because the log was full. The next batch begins
+    /// with a line that reports the loss.
     pub(super) fn overflow_bytes(&self) -> u64 {
         if self.waiting_bytes() == 0 {
             0

@@ -3,7 +3,7 @@
 use disco_model::services::log_drain::LogDrain;
 use ureq::tls::Certificate;
 
-/// Empty if the service names none, and the machine has none installed.
+/// Returns the drain's own root certificates, or else the machine's. The list may be empty.
 pub(super) fn of(drain: &LogDrain) -> Vec<Certificate<'static>> {
     match &drain.root {
         Some(pem) => disco_http::certificates(pem.as_bytes()),

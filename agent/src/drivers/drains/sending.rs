@@ -84,7 +84,7 @@ impl DrainSender {
         }
     }
 
-    /// `None`: the service has no task here any more.
+    /// Applies a new order. `None` means that the service no longer has a task on this node.
     pub(super) fn handle_order(&mut self, order: Option<DrainOrder>) {
         match order {
             Some(order) if order != self.order => {

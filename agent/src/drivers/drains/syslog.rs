@@ -74,8 +74,9 @@ impl Syslog {
         })
     }
 
-    /// Syslog has no answers, and the first write to a closed connection succeeds. So ask before
-    /// each batch.
+    /// Returns whether the connection is closed or has been idle too long. Check this before each
+    /// batch, because syslog has no acknowledgements, and the first write to a closed connection
+    /// succeeds.
     pub(super) fn is_closed(&mut self) -> bool {
         self.used_at.elapsed() > IDLE_MAX || self.check().is_err()
     }
@@ -113,6 +114,7 @@ impl Syslog {
             [head.as_bytes(), &line.text].concat()
         };
         let counted = |message: Vec<u8>| [format!("{} ", message.len()).into_bytes(), message];
+
         let sent = match &mut self.socket {
             Socket::Tls(stream) => write(stream, lines.iter().map(message).flat_map(counted)),
             Socket::Tcp(stream) => {
@@ -135,6 +137,7 @@ impl Syslog {
         sent.map_err(|error| {
             if error.kind() == ErrorKind::WouldBlock { ErrorKind::TimedOut.into() } else { error }
         })?;
+
         self.used_at = Instant::now();
         if std::mem::take(&mut self.is_new) {
             thread::sleep(REFUSED_WITHIN);

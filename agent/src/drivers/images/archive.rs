@@ -71,6 +71,7 @@ pub(super) fn read(
     while let Some(entry) = tar.next_entry().map_err(broken)? {
         contents.add(&entry, &mut tar, store)?;
     }
+
     let digest = match (contents.json(store, "index.json"), contents.json(store, "manifest.json")) {
         (Some(index), _) => match parse(&index)? {
             Manifest::Index(choices) => choose(choices, wanted)?,
@@ -83,17 +84,21 @@ pub(super) fn read(
             );
         }
     };
+
     if let Some(readable) = readable {
         if let Some(other) = joins.into_iter().flatten().find(|other| !readable.contains(other)) {
             return Err(format!("the project has no image {other} to join; apply it again").into());
         }
         contents.check_possession(store, digest)?;
     }
+
     let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
     let record = store.learn(&digest)?;
     if let Some(layer) = record.files().find(|layer| !store.has(layer)) {
         return Err(lacks(&layer.digest));
     }
+
+    // Verify the layers that were reused from the store instead of being sent.
     let mut is_damaged = false;
     for layer in record.all_layers() {
         // An image may have one layer twice.
@@ -112,6 +117,7 @@ pub(super) fn read(
             "the node's copy of a layer was damaged; repeat the command to replace it".into()
         );
     }
+
     store.credit_image(&digest, ANY_ORIGIN).map_err(ImageStoreError::Disk)?;
     if wanted.and_then(owner).is_none() {
         store.add_proof(&digest, Proof::Shared).map_err(ImageStoreError::Disk)?;
@@ -123,7 +129,7 @@ fn lacks(layer: &Digest) -> ImageStoreError {
     format!("the archive lacks the layer {layer}").into()
 }
 
-/// Also stores the answer as a proof.
+/// Computes the digest of a layer's uncompressed content, and stores the result as a proof.
 pub(super) fn unpacked_digest(store: &BlobStore, layer: &Blob) -> io::Result<Digest> {
     let packed = BufReader::new(File::open(store.path(&layer.digest))?);
     let mut unpacked = HashingReader::new(inflate(packed)?.take(LAYER_BYTES_MAX));
@@ -158,6 +164,7 @@ impl Contents {
         if self.files.len() + self.links.len() == IMAGE_ARCHIVE_FILES_MAX {
             return Err(format!("the archive has more than {IMAGE_ARCHIVE_FILES_MAX} files").into());
         }
+
         let target = String::from_utf8_lossy(&entry.link);
         match entry.kind {
             Kind::File => {
@@ -225,8 +232,8 @@ impl Contents {
         Ok(())
     }
 
-    /// A runner finds a layer by the digest of its unpacked form, and would not look at the file if
-    /// it had that layer from another image.
+    /// Checks that each layer unpacks to the digest that the image claims. The runner finds layers
+    /// by that digest, and would not read the file if it already had the layer from another image.
     fn check_layers(&self, store: &BlobStore, record: &ImageRecord) -> Result<(), ImageStoreError> {
         for (layer, claimed) in record.layers.iter().zip(&record.config.layers) {
             if !self.permits(&layer.digest) {
@@ -275,10 +282,12 @@ impl Contents {
             repo_tags: Option<Vec<String>>,
             layers: Vec<String>,
         }
+
         let listed: Vec<Listed> = serde_json::from_slice(list)
             .map_err(|error| format!("its manifest.json is malformed: {error}"))?;
         let blob =
             |name: &String| self.find(name).ok_or_else(|| format!("the archive lacks {name}"));
+
         let mut choices = Vec::new();
         for image in listed {
             let described = |kind: &str, Blob { digest, bytes }: Blob| json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": digest.to_string(), "size": bytes });
@@ -299,6 +308,7 @@ impl Contents {
                 names: image.repo_tags.unwrap_or_default(),
             });
         }
+
         for choice in &choices {
             self.permit(choice.blob);
         }

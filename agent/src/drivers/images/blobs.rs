@@ -290,6 +290,7 @@ impl BlobStore {
                 .and_then(|about| about.modified())
                 .is_ok_and(|changed| new.contains(&changed))
         };
+
         let mut blobs = BTreeSet::new();
         let mut layers = BTreeSet::new();
         for entry in fs::read_dir(&self.records)? {
@@ -315,6 +316,8 @@ impl BlobStore {
                 None => fs::remove_file(entry.path())?,
             }
         }
+
+        // Delete the blobs and proofs that no remaining record needs.
         for entry in fs::read_dir(&self.blobs)?.chain(fs::read_dir(&self.proofs)?) {
             let entry = entry?;
             // Ignore the extension: an incomplete blob is named `HEX.part`.

@@ -75,7 +75,8 @@ impl Images {
         Ok(())
     }
 
-    /// A new leader may still have to get the image from another manager.
+    /// Returns an image's digest and files, fetching the image first if `may_wait` is set. A new
+    /// leader may still have to get the image from another manager.
     async fn files_to_store(
         &self,
         image: &Image,
@@ -123,8 +124,9 @@ impl Folder {
         Ok(())
     }
 
-    /// `bytes`: the length before encryption. `age` adds a tag of 16 bytes to each 64 KiB, and an
-    /// empty file has one tag.
+    /// Returns whether the file is already stored with the expected size. `bytes` is the length
+    /// before encryption. `age` adds a tag of 16 bytes to each 64 KiB, and an empty file has one
+    /// tag.
     fn has(&self, name: &str, bytes: u64) -> bool {
         self.objects.get(name)
             == Some(

@@ -27,7 +27,7 @@ pub(super) struct FetchChild {
 struct Running(Option<Child>);
 
 impl FetchChild {
-    /// `input`: the child's standard input.
+    /// Starts `discod __fetch` with `input` as its standard input, and sends it the order.
     ///
     /// # Errors
     /// The process cannot be started.

@@ -223,8 +223,8 @@ impl Job {
         })
     }
 
-    /// Once a registry was waited for in vain, the names that are still to come get one attempt each.
-    /// So a broken registry costs one wait.
+    /// Resolves tags to digests. After a slow failure of a registry, its remaining names get only
+    /// one attempt each, so that a broken registry causes only one long wait.
     fn look_up_all(&self, queries: &[TagQuery]) -> Vec<Result<Digest, ResolveError>> {
         let hasty = Job { patience: Duration::ZERO, ..self.clone() };
         let failed = Mutex::new(Vec::new());
@@ -290,6 +290,8 @@ impl Job {
         let record =
             ImageRecord::read(digest, |document| self.proven_document(&registry, document))?;
         self.store.write_record(&digest, &record).map_err(ImageStoreError::Disk)?;
+
+        // A stored blob is reused only if this registry is known to have it.
         let mut missing: Vec<Blob> = Vec::new();
         for blob in record.files() {
             let is_proven = self.store.has_proof(&blob.digest, Proof::FileAt(&registry.origin));
@@ -298,12 +300,15 @@ impl Job {
                 missing.push(*blob);
             }
         }
+
         let total = missing.iter().map(|blob| blob.bytes).sum();
         let new = missing.iter().filter(|blob| !self.store.has(blob));
         self.store.check_space(new.map(|blob| blob.bytes).sum())?;
         self.daemon.total.store(total, Ordering::Relaxed);
         self.daemon.done.store(0, Ordering::Relaxed);
         syscall::give_back_memory();
+
+        // Download the missing blobs on several threads.
         let (report, reports) = mpsc::channel();
         let count = missing.len();
         let queue = Arc::new(Mutex::new(missing.into_iter()));
@@ -328,11 +333,13 @@ impl Job {
                 .map_err(cannot("start a thread"))?;
         }
         drop(report);
+
         reports.into_iter().collect::<Result<(), _>>()?;
         self.store.credit_image(&digest, &registry.origin).map_err(ImageStoreError::Disk)
     }
 
-    /// For a question about an image, any stored copy will do.
+    /// Reads a document from the store, or else from the registry. A query about an image needs no
+    /// proof of where the stored document came from.
     fn document(
         &self,
         registry: &Registry,
@@ -353,6 +360,7 @@ impl Job {
         {
             return Ok(json);
         }
+
         let json = self.retry(|| match document {
             Document::Manifest(digest) => registry.manifest(&digest.to_string()),
             Document::Config(digest) => {
@@ -367,6 +375,7 @@ impl Job {
         if digest_of(&json) != digest {
             return Err(other_bytes(&digest));
         }
+
         // Two tags of one image would write the same temporary file.
         static ADDING: Mutex<()> = Mutex::new(());
         let _turn = ADDING.lock();
@@ -377,7 +386,8 @@ impl Job {
         Ok(json)
     }
 
-    /// A registry that has once sent a blob is believed about which of its repositories have it.
+    /// Returns whether the repository is known to have the blob. A registry that has sent the blob
+    /// before is trusted to say which of its repositories have it.
     fn is_known_to_have(&self, registry: &Registry, blob: Digest) -> bool {
         let is_at = |place| self.store.has_proof(&blob, Proof::FileAt(place));
         is_at(&registry.origin) || (is_at(registry_of(&registry.origin)) && registry.claims(blob))
@@ -422,6 +432,7 @@ impl Job {
         if part.left() == 0 {
             return Ok(None);
         }
+
         let (mut body, left_out) = match registry.blob(digest, part.at()) {
             Ok(answer) => answer,
             Err(failure) => return Ok(Some(failure)),
@@ -429,6 +440,7 @@ impl Job {
         if left_out != part.at() {
             part.restart().map_err(ImageStoreError::Disk)?;
         }
+
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             match body.read(&mut buffer) {
@@ -466,6 +478,7 @@ impl Job {
             .map(|(_, blob)| blob.bytes)
             .sum();
         self.daemon.total.store(total, Ordering::Relaxed);
+
         for (index, (layer, blob)) in
             layers.iter().zip(blobs).enumerate().filter(|(_, (layer, _))| missing.contains(layer))
         {

@@ -9,7 +9,8 @@ use disco_os::helpers;
 use serde_json::{Map, json};
 
 impl Images {
-    /// `logins`: by the registry's host. `known`: the layers that the build need not send.
+    /// Encodes the files that `disco-build` needs. `logins` pairs each registry's host with its
+    /// login. `known` lists the layers that the build need not send.
     pub(crate) async fn files_for_build(
         &self,
         logins: Vec<(String, RegistryLogin)>,

@@ -60,7 +60,7 @@ impl Platform {
         Platform::of(ARCH)
     }
 
-    /// `arch`: as Rust names it.
+    /// Returns the Linux platform for an architecture as Rust names it, such as `x86_64`.
     pub(super) fn of(arch: &str) -> Platform {
         let architecture = match arch {
             "x86_64" => "amd64",
@@ -80,7 +80,8 @@ impl Platform {
         }
     }
 
-    /// Its name without the variant. `None`: it names no processor, like that of a signature.
+    /// Returns the platform's name without its variant, or `None` if it names no architecture, as
+    /// for a signature.
     pub(super) fn family(&self) -> Option<String> {
         (self.os != "unknown" && !self.architecture.is_empty())
             .then(|| format!("{}/{}", self.os, self.architecture))
@@ -193,6 +194,7 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
         /// Present only in manifests written by Docker before version 1.10.
         fs_layers: Option<IgnoredAny>,
     }
+
     let document: Document = serde_json::from_slice(json)
         .map_err(|error| format!("its manifest is malformed: {error}"))?;
     match document {
@@ -256,10 +258,12 @@ pub(crate) fn parse_config(
         config: Option<Settings>,
         rootfs: Option<RootFs>,
     }
+
     #[derive(Deserialize)]
     struct RootFs {
         diff_ids: Vec<String>,
     }
+
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Settings {
@@ -274,6 +278,7 @@ pub(crate) fn parse_config(
         healthcheck: Option<Healthcheck>,
         shell: Option<Vec<String>>,
     }
+
     let document: Document = serde_json::from_slice(json)
         .map_err(|error| format!("its configuration is malformed: {error}"))?;
     // Some old builders leave the platform out.
@@ -285,6 +290,7 @@ pub(crate) fn parse_config(
             return Err(no_image_for(wanted, &platform.to_string()));
         }
     }
+
     let digests = document.rootfs.ok_or("it is not an image of a container")?.diff_ids;
     if digests.len() != layers || layers == 0 {
         return Err(format!(
@@ -292,6 +298,7 @@ pub(crate) fn parse_config(
             digests.len()
         ));
     }
+
     let settings = document.config.unwrap_or_default();
     let config = ImageConfig {
         layers: digests.iter().map(|digest| digest.parse()).collect::<Result<_, _>>()?,
@@ -313,6 +320,7 @@ pub(crate) fn parse_config(
             .healthcheck
             .and_then(|check| check.read(&settings.shell.unwrap_or_default())),
     };
+
     match codec::encode(&config).len() {
         0..=IMAGE_CONFIG_BYTES_MAX => Ok(config),
         bytes => Err(format!(

@@ -24,7 +24,8 @@ pub(crate) struct ImageMetadata {
 }
 
 impl Images {
-    /// `from`: another node that runs the image. `None`: no node gives it now.
+    /// Reads an image's metadata from the store, or else gets it from the node `from`, which runs
+    /// the image. Returns `None` if both fail.
     pub(crate) async fn metadata(
         &self,
         digest: Digest,

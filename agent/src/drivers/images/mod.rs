@@ -296,7 +296,8 @@ impl Images {
         self.fetch_as(&origin_of(&image.name), runner, image, login, progress).await
     }
 
-    /// Takes a stored image, here or on another node, only if `origin` is known to have it.
+    /// Fetches an image from another node or from its registry. An image that is already stored,
+    /// here or on another node, is used only if `origin` is known to have it.
     async fn fetch_as(
         &self,
         origin: &str,
@@ -311,6 +312,7 @@ impl Images {
         if let Some(record) = self.usable(digest, origin).await {
             return Ok(record.config);
         }
+
         let work = FetchWork::Fetch { name: image.name.clone(), digest, login };
         let fetch = async |transfer: &Transfer| match self.usable(digest, origin).await {
             Some(record) => Ok(record.config),
@@ -335,6 +337,8 @@ impl Images {
                     .ok_or_else(|| "some of its files are missing after the download".into())
             }
         };
+
+        // Unpack layers while the download continues.
         let fetch_and_unpack = async |transfer: &Transfer| {
             let (goes_on, download) = async_channel::bounded(1);
             let fetched = async {
@@ -348,6 +352,7 @@ impl Images {
             };
             zip(fetched, unpacked).await.0
         };
+
         self.share(digest, origin, &progress, fetch_and_unpack).await
     }
 
@@ -365,6 +370,7 @@ impl Images {
                 format!("the image was not built for {ARCH}; `disco apply` builds it").into()
             );
         }
+
         let missing = async || {
             let request = Request::Layers { wanted: record.config.layers.clone(), keep: None };
             let mut missing =
@@ -377,6 +383,7 @@ impl Images {
         if missing().await?.is_empty() {
             return Ok(());
         }
+
         let unpack = async |_: &Transfer| match missing().await? {
             missing if missing.is_empty() => Ok(()),
             missing => {
@@ -448,7 +455,7 @@ impl Images {
         }
     }
 
-    /// No clean-up deletes the files of these images while the result exists.
+    /// Protects these images from cleanup until the returned value is dropped.
     pub fn pin(&self, images: &[Digest]) -> Arc<[Digest]> {
         let pin = Arc::from(images);
         let mut pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
@@ -467,7 +474,7 @@ impl Images {
         self.store.room().is_ok_and(|left| self.room.missing(left).is_some())
     }
 
-    /// No clean-up deletes what arrives while the result exists.
+    /// Protects newly arriving files from cleanup until the returned value is dropped.
     fn arriving(&self) -> Arc<SystemTime> {
         let mut known = self.arriving_since.lock().unwrap_or_else(PoisonError::into_inner);
         let since = known.upgrade().unwrap_or_else(|| Arc::new(SystemTime::now()));

@@ -85,6 +85,7 @@ impl FromStr for ImageName {
         if let Some((scheme, rest)) = text.split_once("://") {
             return Err(invalid(&format!("leave out `{scheme}://`: `{rest}`")));
         }
+
         let (name, digest) = match text.split_once('@') {
             Some((name, digest)) => {
                 (name, Some(digest.parse::<Digest>().map_err(|error| invalid(&error.to_string()))?))
@@ -101,6 +102,7 @@ impl FromStr for ImageName {
             Some((path, tag)) => (path, Some(tag)),
             None => (rest, None),
         };
+
         if !is_host(registry) {
             return Err(invalid(&format!("`{registry}` is not a host")));
         }
@@ -115,6 +117,8 @@ impl FromStr for ImageName {
         if let Some(tag) = tag.filter(|tag| !is_tag(tag)) {
             return Err(invalid(&format!("`{tag}` is not a tag")));
         }
+
+        // Normalize Docker Hub's names, and default to the tag `latest`.
         let registry = if matches!(registry, "index.docker.io" | "registry-1.docker.io") {
             HUB
         } else {

@@ -83,6 +83,7 @@ impl Neighbours {
         // requests.
         let _asking: Vec<smol::Task<()>> = nodes.iter().map(ask).collect();
         drop(sender);
+
         let mut none = ImageDocuments::default();
         let first = async {
             while let Ok((source, documents)) = answers.recv().await {
@@ -93,6 +94,7 @@ impl Neighbours {
             }
             None
         };
+
         match with_timeout(if only_here { ASKED_WITHIN } else { LOOKED_WITHIN }, first)
             .await
             .flatten()
@@ -120,6 +122,7 @@ impl Images {
         let since = Instant::now();
         let mut failed = BTreeSet::new();
         let mut last = None;
+
         loop {
             let mut sources = neighbours.sources(digest).await;
             sources.nodes.retain(|(node, _)| !failed.contains(node));
@@ -143,6 +146,8 @@ impl Images {
                     }
                 }
             }
+
+            // No registry has a pushed image, so keep asking the nodes for a while.
             let is_pushed = sources.is_pushed && !self.withholds(digest, origin).await;
             if !is_pushed && !documents.is_pushed {
                 return Ok(false);
@@ -156,6 +161,7 @@ impl Images {
                 )
                 .into());
             }
+
             failed.clear();
             Timer::after(PAUSE).await;
             // A push or a restore may have brought it to this very node.
@@ -229,6 +235,7 @@ impl Images {
         progress: &impl Fn(u8),
     ) -> Result<(), ImageStoreError> {
         self.copy_documents(source, documents, digest).await?;
+
         let store = self.store.clone();
         let missing = helpers::unblock(move || {
             let known = store.record(&digest).ok_or("its record is missing")?;
@@ -243,6 +250,7 @@ impl Images {
             Ok::<_, ImageStoreError>(missing)
         });
         let missing = missing.await?;
+
         let total = missing.iter().map(|(_, bytes)| bytes).sum::<u64>().max(1);
         let before = AtomicU64::new(0);
         for (digest, bytes) in missing {
@@ -253,6 +261,7 @@ impl Images {
             self.copy_file(source, Blob { digest, bytes }, &tell).await?;
             before.fetch_add(bytes, Ordering::Relaxed);
         }
+
         // The other node has offered the image for this origin, so it has the proof.
         let store = self.store.clone();
         let origin = source.origin.clone();
@@ -275,6 +284,7 @@ impl Images {
         else {
             return Ok(());
         };
+
         // The bytes from an earlier try may be damaged, for example by a power cut. In that case,
         // the second iteration downloads the whole file again.
         for _ in 0..2 {
@@ -288,6 +298,7 @@ impl Images {
                         .into());
                 }
             }
+
             let (now, is_whole) = helpers::unblock(move || {
                 let is_whole = part.finish();
                 (part, is_whole)
@@ -302,7 +313,8 @@ impl Images {
     }
 }
 
-/// A plain `disco apply` skips an unchanged image that the cluster lists, even if no node has it.
+/// Returns advice on how to upload a lost image again. A plain `disco apply` skips an unchanged
+/// image that the cluster lists, even if no node has it.
 pub(super) fn how_to_send_again(name: &str) -> String {
     if owner(name).is_none() {
         format!("`disco image push {name}` sends it again")
@@ -323,6 +335,7 @@ async fn copy_some(
 ) -> Result<(PartialBlob, Option<String>), ImageStoreError> {
     let mut at = part.at();
     let mut pieces = source.file(file, at).await.map_err(|status| status.message().to_owned())?;
+
     let (sender, received) = async_channel::bounded::<Vec<u8>>(AHEAD);
     let writing = helpers::unblock(move || {
         let mut part = part;
@@ -331,6 +344,7 @@ async fn copy_some(
         }
         io::Result::Ok(part)
     });
+
     let ended = loop {
         match with_timeout(SILENCE_MAX, pieces.next()).await {
             None => break Some("it has stopped sending".into()),
@@ -347,6 +361,7 @@ async fn copy_some(
             }
         }
     };
+
     drop(sender);
     Ok((writing.await.map_err(ImageStoreError::Disk)?, ended))
 }

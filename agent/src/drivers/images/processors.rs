@@ -18,7 +18,8 @@ use std::time::Duration;
 const ASKED_WITHIN: Duration = Duration::from_secs(3);
 
 impl Images {
-    /// Checks an image of a registry. In doubt the image passes: its task will say what is wrong.
+    /// Checks that a registry's image supports the architecture of at least one node. If that
+    /// cannot be determined, the check passes, and the task reports any problem later.
     ///
     /// # Errors
     /// No node has a processor for which there is an image. The error is a message for the user.
@@ -33,11 +34,13 @@ impl Images {
         if helpers::unblock(move || store.record(&digest)).await.is_some() {
             return Ok(());
         }
+
         let work = FetchWork::Platforms { name: name.to_owned(), digest, login };
         let Ok(FetchReport::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await
         else {
             return Ok(());
         };
+
         let mut needed = vec![Platform::here().to_string()];
         if offered.is_empty() || offered.contains(&needed[0]) {
             return Ok(());
@@ -49,6 +52,7 @@ impl Images {
         if needed.iter().any(|platform| offered.contains(platform)) {
             return Ok(());
         }
+
         needed.sort_unstable();
         needed.dedup();
         let needed = needed.join(" or ");

@@ -1,4 +1,5 @@
-//! Remembers who has shown that it has a file, and not only its digest.
+//! Records which sources have proved that they have a file's content, and do not merely know its
+//! digest.
 //!
 //! All projects share the store and the runner's layers, and each may name a registry of its own. So
 //! a stored file saves a download only for a repository that is known to have it.
@@ -54,7 +55,8 @@ impl BlobStore {
         File::create(self.proof_path(blob, proof)).map(drop)
     }
 
-    /// Call this when the blob has just matched its digest.
+    /// Syncs a large blob to disk, and records that it is intact. Call this when the blob has just
+    /// matched its digest.
     pub(super) fn note_sound(&self, blob: &Blob) -> io::Result<()> {
         if blob.bytes < SOUND_BYTES_MIN {
             return Ok(());

@@ -124,7 +124,8 @@ impl Images {
         copies.lacking.iter().copied().filter(|it| copies.wanted.contains_key(it)).collect()
     }
 
-    /// A change wakes the node's test of itself, which tells the leader.
+    /// Records which images this node lacks. A change triggers the node's self-test, which informs
+    /// the leader.
     fn set_lacking(&self, lacking: &[Digest]) {
         let before = std::mem::replace(&mut self.pushed.lock().lacking, lacking.to_vec());
         if before != lacking {
@@ -137,6 +138,7 @@ impl Images {
         for image in &images {
             let _ = self.mark_shared(image).await;
         }
+
         let mut lacking = Vec::new();
         for image in &images {
             if let Some(digest) = image.digest
@@ -146,6 +148,7 @@ impl Images {
             }
         }
         self.set_lacking(&lacking);
+
         loop {
             let mut missing = Vec::new();
             for image in images {
@@ -161,6 +164,7 @@ impl Images {
                     self.set_lacking(&lacking);
                 }
             }
+
             if missing.is_empty() {
                 return;
             }
@@ -184,8 +188,9 @@ impl Images {
         .await
     }
 
-    /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the
-    /// replica up to date in the background.
+    /// Tracks whether other managers still need this node's pushed images. Call it before this node
+    /// departs. Reports `Input::ImagesAwaited` at once, and then keeps the replica up to date in
+    /// the background.
     pub(crate) fn watch_handover(self: &Arc<Images>) {
         let mut left = self.pushed.digests();
         if left.is_empty() {

@@ -84,7 +84,8 @@ impl ImageRecord {
         Ok(record)
     }
 
-    /// Reads the image for one processor. `takes_any`: it may be another one than this node has.
+    /// Reads the image's record for this node's architecture. If `takes_any` is set, falls back to
+    /// another architecture.
     pub(super) fn read_one(
         mut digest: Digest,
         takes_any: bool,
@@ -92,6 +93,7 @@ impl ImageRecord {
     ) -> Result<ImageRecord, ImageStoreError> {
         let platform = Platform::here();
         let mut documents = Vec::new();
+
         for _ in 0..MANIFESTS_MAX {
             let json = read(Document::Manifest(digest))?;
             let manifest = Blob { digest, bytes: json.len() as u64 };

@@ -64,7 +64,7 @@ struct Challenge {
 }
 
 impl Registry {
-    /// `authorities`: as for [`Http::new`].
+    /// Creates a client for the image's registry. For `authorities`, see [`Http::new`].
     ///
     /// # Errors
     /// A registry on this machine does not answer.
@@ -211,9 +211,9 @@ impl Registry {
         }
     }
 
-    /// The login for the server at which a request for `path` has ended. The stored login is for
-    /// the registry, and for a server to which it leaves its manifests. A server that only stores
-    /// blobs does not get it.
+    /// Returns the Basic credentials for `host`, the server that a request for `path` has reached
+    /// after redirects. The stored login goes only to the registry and to the server of its
+    /// manifests, never to a server that only stores blobs.
     fn basic(&self, host: &str, path: &str) -> Result<Option<String>, HttpError> {
         let Some(RegistryLogin { user, password }) = &self.login else {
             if host != self.name.registry {
@@ -247,6 +247,7 @@ impl Registry {
         if !challenge.is_bearer {
             return basic.ok_or_else(|| self.needs_login());
         }
+
         // After a redirect, the repository may have another name.
         let repository = at
             .path()
@@ -260,6 +261,7 @@ impl Registry {
             .unwrap_or_default();
         let sign = if challenge.realm.contains('?') { '&' } else { '?' };
         let url = format!("{}{sign}{service}scope={}", challenge.realm, encode(&scope));
+
         let authorizations =
             &url.parse().ok().map(|uri| host_of(&uri)).zip(basic).into_iter().collect();
         let (mut response, _) = self.http.send(&HttpRequest {
@@ -274,6 +276,7 @@ impl Registry {
             400 | 401 | 403 => return Err(self.needs_login()),
             status => return Err(self.refusal(status, "token", &mut response)),
         }
+
         #[derive(Deserialize)]
         struct Answer {
             token: Option<String>,

@@ -115,8 +115,8 @@ fn has_layer(runner: &Path, digest: Digest) -> io::Result<bool> {
     Ok(missing.ok_or(io::ErrorKind::UnexpectedEof)?.is_empty())
 }
 
-/// The caller holds the layer's lock, and has seen that the runner lacks it. So the runner checks
-/// the content.
+/// Sends a layer to the runner for unpacking. The caller must hold the layer's lock and have
+/// checked that the runner lacks the layer, which ensures that the runner verifies the content.
 fn hand_over(
     store: &BlobStore,
     runner: &Path,

@@ -95,6 +95,7 @@ impl Peers {
         } else {
             asked.filter(|at| at.elapsed() < KEPT_FOR)
         };
+
         let managers =
             asked.and_then(|_| from_proto::peers(reply.managers.clone()).ok()).unwrap_or_default();
         let others = managers
@@ -102,6 +103,7 @@ impl Peers {
             .filter(|manager| manager.node != own)
             .map(|manager| (manager.node, manager.address));
         let managers: Vec<(NodeId, String)> = others.collect();
+
         let mut open = locked(&self.0.callbacks.managers);
         open.retain(|manager, reading| managers.contains(manager) && !reading.is_finished());
         for (manager, address) in managers {

@@ -33,7 +33,8 @@ pub struct ImageDocuments {
 }
 
 impl Peers {
-    /// `only_here`: the node must not ask others for the image.
+    /// Returns a handle for downloading an image from `node`. If `only_here` is set, that node must
+    /// not ask other nodes for the image.
     pub(crate) fn image_source(
         &self,
         node: NodeId,

@@ -56,8 +56,9 @@ async fn echo(channel: &Channel, bytes: usize) -> Result<(), Status> {
     channel.peer_client().echo(request).await.map(drop)
 }
 
-/// A refusal is not an obstacle, because it shows that the request has arrived. For example, an
-/// older release refuses this request because it does not have the `echo` method.
+/// Returns why a node is unreachable, or `None` if it has answered. A refusal is not an obstacle,
+/// because it shows that the request has arrived. For example, an older release refuses this
+/// request because it does not have the `echo` method.
 fn obstacle_of(status: &Status, if_silent: UnreachableCause) -> Option<UnreachableCause> {
     let is_answer = !code_of(status).is_empty()
         || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);

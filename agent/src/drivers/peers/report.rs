@@ -54,6 +54,7 @@ pub(super) async fn send(
     let mut asked: Vec<ManagerAddress> = Vec::new();
     let mut best = none_of(None);
     let mut strangers: Vec<String> = Vec::new();
+
     while let Some(way) = left.pop()
         && asked.len() < TRIES_MAX
     {
@@ -76,6 +77,7 @@ pub(super) async fn send(
             left.push(instead);
             continue;
         }
+
         let known = way.node.is_some_and(|node| managers.contains(&node));
         match ask(peers, &report, &ReportTarget { way: way.clone(), known }).await {
             Ok(Input::ReportAnswered { leader: None, managers, .. }) => {
@@ -168,6 +170,7 @@ pub(super) async fn send(
         }
         asked.push(way);
     }
+
     // Unreachable nodes may come back, but rejected certificates stay rejected. So warn only if the
     // certificate check failed with every node that we asked.
     if let Some(why) = strangers.last()

@@ -20,7 +20,8 @@ const WAIT: Duration = Duration::from_millis(500);
 pub(super) type ResolvedSeeds = BTreeMap<String, (Vec<String>, Option<Instant>)>;
 
 impl Peers {
-    /// `None`: this is a node's own address, or an IP address.
+    /// Resolves a seed that is a name or a list to its addresses, using a cache. Returns `None` for
+    /// a known node's address or an IP address.
     pub(super) async fn behind_seed(&self, way: &ManagerAddress) -> Option<Vec<String>> {
         if way.node.is_some() || way.address.parse::<SocketAddr>().is_ok() {
             return None;

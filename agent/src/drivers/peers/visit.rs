@@ -13,9 +13,9 @@ pub(super) struct ReportTarget {
 }
 
 impl ReportTarget {
-    /// A node that was already known as a manager must show its own key. Any other server must
-    /// prove that it is a manager: otherwise a worker could name itself or another worker as the
-    /// leader, and give orders to this node.
+    /// Returns the identity that the server must prove. A node that was already known as a manager
+    /// must show its own key. Any other server must prove that it is a manager: otherwise a worker
+    /// could name itself or another worker as the leader, and give orders to this node.
     pub(super) fn expected(&self) -> ExpectedServer {
         match self.way.node {
             Some(node) if self.known => ExpectedServer::Node(node),

@@ -79,8 +79,8 @@ enum DisconnectCause {
 }
 
 impl Client {
-    /// `some_recorded`: there may be records of tasks on the disk, so the client must ask the
-    /// runner for the state of these tasks.
+    /// Creates the daemon's client for the runner. If `some_recorded` is set, there may be task
+    /// records on disk, so the client must ask the runner for the state of those tasks.
     pub(super) fn new(
         place: RunnerLocation,
         node: NodeInfo,
@@ -112,6 +112,7 @@ impl Client {
             building: BTreeSet::new(),
             stopped: BTreeSet::new(),
         };
+
         if client.found {
             client.fetches.begin_to_clean_up();
             (client.report)(Input::TasksFound { orders: Vec::new() });
@@ -252,6 +253,7 @@ impl Client {
             || (needs_kind_12 && self.runner_kinds < 12)
     }
 
+    /// Sends a call to the runner, unless the runner is too old for that call.
     async fn send(
         &mut self,
         writer: &mut &Async<UnixStream>,
@@ -285,6 +287,7 @@ impl Client {
             }
             _ => {}
         }
+
         let image = self.fetches.config_for(&call).await;
         frame::send(writer, &Request::Call { id, call, image }).await
     }
@@ -317,6 +320,7 @@ impl Client {
                 Ok(other) => self.handle(other),
             }
         }
+
         if self.found {
             self.compare(&states);
         } else {
@@ -408,6 +412,7 @@ impl Client {
         ) {
             self.building.remove(&number);
         }
+
         match event {
             TaskEvent::Up { .. } => drop(self.known.insert(number, true)),
             TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => {
@@ -428,6 +433,7 @@ impl Client {
             | TaskEvent::NotFetched { .. }
             | TaskEvent::Next { .. } => {}
         }
+
         (self.report)(Input::Task { number, event });
     }
 }

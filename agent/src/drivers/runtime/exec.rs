@@ -145,7 +145,8 @@ impl RunnerHandle {
         Ok(())
     }
 
-    /// Empty if the runner rests, or is too old.
+    /// Asks the runner for the state of its disks. The list is empty if the runner is not running
+    /// or is too old.
     pub(crate) async fn disks(&self) -> Vec<DiskState> {
         let Ok(stream) = resident::connect(&self.runner).await else { return Vec::new() };
         // An older runner logs each request that it does not know.
@@ -167,7 +168,8 @@ impl RunnerHandle {
         }
     }
 
-    /// `None` also if the runner rests, or is too old.
+    /// Asks the runner for any problem with the containers' network. Also returns `None` if the
+    /// runner is not running or is too old.
     pub(crate) async fn network_trouble(&self) -> Option<String> {
         let stream = resident::connect(&self.runner).await.ok()?;
         if self.skipped.load(Relaxed) != 0 {
@@ -176,7 +178,8 @@ impl RunnerHandle {
         ask(&stream, &Request::NetworkTrouble).await.ok()?
     }
 
-    /// `None` if the runner is too old, or does not answer.
+    /// Returns the node's support for mirrored volumes, or `None` if the runner is too old or does
+    /// not answer.
     pub(crate) async fn mirror_support(&self) -> Option<MirrorSupport> {
         if !self.is_service {
             // It has the rights of this process, and may rest.
@@ -189,7 +192,7 @@ impl RunnerHandle {
         ask(&stream, &Request::MirrorSupport).await.ok()
     }
 
-    /// `folder`: the daemon's data dir.
+    /// Sends an order for a mirrored volume to the runner. `folder` is the daemon's data dir.
     pub(crate) async fn mirror(
         &self,
         folder: String,
@@ -217,7 +220,8 @@ impl RunnerHandle {
         ask(&self.wake().await?, &request).await
     }
 
-    /// The runner does not rest while this connection is open.
+    /// Connects to the runner, starting it if necessary. The runner keeps running while the
+    /// connection is open.
     pub(crate) async fn wake(&self) -> io::Result<Async<UnixStream>> {
         connect(&self.place, self.node.node).await
     }

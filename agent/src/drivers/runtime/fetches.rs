@@ -109,6 +109,7 @@ impl Fetches {
         files: Vec<Image>,
     ) {
         self.uses(number, files.iter().chain([&image]).filter_map(|image| image.digest));
+
         let fetches = self.clone();
         let fetch = async move {
             let tell = |news: ImageFetchEvent| {
@@ -120,6 +121,7 @@ impl Fetches {
                 };
                 (fetches.report)(Input::Task { number, event });
             };
+
             let all = async {
                 // The images in `files` are small, so only the progress of the main image is
                 // reported.
@@ -135,6 +137,7 @@ impl Fetches {
             let fetched = all.await.map_err(String::from);
             tell(fetched.map_or_else(ImageFetchEvent::Failed, |()| ImageFetchEvent::There));
         };
+
         let fetch = self.spawner.0.spawn(fetch);
         self.begun().insert((number, version.is_some()), fetch);
     }
@@ -266,8 +269,8 @@ impl Fetches {
         }
     }
 
-    /// For a node without its store: it does not know which images were pushed, and may have their
-    /// only files.
+    /// Turns off the cleanup of images. A node without its store does not know which images were
+    /// pushed, and may hold their only files.
     pub(crate) fn keep_all(&self) {
         self.keeps_all.store(true, Ordering::Relaxed);
     }

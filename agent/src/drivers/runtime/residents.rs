@@ -1,5 +1,5 @@
-//! Brings the runner, `discod links` and `discod ingress` to the daemon's program, and knows which
-//! of them still run another one.
+//! Upgrades the runner, `discod links` and `discod ingress` to the daemon's program, and tracks
+//! which of them still run another version.
 //!
 //! Nothing is renewed while a program is on trial, so a program that fails its trial has touched no
 //! connection. When all processes have the daemon's program, nothing here runs until the next
@@ -65,7 +65,9 @@ impl Renewals {
         }
     }
 
-    /// Runs for ever. `report` gets the first and each new list of old processes.
+    /// Keeps checking for processes that still run an old program, and upgrades them where
+    /// possible. Calls `report` with the first list of old processes, and whenever the list
+    /// changes.
     pub async fn run(
         self: Arc<Self>,
         runner: Arc<RunnerHandle>,
@@ -89,6 +91,8 @@ impl Renewals {
                 );
                 Vec::new()
             });
+
+            // How soon to check again depends on why each process is still old.
             let is_on_trial = programs.record().trial.is_some();
             let pause = old.iter().map(|process| match process.why {
                 OldProcessCause::Pending if !is_on_trial && woken.elapsed() < LINKS_FIRST => SOON,
@@ -98,11 +102,13 @@ impl Renewals {
                 _ => SELDOM,
             });
             let pause = pause.chain(again).min();
+
             let before =
                 self.old.lock().unwrap_or_else(PoisonError::into_inner).replace(old.clone());
             if before.as_ref() != Some(&old) {
                 report(old);
             }
+
             let timer = async {
                 pause.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
             };
@@ -137,6 +143,7 @@ impl Renewals {
         if of_runner.is_none() && !residents.exist().await {
             return Ok(Vec::new());
         }
+
         let store = programs.clone();
         let digest = helpers::unblock(move || store.own()).await?;
         let own = digest.as_str();
@@ -146,6 +153,7 @@ impl Renewals {
         if of_runner.is_none_or(|program| program == own) {
             return Ok(old);
         }
+
         // An older `discod links` does not repeat a question that the runner drops when it changes
         // its program.
         let mut links_first = || {

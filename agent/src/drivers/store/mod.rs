@@ -120,8 +120,8 @@ impl Store {
         Ok(Store { path: path.into(), database, restored, broken: false })
     }
 
-    /// redb panics at some kinds of damage, which would end the daemon. So a child reads the store
-    /// first. Call this before any thread starts.
+    /// Verifies the store in a child process, because redb panics on some kinds of damage, which
+    /// would crash the daemon. Call this before any thread starts.
     ///
     /// # Errors
     /// `Corrupt` if the child has died. All other errors are left to [`Store::open`].
@@ -242,6 +242,8 @@ fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), Sto
     let mut meta = transaction.open_table(META)?;
     let mut log = transaction.open_table(LOG)?;
     let mut pieces = transaction.open_table(SNAPSHOT)?;
+
+    // Taking or leaving a Raft seat discards all earlier Raft state.
     if let Some(seat) = batch.seat {
         log.retain(|_, _| false)?;
         pieces.retain(|_, _| false)?;
@@ -252,6 +254,7 @@ fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), Sto
             RaftSeat::Leave => meta.remove(MEMBER)?,
         };
     }
+
     if let Some(snapshot) = &batch.snapshot {
         pieces.retain(|_, _| false)?;
         for (number, piece) in (0u32..).zip(snapshot.data.chunks(PIECE_BYTES)) {
@@ -264,6 +267,8 @@ fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), Sto
             log.retain_in(..=snapshot.index, |_, _| false)?;
         }
     }
+
+    // New entries replace the stored entries from the same index on.
     if let Some(first) = batch.entries.first() {
         log.retain_in(first.index.., |_, _| false)?;
         let stands_at = meta
@@ -285,6 +290,7 @@ fn apply(transaction: &WriteTransaction, batch: &StorageBatch) -> Result<(), Sto
             last = Some(entry.index);
         }
     }
+
     if let Some(hard_state) = &batch.hard_state {
         meta.insert(HARD_STATE, hard_state.as_slice())?;
     }
@@ -301,6 +307,7 @@ fn verify(path: &Path) -> Result<StoredState, StoreError> {
     if metadata.len() == 0 {
         return Err(StoreError::corrupt(path, "it is empty"));
     }
+
     let mut magic = [0; MAGIC.len() + 1];
     match file.read_exact(&mut magic) {
         Ok(()) if magic.starts_with(&MAGIC) => {}
@@ -313,6 +320,7 @@ fn verify(path: &Path) -> Result<StoredState, StoreError> {
         }
         Err(e) => return Err(StoreError::io("read", path, e)),
     }
+
     let state = magic[MAGIC.len()];
     if state & STATE_UNCLEAN == 0 {
         // redb does not check a file that was closed cleanly, and would find damage only later. So
@@ -335,6 +343,7 @@ fn verify(path: &Path) -> Result<StoredState, StoreError> {
                 .map_err(|e| StoreError::engine("check", path, e))?,
         );
     }
+
     let database = builder()
         .create_with_backend(overlay_of(path)?)
         .map_err(|e| StoreError::engine("check", path, e))?;

@@ -43,7 +43,8 @@ impl ReservingFile {
         free_space::left(&self.file).is_ok_and(|left| left > 0)
     }
 
-    /// Not every file system can do this, and the store works without it.
+    /// Preallocates disk space beyond the end of the file. Errors are ignored: not every file
+    /// system supports this, and the store works without it.
     fn allocate(&self) {
         if self.has_room() {
             let _ = fallocate(

@@ -13,7 +13,8 @@ use std::{
 /// again does not fill its disk.
 const COPIES_MAX: u32 = 8;
 
-/// Call it between two transactions. Returns the path of the durable copy.
+/// Makes a durable backup of the store's file, and returns its path. Call this only between
+/// transactions.
 pub(super) fn copy(store: &Path) -> io::Result<PathBuf> {
     let folder = store.with_file_name(SET_ASIDE);
     fs::create_dir_all(&folder)?;

@@ -104,6 +104,7 @@ async fn read(
     };
     let (_open, nothing) = async_channel::bounded(1);
     let mut replies = open(channel, ask, nothing).await?;
+
     let (sender, pieces) = async_channel::bounded::<Vec<u8>>(AHEAD);
     let writer = thread::spawn(move || {
         while let Ok(piece) = pieces.recv_blocking() {
@@ -112,6 +113,7 @@ async fn read(
         drop(child.stdin.take());
         succeeds(child)
     });
+
     loop {
         let piece = match replies.message().await?.ok_or_else(ended_early)?.output {
             Some(Output::Piece(piece)) => piece,
@@ -122,6 +124,7 @@ async fn read(
             break;
         }
     }
+
     drop(sender);
     Ok(writer.join().expect("the thread does not panic")?)
 }

@@ -42,6 +42,7 @@ impl Api {
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;
         let scope = scope_of(&asked)?;
+
         // Right after startup, this node does not know yet whether the cluster keeps a list of
         // administrators. If the node signed the certificate now, it would not add the key to the
         // list, and all nodes might then reject the certificate.
@@ -51,6 +52,7 @@ impl Api {
                 "this node has only just started: it does not know the administrators yet",
             ));
         }
+
         // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy
         // certificate is one of the earlier release, and `disco` says so.
         let has_permissions = self.kinds_allowed().await? >= AdminScope::KIND;
@@ -66,6 +68,7 @@ impl Api {
             // members cannot read the list's log entries.
             None => (String::new(), wall_ms()),
         };
+
         let signed = match scope {
             AdminScope::Admin => self.trust.sign_admin(&key, stamp_ms),
             AdminScope::Deploy(project, permissions) => self.trust.sign_deploy(
@@ -79,7 +82,8 @@ impl Api {
         Ok((name, signed.map_err(signing_error)?))
     }
 
-    /// As far as this node knows. The number never falls.
+    /// Returns the newest kind of command that the cluster allows, as far as this node knows. The
+    /// number never decreases.
     async fn kinds_allowed(&self) -> Result<u32, Status> {
         match self
             .replica

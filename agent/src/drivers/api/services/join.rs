@@ -47,6 +47,7 @@ impl Join for JoinService {
         if !self.0.throttle.may_check(source_of(request.extensions()), Instant::now()) {
             return Err(too_many());
         }
+
         let standing = request.extensions().get::<CallerStatusHandle>().cloned();
         let session = request
             .extensions()
@@ -67,6 +68,7 @@ impl Join for JoinService {
             false if !self.0.throttle.may_guess(Instant::now()) => return Err(too_many()),
             false => Some(self.0.throttle.refusals.try_acquire().ok_or_else(too_many)?),
         };
+
         self.0.activity.note(ActivityKind::Asked);
         let wire = Wire::Join(v1::JoinForward { request: Some(request), session });
         match self.0.settle(Principal::Joiner, wire).await {
@@ -117,6 +119,7 @@ impl Api {
             }
             None => (disco_pki::sent_token(&request.token_secret), request),
         };
+
         let bounded = [
             ("name", request.name.len(), NAME_BYTES_MAX),
             ("address", request.address.len(), ADDRESS_BYTES_MAX),
@@ -131,6 +134,7 @@ impl Api {
                 format!("the length of `{field}` is {size}, but the limit is {bound}"),
             ));
         }
+
         let public_key = disco_pki::check_csr(&request.csr).map_err(signing_error)?;
         let node = JoiningNode {
             id: disco_pki::node_of(&public_key),

@@ -84,6 +84,7 @@ impl Peer for PeerService {
     ) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "send a snapshot")?;
         let (mut caller, mut stream) = split_caller(request);
+
         let head =
             self.next(&mut stream, &mut caller, "send a snapshot", Some(PIECE_TIMEOUT)).await?;
         let head = head
@@ -96,6 +97,7 @@ impl Peer for PeerService {
                 format!("a snapshot may have at most {SNAPSHOT_BYTES_MAX} bytes"),
             )
         })?;
+
         let _one_at_a_time =
             self.0.snapshots.try_lock().ok_or_else(|| {
                 refusal::refuse("busy", "this node is receiving another snapshot")
@@ -118,6 +120,7 @@ impl Peer for PeerService {
                 format!("the snapshot ended after {} of {total} bytes", data.len()),
             ));
         }
+
         self.send_peer_message(Input::Snapshot { from, to, message: head.message, data }).await?;
         self.0.activity.note(ActivityKind::Asked);
         Ok(Response::new(Done {}))
@@ -138,6 +141,7 @@ impl Peer for PeerService {
                 return Ok(ask_leader(leader, address));
             }
         };
+
         let report = from_proto::report(request.into_inner(), from)?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
             Answer::Reported {

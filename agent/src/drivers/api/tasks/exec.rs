@@ -253,6 +253,7 @@ async fn run(
         logged_as: start.logged_as,
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
+
     // After `start_as`, the code `invalid` means that a node is too old for it.
     let cannot_run = if user.is_some() { "not_found" } else { "invalid" };
     let beside = match api.runner.start(order, user).await {
@@ -274,6 +275,7 @@ async fn run(
             ));
         }
     };
+
     let mut writer = beside.writer();
     let inputs = api.peers.spawner().0.spawn(async move {
         while let Some(Ok(v1::ExecInput { input: Some(input) })) = input.next().await {
@@ -290,6 +292,7 @@ async fn run(
         // The user has closed the connection, so end the program.
         writer.end();
     });
+
     // The stream owns the async task `inputs`, so dropping the stream cancels `inputs`.
     Ok(Box::pin(stream::unfold((beside, (inputs, awake)), |(mut beside, kept)| async move {
         let output = match beside.read().await {

@@ -36,7 +36,7 @@ pub(super) struct RequestingTask {
 }
 
 impl RequestingTask {
-    /// `body`: `None` if it is too long.
+    /// Answers a task's HTTP request. `body` is `None` if the body was too long.
     pub(super) async fn answer(self, head: Parts, body: Option<Bytes>) -> Response<Bytes> {
         self.api.activity.note(ActivityKind::Routine);
         self.carry_out(&head, body).await.unwrap_or_else(|refusal| {
@@ -63,6 +63,7 @@ impl RequestingTask {
             head.uri.path().strip_prefix("/keys/").ok_or_else(usage)?
         };
         let key = unescape(key).ok_or_else(|| invalid("key", key))?;
+
         match (head.method.as_str(), key.is_empty(), head.uri.query()) {
             ("GET", true, query) => {
                 let prefix = query
@@ -160,7 +161,7 @@ fn as_json(status: StatusCode, value: &Value) -> Response<Bytes> {
     response
 }
 
-/// RFC 3986, section 2.1.
+/// Decodes percent-encoding (RFC 3986, section 2.1).
 pub(super) fn unescape(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();

@@ -59,7 +59,8 @@ impl KeySockets {
         }
     }
 
-    /// Call this before the runner gets the call.
+    /// Opens a task's sockets when it starts, and removes them when the task is forgotten. Call
+    /// this before the runner gets the call.
     pub(crate) fn follow(&mut self, api: &Arc<Api>, call: &TaskCall) {
         match call {
             TaskCall::Start { order, .. } => self.open(api, order),
@@ -79,6 +80,7 @@ impl KeySockets {
         if self.open.contains_key(&task) {
             return;
         }
+
         let folder = self.folder_of(task);
         let spawner = api.peers.spawner().clone();
         let listen = |name: &str| {
@@ -88,6 +90,7 @@ impl KeySockets {
                 })
                 .ok()
         };
+
         if let Some(listener) = order.spec.key_access().and_then(|_| listen(key_socket::NAME)) {
             let asker = RequestingTask {
                 api: api.clone(),
@@ -109,6 +112,7 @@ impl KeySockets {
                 serve,
             )));
         }
+
         let stands_in = order.spec.mounts_docker_socket()
             && (api.docker.is_none() || order.spec.chooses_docker_api());
         if let Some(listener) = stands_in.then(|| listen(docker_api::NAME)).flatten() {
@@ -127,8 +131,8 @@ impl KeySockets {
     }
 }
 
-/// Every user of the container may connect. On the node, the folder around this one keeps others
-/// out.
+/// Creates a Unix socket to which every user in the container may connect. On the node, the parent
+/// of `folder` keeps other users out.
 fn listen(folder: &Path, name: &str) -> io::Result<Async<UnixListener>> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o755))?;

@@ -57,6 +57,7 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
     if request.requests {
         return Ok(Box::pin(requests::here(api, request, follower)?.map(Ok)));
     }
+
     let wanted = LineFilter {
         service: request.service.clone(),
         task: request.task.clone(),
@@ -74,6 +75,7 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
         follower,
         follow: request.follow,
     };
+
     let node = api.node.to_string();
     // The number of a script's log means nothing to people.
     let script = is_script_log(&request.service).then(|| request.service.clone());
@@ -201,6 +203,7 @@ struct LogNode {
     is_idle: bool,
 }
 
+/// Returns the nodes that may have log lines for the request.
 async fn nodes_of(
     api: &Api,
     principal: &Principal,
@@ -219,6 +222,7 @@ async fn nodes_of(
     };
     let asks_for_forgotten =
         has_failed || !request.task.is_empty() && tasks.iter().all(|task| task.id != request.task);
+
     let is_labelled = |node: &v1::Node| node.labels.contains_key(INGRESS_LABEL);
     let any_labelled = status.nodes.iter().any(is_labelled);
     let has_lines = |node: &v1::Node| match request.requests {
@@ -231,6 +235,7 @@ async fn nodes_of(
                 || tasks.iter().any(|task| task.node == node.id)
         }
     };
+
     let wants_earlier = request.earlier && !request.requests && request.task.is_empty();
     let place = |node: v1::Node| {
         let is_idle = !has_lines(&node);
@@ -413,6 +418,7 @@ async fn carry(
         let _ = copy_lines(&api, &node, once, &out, note).await;
         let _ = while_idle.recv().await;
     }
+
     let is_new = |line: &v1::LogLine| {
         let is_new = ends.get(&line.task).is_none_or(|end| line.end > *end);
         if is_new {
@@ -421,6 +427,7 @@ async fn carry(
         is_new
     };
     let Err(why) = copy_lines(&api, &node, request, &out, is_new).await else { return };
+
     let LogNode { id, address, name, .. } = node;
     let text =
         format!("disco: cannot read more logs from node {name} at {address}: {}", why.message());

@@ -99,7 +99,7 @@ impl Target {
     }
 }
 
-/// The client sends nothing more until it has an answer.
+/// Reads the head of an HTTP request. The client sends nothing more until it has an answer.
 async fn read_head(mut socket: &Async<TcpStream>) -> io::Result<Vec<u8>> {
     let mut head = vec![0; HEAD_BYTES_MAX];
     let mut length = 0;

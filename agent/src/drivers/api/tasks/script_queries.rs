@@ -30,7 +30,7 @@ pub(crate) async fn usage(api: &Arc<Api>, project: &ProjectName) -> Result<Value
         .map_err(|status| status.message().into())
 }
 
-/// The newest lines of all tasks together, oldest first.
+/// Returns the newest log lines of all of a service's tasks, oldest first.
 pub(crate) async fn logs(
     api: &Arc<Api>,
     principal: Principal,
@@ -42,11 +42,13 @@ pub(crate) async fn logs(
     if !project.owns(&service) {
         return Err(format!("service `{service}` belongs to another project"));
     }
+
     let since_ms = args["since"].as_u64().map_or(0, |ms| wall_ms().saturating_sub(ms));
     let request = v1::LogsRequest { service, since_ms, tail: tail as u32, ..Default::default() };
     let mut stream = logs::merged(api.clone(), principal, request)
         .await
         .map_err(|status| status.message().to_owned())?;
+
     let mut lines = VecDeque::new();
     let mut failures = Vec::new();
     let mut bytes = 0;
@@ -63,6 +65,7 @@ pub(crate) async fn logs(
             bytes -= lines.pop_front().map_or(0, |line| line.text.len());
         }
     }
+
     if lines.len() < tail.min(count) {
         return Err(format!(
             "only {} lines fit into {} KiB: lower `tail`, or use `disco logs`",
@@ -70,6 +73,7 @@ pub(crate) async fn logs(
             TEXT_BYTES_MAX / 1024
         ));
     }
+
     let shown = |line: v1::LogLine| {
         let task = (!line.task.is_empty()).then(|| project.short_name(&line.task));
         json!({ "at_ms": line.at_ms, "task": task, "node": line.node, "text": String::from_utf8_lossy(&line.text) })
@@ -93,6 +97,7 @@ pub(crate) async fn exec(
         stdin.map(|data| Input::Data(data.to_vec())).chain([Input::End(Default::default())]);
     let inputs = Vec::from_iter(inputs.map(|input| v1::ExecInput { input: Some(input) }));
     let cannot = |status: tonic::Status| format!("cannot run `{program}`: {}", status.message());
+
     let run = async {
         let found = exec::find(api, principal, service).await.map_err(cannot)?;
         let start = v1::ExecStart { task: found.task, command, ..Default::default() };
@@ -101,6 +106,7 @@ pub(crate) async fn exec(
         let input = stream::iter(inputs).chain(rest);
         let outputs = exec::on_node(api, found.node, &found.address, start, input).await;
         let mut outputs = outputs.map_err(cannot)?;
+
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
         let (status, signal) = loop {
@@ -120,6 +126,7 @@ pub(crate) async fn exec(
         let [stdout, stderr] = [&stdout, &stderr].map(|bytes| String::from_utf8_lossy(bytes));
         Ok(json!({ "status": status, "signal": signal, "stdout": stdout, "stderr": stderr }))
     };
+
     let late = async {
         async_io::Timer::after(Duration::from_millis(timeout_ms)).await;
         Err(format!("`{program}` took longer than {} and was stopped", units::duration(timeout_ms)))

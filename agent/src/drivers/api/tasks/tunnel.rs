@@ -103,6 +103,7 @@ async fn connect(
     let port = u16::try_from(start.port).map_err(|_| invalid("port", &start.port.to_string()))?;
     let place = place(api)?;
     let awake = keep_awake(api, number).await?;
+
     let task = api
         .links
         .connect_inside(number, port)
@@ -111,6 +112,7 @@ async fn connect(
     // Ignore an error: this option only improves speed.
     let _ = task.get_ref().set_nodelay(true);
     let task = Arc::new(task);
+
     let to = task.clone();
     let writing = api.peers.spawner().0.spawn(async move {
         let _awake = awake;
@@ -127,6 +129,7 @@ async fn connect(
         // connection already.
         let _ = to.get_ref().shutdown(Shutdown::Both);
     });
+
     let reading = Reading { task, writing, has_ended: false, _place: place };
     Ok(Box::pin(stream::unfold(reading, |mut reading| async move {
         if reading.has_ended {

@@ -1,4 +1,4 @@
-//! A task as a container of Docker: what its image says, with its declaration laid over that.
+//! Presents a task as a Docker container, by combining its image's settings with its declaration.
 
 use crate::drivers::images::ImageMetadata;
 use disco_model::{
@@ -49,7 +49,8 @@ struct Description {
     start_period_ms: Option<u64>,
 }
 
-/// It changes with the labels, as in Docker, where clients read labels only once.
+/// Derives a task's container id. The id changes when the labels change, as in Docker, because
+/// clients read a container's labels only once.
 pub(super) fn id_of(view: &ContainerView) -> String {
     digest_of(&format!("{} {} {}", view.seen.number.0, view.placed_ms, view.description))
 }
@@ -63,8 +64,8 @@ pub(super) fn short_name(name: &str) -> String {
 }
 
 impl Container {
-    /// `image`: `None` while no node gives it. `owner`: the id of the container whose network it
-    /// shares.
+    /// Describes a task as a Docker container. `image` is `None` while no node provides the image's
+    /// metadata. `owner` is the id of the container whose network this container shares.
     pub(super) fn new(
         view: ContainerView,
         image: Option<Arc<ImageMetadata>>,
@@ -74,6 +75,7 @@ impl Container {
         let ports = ports(&view, &described, image.as_deref());
         let image = image.unwrap_or_default();
         let health = health(&view, &described, &image);
+
         let is_run = single_of(&view.service).is_some();
         let mut labels = BTreeMap::new();
         let mut env = BTreeMap::new();
@@ -91,6 +93,7 @@ impl Container {
             "com.docker.compose.oneoff".into(),
             if is_run { "True" } else { "False" }.into(),
         );
+
         let network_mode = match owner {
             Some(id) => format!("container:{id}"),
             None if view.is_on_host => "host".into(),
@@ -187,8 +190,8 @@ fn health(
     }
 }
 
-/// A proxy takes the lowest port. So those on which the task listens count only if neither the
-/// image nor the declaration names one.
+/// Returns the container's ports. Ports on which the task merely listens are included only if
+/// neither the image nor the declaration names a port, because a proxy picks the lowest port.
 fn ports(view: &ContainerView, described: &Description, image: Option<&ImageMetadata>) -> Ports {
     let declared = described.expose.iter().map(|port| port.to_string().replace('"', ""));
     let mut all = Ports::new();

@@ -36,6 +36,7 @@ impl Container {
         self.view.settings.mounts.iter().map(one).collect()
     }
 
+    /// Returns the container's entry in the Docker API's list of containers.
     pub(super) fn summary(&self) -> Value {
         let mut ports = Vec::new();
         for ((port, kind), bindings) in &self.ports {
@@ -51,6 +52,7 @@ impl Container {
         if self.view.settings.joins.is_some() {
             ports.clear();
         }
+
         let health = self
             .health()
             .map(|health| format!(" ({})", health.replace("starting", "health: starting")))
@@ -65,6 +67,7 @@ impl Container {
             "exited" => format!("Exited ({})", self.exit_code()),
             other => other[..1].to_ascii_uppercase() + &other[1..],
         };
+
         json!({
             "Id": self.id, "Names": [format!("/{}", self.name)], "Image": self.view.image.name, "ImageID": self.image_id(),
             "Command": self.program().concat().join(" "), "Created": self.view.placed_ms / 1000, "Labels": self.labels,
@@ -73,6 +76,7 @@ impl Container {
         })
     }
 
+    /// Returns the document that `docker inspect` shows for the container.
     pub(super) fn details(&self) -> Value {
         let view = &self.view;
         let since = rfc3339(started_ms(view));
@@ -83,6 +87,7 @@ impl Container {
         if let Some(health) = self.health() {
             state["Health"] = json!({ "Status": health, "FailingStreak": 0, "Log": [] });
         }
+
         let mut exposed = Map::new();
         let mut published = Map::new();
         for ((port, kind), bindings) in &self.ports {
@@ -99,6 +104,7 @@ impl Container {
         if view.settings.joins.is_some() {
             published.clear();
         }
+
         let (declared, image) = (&view.settings, &self.image.config);
         let restart = match declared.restart {
             Some(RestartPolicy::Always) => "always",
@@ -106,6 +112,7 @@ impl Container {
             Some(RestartPolicy::Never) | None => "no",
         };
         let [entrypoint, command] = self.program();
+
         json!({
             "Id": self.id, "Name": format!("/{}", self.name), "Created": rfc3339(view.placed_ms), "Image": self.image_id(), "State": state,
             "Mounts": self.mounts(), "RestartCount": view.seen.restarts, "Platform": "linux",
@@ -122,7 +129,8 @@ impl Container {
         })
     }
 
-    /// `is_listed`: a list has other fields than an inspection.
+    /// Describes the container's image for Docker's API: as a list entry if `is_listed` is set, and
+    /// otherwise in full.
     pub(super) fn image_document(&self, is_listed: bool) -> Value {
         let image = &self.image;
         let name = self.view.image.name.split('@').next().unwrap_or_default();
@@ -146,7 +154,8 @@ impl Container {
     }
 }
 
-/// `name`: its full name. `members`: the containers among which to look for its own.
+/// Describes the network with the full name `name` for Docker's API, including the running
+/// containers from `members` that are attached to it.
 pub(super) fn network(name: &str, members: &[Container]) -> Value {
     let members = members.iter().filter(|one| one.runs() && one.networks().contains_key(name));
     let members = members.map(|one| {

@@ -1,4 +1,4 @@
-//! The parameter `filters`.
+//! Parses and applies the `filters` query parameter of Docker's API.
 
 use super::{
     Parameters,
@@ -45,7 +45,8 @@ impl Filters {
         self.0.contains_key(name)
     }
 
-    /// All labels must match, and one value of each other filter. `action`: that of an event.
+    /// Returns whether a container passes the filters. All labels must match, and one value of each
+    /// other filter. `action` is the event's action, when filtering events.
     pub(super) fn pass(&self, one: &Container, action: &str) -> bool {
         let matches = |filter: &str, value: &str| match filter {
             "label" => match value.split_once('=') {
@@ -70,7 +71,7 @@ impl Filters {
         self.all(matches)
     }
 
-    /// `name`: its full name.
+    /// Returns whether the network with this full name passes the filters.
     pub(super) fn pass_network(&self, name: &str) -> bool {
         self.all(|filter, value| match filter {
             "id" => digest_of(name).starts_with(value),

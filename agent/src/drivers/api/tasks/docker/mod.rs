@@ -94,6 +94,7 @@ impl DockerApi {
         };
         let given: Parameters =
             head.uri.query().unwrap_or_default().split('&').filter_map(pair).collect();
+
         match path[..] {
             _ if ![Method::GET, Method::HEAD].contains(&head.method) => {
                 Err(refuse("denied", ONLY_READS))
@@ -173,6 +174,7 @@ impl DockerApi {
         if let Some(all) = last.containers.upgrade() {
             return Ok(all);
         }
+
         let read = v1::ReadRequest { stale: false, query: Some(Query::Containers(v1::Done {})) };
         let asked = Instant::now();
         let reply =
@@ -182,6 +184,8 @@ impl DockerApi {
             return Err(wrong_reply());
         };
         let views: Vec<ContainerView> = codec::decode(&bytes).map_err(|_| wrong_reply())?;
+
+        // Fetch missing image metadata. Skip a node once it has failed to provide some.
         let images = &mut last.images;
         images.retain(|digest, _| views.iter().any(|view| view.image.digest == Some(*digest)));
         let mut silent_nodes = BTreeSet::from([self.api.node]);
@@ -198,6 +202,7 @@ impl DockerApi {
                 None => {}
             }
         }
+
         let ids: BTreeMap<_, _> =
             views.iter().map(|view| (view.seen.number, id_of(view))).collect();
         let container = |view: ContainerView| {
@@ -206,6 +211,8 @@ impl DockerApi {
             Container::new(view, image, owner)
         };
         let all: Listed = Arc::new(views.into_iter().map(container).collect());
+
+        // The cache holds only a weak reference. A timer keeps the list alive while it is fresh.
         last.containers = Arc::downgrade(&all);
         let kept = all.clone();
         let keep = async move {

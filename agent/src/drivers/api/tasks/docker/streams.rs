@@ -1,4 +1,4 @@
-//! The answers of Docker's API that go on: events, logs and stats.
+//! The streaming endpoints of Docker's API: events, logs and stats.
 
 use super::{
     super::{logs, usage},
@@ -92,7 +92,8 @@ fn event(one: &Container, action: &str) -> Value {
     })
 }
 
-/// A task has one log, so all lines are standard output.
+/// Streams a task's log in Docker's multiplexed format. A task has only one log, so all lines are
+/// sent as standard output.
 pub(super) async fn logs(
     api: &Arc<Api>,
     one: &Container,
@@ -111,10 +112,12 @@ pub(super) async fn logs(
         tail: tail.unwrap_or(0),
         ..Default::default()
     };
+
     let lines = match one.view.node == api.node {
         true => logs::here(api, &request).await?,
         false => logs::merged(api.clone(), Principal::Admin, request).await?,
     };
+
     let has_times = is_set(given, "timestamps");
     let until_ms = time_ms(given, "until");
     let is_wanted = is_set(given, "stdout");
@@ -124,6 +127,7 @@ pub(super) async fn logs(
             [time.as_bytes(), line.text.strip_suffix(b"\n").unwrap_or(&line.text), b"\n"].concat();
         Bytes::from([&[1, 0, 0, 0], &(text.len() as u32).to_be_bytes(), &text[..]].concat())
     };
+
     let lines = lines
         .map_while(Result::ok)
         .take_while(move |line| until_ms.is_none_or(|until| line.at_ms < until));
