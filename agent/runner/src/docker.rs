@@ -1,5 +1,5 @@
-//! Sends a fixed set of GET requests to Docker. Its socket means root, so a daemon with fewer
-//! rights than the runner gets only the answers.
+//! Sends a fixed set of GET requests to Docker. Access to Docker's socket is equivalent to root, so
+//! a daemon with fewer privileges than the runner gets only the responses.
 
 use disco_model::services::{docker::DockerQuery, runner::LinkAnswer};
 use disco_os::{frame, resident};

@@ -46,8 +46,8 @@ pub struct NodeLease {
 }
 
 impl NodeLease {
-    /// `folder`: the runner's folder. If the file is unreadable or was written before the last
-    /// reboot, the node has no lease.
+    /// Reads the node's lease from the runner's folder. If the file is unreadable or was written
+    /// before the last reboot, the node has no lease.
     pub(super) fn read(folder: &Path) -> Arc<NodeLease> {
         let path = folder.join("lease");
         let read = || {

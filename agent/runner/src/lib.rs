@@ -146,7 +146,8 @@ pub struct PreparedRunner {
 }
 
 impl PreparedRunner {
-    /// `None`: another runner already works with this folder.
+    /// Locks the runner's folder and creates its socket. Returns `None` if another runner already
+    /// uses the folder.
     ///
     /// # Errors
     /// The folder cannot be used, or the socket cannot be made.
@@ -222,6 +223,7 @@ impl PreparedRunner {
             former_output,
             children,
         } = self;
+
         if !children.is_empty() {
             let reap = move || {
                 for pid in children {
@@ -230,12 +232,14 @@ impl PreparedRunner {
             };
             drop(helpers::unblock(reap));
         }
+
         let (messages, received) = async_channel::unbounded();
         let losses = messages.clone();
         let report_lost = move |number, lost| {
             // If the supervisor is gone, the runner is ending, and the message does not matter.
             let _ = losses.try_send(Message::Lost(number, lost));
         };
+
         let (node, users, scope) = match starter {
             Starter::Daemon(node) => (Some(node), Users::Ours, None),
             Starter::ServiceManager { daemon, .. } => {
@@ -246,6 +250,7 @@ impl PreparedRunner {
             Users::Ours => syscall::effective_uid(),
             Users::OnePerService { daemon } => daemon.identity.uid,
         };
+
         let data_dir = logs.parent().unwrap_or(&logs).into();
         let (output, moving) = LogWriterHandle::new(logs, &users, scope, Box::new(report_lost));
         spawner.spawn(moving).detach();
@@ -253,6 +258,8 @@ impl PreparedRunner {
             Some(node) => Cgroups::find(node),
             None => output.scope().await.and_then(Cgroups::inside),
         };
+
+        // Clean up what an interrupted runner may have left behind.
         let layers: Arc<Path> = folder.join(layers::FOLDER).into();
         let damaged = layers.clone();
         if let Err(error) = helpers::unblock(move || layers::delete_damaged(&damaged)).await {
@@ -261,6 +268,7 @@ impl PreparedRunner {
         if let Err(error) = copies::process::resume_all(folder.clone()).await {
             log::error!("cannot resume the tasks that were paused for a backup: {error}");
         }
+
         let lease = lease::NodeLease::read(&folder);
         let switch = SharedSwitch::find(folder.clone());
         let tasks = TaskRecords::open(folder.clone(), node)?;
@@ -269,6 +277,7 @@ impl PreparedRunner {
         let _watchdog = spawner.spawn(syscall::Watchdog::keep_fed());
         let (guard, guarding) = GuardHandle::new(cgroups.as_ref());
         let _guarding = spawner.spawn(guarding);
+
         let context = RunnerContext {
             guard: guard.clone(),
             tasks,
@@ -287,6 +296,7 @@ impl PreparedRunner {
             messages.clone(),
         );
         supervisor.adopt().await;
+
         let _watching = if is_rootless() {
             spawner.spawn(network::switch::watch_relay(switch.clone()))
         } else {
@@ -294,12 +304,14 @@ impl PreparedRunner {
             spawner.spawn(network::switch::watch_firewall(switch.clone(), folder.clone()))
         };
         let _keeping = spawner.spawn(network::switch::watch_half_closed(switch.clone()));
+
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed.
         // Closing them also makes the old mover exit.
         drop(former_output);
         if let Some(asker) = asker {
             renewal::report_done(asker);
         }
+
         listener.set_nonblocking(true)?;
         let listener = Async::new_nonblocking(listener)?;
         let shared = Shared {
@@ -311,6 +323,7 @@ impl PreparedRunner {
             messages,
         };
         let mut accepting = pin!(accept(&listener, shared));
+
         loop {
             let never = async { match accepting.as_mut().await {} };
             match futures_lite::future::or(supervisor.run(&received), never).await {
@@ -515,6 +528,7 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
         Ok(Some(Request::Call { .. }) | None) => Ok(()),
         Err(error) => Err(error),
     };
+
     // A program of `disco exec` often ends before the runner has read all input that the daemon
     // sent for it. The kernel then resets the connection, which is not an error.
     if let Err(error) = served

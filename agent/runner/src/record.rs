@@ -157,8 +157,8 @@ impl StopRequest {
 }
 
 impl TaskFile {
-    /// A program of `disco run` does not, because its caller is gone, and a migration must not run
-    /// twice.
+    /// Returns whether the task starts again after a shutdown. A `disco run` task does not, because
+    /// its caller is gone, and a migration must not run twice.
     pub(crate) fn returns_after_shutdown(&self) -> bool {
         single_of(&self.order.service).is_none()
     }
@@ -226,7 +226,7 @@ impl TaskFile {
         Duration::from_millis(if self.order.spec.sleep_ms.is_some() { 10 } else { 100 })
     }
 
-    /// `service.number`.
+    /// Returns the task's id, in the form `service.number`.
     pub fn id(&self) -> String {
         id_of(&self.order)
     }
@@ -288,7 +288,7 @@ impl TaskRecords {
         process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
     }
 
-    /// `None` if the task has no record.
+    /// Reads a task's record. Returns `None` if there is no record.
     ///
     /// # Errors
     /// The record exists, but it cannot be read or decoded.

@@ -71,6 +71,7 @@ impl RunningTask {
             drains: false,
             is_urgent: false,
         };
+
         RunningTask {
             attachment: task.attachment(),
             joins: if task.stopping.is_none() {

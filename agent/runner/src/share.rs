@@ -1,5 +1,5 @@
-//! Counts the files of a node that has only a share of its disk. Most file systems have no quota
-//! for a folder.
+//! Measures the disk usage of a node that may use only a share of its disk. Most file systems have
+//! no quota for a folder.
 
 use super::message::Message;
 use async_channel::Sender;
@@ -14,7 +14,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// A pause is this many times as long as the count before it.
 const PAUSE_FACTOR: u32 = 50;
 
-/// `runner`: the runner's folder, which may be inside the daemon's.
+/// Periodically measures the node's disk usage, and reports whether it exceeds `max`. `runner` is
+/// the runner's folder, which may be inside the daemon's folder.
 pub(crate) async fn watch(
     runner: PathBuf,
     logs: PathBuf,

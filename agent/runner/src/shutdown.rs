@@ -1,5 +1,5 @@
-//! Tells the end that a shutdown brings to a task from the program's own, so that the task returns
-//! whatever its restart policy.
+//! Distinguishes a task that a machine shutdown has stopped from a task that has exited by itself.
+//! The former starts again regardless of its restart policy.
 //!
 //! With today's units, systemd stops the runner before the tasks, and the runner stops them as
 //! `disco stop` does. But an init system may also signal all processes at once, and a server then
@@ -92,8 +92,8 @@ pub(crate) fn settle_last_boot(tasks: &TaskRecords) {
     }
 }
 
-/// Those of the running tasks whose turn it is to stop: no other one comes `after` them. In a
-/// circle, it is the turn of all.
+/// Returns the tasks to stop next: those that no running task depends on. If a dependency cycle
+/// leaves no such task, returns all tasks.
 pub(crate) fn due(running: &[TaskFile]) -> Vec<&TaskFile> {
     let is_needed = |task: &TaskFile| {
         running

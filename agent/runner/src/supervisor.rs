@@ -299,6 +299,7 @@ impl Supervisor {
                 }
                 Message::Idle { .. } => {}
             }
+
             if self.is_shutting_down() {
                 self.stop_for_shutdown().await;
             }
@@ -419,6 +420,7 @@ impl Supervisor {
                     log::error!("cannot connect the network of task {}: {error}", task.id());
                 }
             }
+
             let output = self.reopen(&task);
             let is_child = task.process().is_child();
             let reserved = container::reserve(&task);
@@ -431,6 +433,7 @@ impl Supervisor {
                 &self.messages,
                 &self.spawner,
             );
+
             let is_dead = process.is_none();
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
@@ -443,6 +446,7 @@ impl Supervisor {
                 }
             }
         }
+
         self.when_idle();
     }
 
@@ -479,11 +483,13 @@ impl Supervisor {
             // runner has ended and a new one can start.
             return;
         }
+
         let share = daemon.node.share;
         let connection = daemon.connection;
         self.daemon = Some(daemon);
         self.set_share(share, connection);
         self.switch_guard();
+
         if self.shutdown.is_none() {
             let tasks = self.context.tasks.clone();
             let numbers = Vec::from_iter(known.iter().map(TaskFile::number));
@@ -492,6 +498,7 @@ impl Supervisor {
             })
             .await;
         }
+
         for task in known {
             let event = match self.running.get(&task.number()) {
                 Some(running) => running.up(true),
@@ -504,6 +511,7 @@ impl Supervisor {
             keeps_files: true,
             kinds_known: disco_model::command::KINDS_KNOWN,
         });
+
         for (number, running) in &self.running {
             running
                 .listening
@@ -625,6 +633,7 @@ impl Supervisor {
             self.tell(number, task.end());
             return true;
         }
+
         let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else {
             return true;
         };
@@ -634,6 +643,7 @@ impl Supervisor {
             self.tell(number, TaskEvent::NotStarted { why: why.into() });
             return true;
         }
+
         let taken: BTreeSet<u16> =
             self.running.values().flat_map(|running| running.ports.values().copied()).collect();
         let context = self.context.clone();
@@ -642,6 +652,7 @@ impl Supervisor {
         let secrets = request.secrets.clone();
         let started =
             helpers::unblock(move || start::start(&node, &context, &switch, request, &taken)).await;
+
         match started {
             Ok((StartedTask { task, process, output, reserved }, building)) => {
                 let output = self.output.attend(&task.order, output);
@@ -653,6 +664,7 @@ impl Supervisor {
                 if self.seated.contains(&number) {
                     running.let_run();
                 }
+
                 if is_over {
                     running.go_on_checking();
                     let up = running.up(false);
@@ -715,6 +727,7 @@ impl Supervisor {
         let workload = Box::new(Workload::of_task(&task, stop.clone()));
         // `adopt` comes before the first start.
         let is_adopted = self.starts == 0;
+
         let kill = stop.clone();
         let lapse = self.context.lease.enforce(&task, move |why| {
             drop(kill.try_send(StopRequest { failure: Some(why), ..StopRequest::KILL }))
@@ -724,6 +737,7 @@ impl Supervisor {
         if awaits_program(&task.order.service) {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
+
         // Tasks of older releases write to their logs directly, so the runner must keep these logs
         // short. But a runner that runs as root leaves these logs alone, because root must not
         // change files in a folder that another user controls.
@@ -747,6 +761,7 @@ impl Supervisor {
         };
         let messages = self.messages.clone();
         let is_service = !self.ends_idle;
+
         let watch = async move {
             if let Some(building) = building {
                 let built = building
@@ -759,6 +774,7 @@ impl Supervisor {
                     return;
                 }
             }
+
             watched.guard.started(workload, is_adopted);
             let shorten = async {
                 match direct {
@@ -779,6 +795,7 @@ impl Supervisor {
                 shorten.await;
                 std::future::pending().await
             };
+
             let (event, is_in_doubt) = watched.until_ended(process).or(shorten).or(look).await;
             if is_in_doubt {
                 async_io::Timer::after(shutdown::SIGNALS_APART).await;
@@ -794,6 +811,7 @@ impl Supervisor {
                 })
                 .await;
         };
+
         self.spawner.spawn(watch.or(lapse)).detach();
     }
 
@@ -825,8 +843,8 @@ impl Supervisor {
         self.reply(Reply::Task { number, event });
     }
 
-    /// If no daemon is connected, the reply can be dropped: the next daemon to connect gets the
-    /// state of every task.
+    /// Sends a reply to the daemon. If no daemon is connected, the reply can be dropped: the next
+    /// daemon to connect gets the state of every task.
     fn reply(&self, reply: Reply) {
         if let Some(daemon) = &self.daemon {
             let _ = daemon.replies.try_send(reply);

@@ -45,6 +45,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let folder = runner.join(VOLUMES);
     let provided = helpers::unblock(move || device::provide(&folder, device.as_deref())).await;
+
     // A folder of the node can only be backed up and filled from a backup. A deletion removes only
     // what the runner has kept about it. For other work, `path_of` refuses its name.
     let of_node = Some(name).filter(|name| {
@@ -57,6 +58,7 @@ pub(super) async fn serve(
             return frame::send(&mut &*stream, &VolumeAnswer::Refused(error.into())).await;
         }
     };
+
     let answer = match work {
         VolumeWork::Look => helpers::unblock(move || with_all_files(|| look(&path)))
             .await
@@ -106,10 +108,12 @@ pub(super) async fn serve(
             VolumeAnswer::Refused(format!("the process that fills volumes has failed ({status:?})"))
         }
     };
+
     frame::send(&mut &*stream, &answer).await
 }
 
-/// `folder`: the daemon's data dir.
+/// Performs an order for a mirrored volume, and sends the answer. `folder` is the daemon's data
+/// dir.
 ///
 /// # Errors
 /// The connection broke.

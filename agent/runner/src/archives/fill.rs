@@ -33,8 +33,8 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// `arguments` are the path of the new volume and, optionally, its size limit in bytes. The parent
-/// folder must exist.
+/// Runs the process that fills a new volume from an archive. `arguments` are the path of the new
+/// volume and, optionally, its size limit in bytes. The parent folder must exist.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(mut daemon), Some(path)) = (
@@ -58,6 +58,8 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
         .and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
     let path = &loop_volume::enter(volume, size)?;
     owners::enter_to_fill(volume, IdMap::Root)?;
+
+    // A child process unpacks the archive into a temporary folder.
     let new = beside(path, "new");
     folder::delete(&new)?;
     fs::create_dir(&new)?;
@@ -71,6 +73,8 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
         }
     };
     drop(sender);
+
+    // On success, the temporary folder becomes the volume.
     let message = receive::<Option<String>>(&mut messages);
     let status = syscall::wait_for(child);
     let filled = match message? {

@@ -174,6 +174,8 @@ impl<'a> LayerFolder<'a> {
             };
         };
         let parent = self.folder(before)?;
+
+        // In an image layer, whiteout entries hide files of the lower layers.
         if self.is_layer && *name == b".wh..wh..opq" {
             return (self.report)(FolderAction::Opaque(before.join(&b'/')));
         }
@@ -182,6 +184,7 @@ impl<'a> LayerFolder<'a> {
         {
             return self.hide(&parent, before, hidden);
         }
+
         // What the archive has already put at this path.
         let former = kind_at(&parent, name)?;
         let path = parts.join(&b'/');
@@ -199,6 +202,7 @@ impl<'a> LayerFolder<'a> {
                 self.last = None;
             }
         }
+
         match entry.kind {
             Kind::File => {
                 let flags = OFlags::WRONLY
@@ -353,8 +357,9 @@ pub(crate) fn open_inside(
     )
 }
 
-/// The archive of a layer must not set attributes that overlayfs interprets (`trusted.overlay.*`,
-/// `user.overlay.*`). Only Disco itself sets those attributes.
+/// Returns whether a layer may set this extended attribute. The archive of a layer must not set
+/// attributes that overlayfs interprets (`trusted.overlay.*`, `user.overlay.*`). Only Disco itself
+/// sets those attributes.
 fn is_allowed_in_layer(attribute: &[u8]) -> bool {
     attribute == CAPABILITIES
         || attribute.starts_with(b"user.") && !attribute.starts_with(b"user.overlay.")

@@ -75,8 +75,9 @@ enum Message {
     Full(#[n(0)] String),
 }
 
-/// `arguments`: the folder that holds all layers, the size of the archive, the digest of the
-/// unpacked layer, and the digests of the layers below it.
+/// Runs the process that unpacks one image layer. `arguments`: the folder that holds all layers,
+/// the size of the archive, the digest of the unpacked layer, and the digests of the layers below
+/// it.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else {
@@ -136,6 +137,8 @@ impl Layer {
     /// The layer could not be unpacked. The error is a message for the user.
     fn unpack(&self, from: &UnixStream) -> io::Result<Option<UnsyncedMarker>> {
         let Some(unfinished) = self.claim()? else { return Ok(None) };
+
+        // Fail early if this layer is already known not to fit into the free disk space.
         let too_little = NotEnoughSpace::of(&self.folder, &self.digest);
         let room = free_space::left(&unfinished.folder)?;
         if too_little.was(room) {
@@ -146,6 +149,7 @@ impl Layer {
             );
             return Err(io::Error::new(ErrorKind::StorageFull, why));
         }
+
         let (messages, sender) = io::pipe()?;
         let child = match syscall::fork()? {
             Fork::Parent { child } => child,
@@ -156,11 +160,13 @@ impl Layer {
         };
         drop(sender);
         syscall::give_back_memory();
+
         let unpacked = self.follow(&unfinished, messages, child).and_then(|()| {
             let unsynced = UnsyncedMarker::note(&self.folder, &self.digest)?;
             fs::rename(&unfinished.path, layers::path(&self.folder, &self.digest))?;
             Ok(Some(unsynced))
         });
+
         match &unpacked {
             Ok(_) => too_little.forget(),
             Err(error) => {
@@ -224,11 +230,13 @@ impl Layer {
                 Err(error) => break Err(error),
             }
         };
+
         // Close the pipe before waiting. If the loop above ended early, the child then gets a write
         // error and exits.
         drop(messages);
         let status = syscall::wait_for(child);
         marked?;
+
         match last {
             Some(Message::Filled(digest)) if digest == self.digest => Ok(()),
             Some(Message::Filled(digest)) => Err(io::Error::new(

@@ -74,7 +74,8 @@ impl Limits {
 }
 
 impl Cgroups {
-    /// `None`: there is no v2 hierarchy, or this process may not create groups inside its own.
+    /// Locates the cgroup for this node's tasks. Returns `None` if there is no v2 hierarchy, or if
+    /// this process may not create groups inside its own group.
     pub fn find(node: NodeId) -> Option<Cgroups> {
         let mut base = own()?;
         if base.ends_with(OWN_LEAF) {
@@ -119,7 +120,7 @@ impl Cgroups {
         &self.tasks
     }
 
-    /// What can be limited here.
+    /// Returns which resources these cgroups can limit.
     pub(crate) fn limits(&self) -> Limits {
         self.with_parent(|_| Ok(Limits::in_file(&self.base, "cgroup.subtree_control")))
             .unwrap_or_default()
@@ -424,7 +425,8 @@ pub(crate) struct OomCounts {
 }
 
 impl OomCounts {
-    /// All zero without a group, or without the memory controller.
+    /// Reads a cgroup's out-of-memory counters. All are zero without a group, or without the memory
+    /// controller.
     pub(crate) fn of(group: Option<&Path>) -> OomCounts {
         let Some(group) = group else { return OomCounts::default() };
         let own = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
@@ -437,7 +439,8 @@ impl OomCounts {
         }
     }
 
-    /// `None`: the kernel has killed nothing since then.
+    /// Returns which memory limit has caused a kill since `before`, or `None` if the kernel has
+    /// killed nothing.
     pub(crate) fn cause_since(self, before: OomCounts) -> Option<KillCause> {
         if self.kills <= before.kills {
             None

@@ -15,8 +15,8 @@ use std::{
 
 const UNIT: &str = "disco-tasks.scope";
 
-/// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service
-/// manager starts the runner.
+/// Tells the daemon in which cgroup the runner creates the node's group. `has_scope` is set if the
+/// service manager starts the runner.
 pub fn group_of_tasks(has_scope: bool) -> Option<PathBuf> {
     if has_scope {
         SystemdScope::find().map(|scope| scope.folder().to_owned())
@@ -48,8 +48,9 @@ impl SystemdScope {
         self.folder.is_dir()
     }
 
-    /// systemd makes the folder first, and cannot move a process into it once controllers are
-    /// enabled there. So nothing may use the scope before it has a process.
+    /// Returns whether the scope contains a process. systemd makes the folder first, and cannot
+    /// move a process into it once controllers are enabled there. So nothing may use the scope
+    /// before it has a process.
     pub(crate) fn is_populated(&self) -> bool {
         fs::read_to_string(self.folder.join("cgroup.events"))
             .is_ok_and(|events| events.lines().any(|line| line == "populated 1"))

@@ -43,18 +43,21 @@ const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION)
     .union(ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME);
 
-/// `descriptor`: the file descriptor number of the connection to the runner.
+/// Runs the helper process that builds or enters a container, as the runner commands. `descriptor`
+/// is the file descriptor number of the connection to the runner.
 pub fn main(descriptor: Option<OsString>) -> ExitCode {
     let number = descriptor.and_then(|number| number.to_str()?.parse().ok());
     let Some(control) = number.and_then(syscall::take_descriptor).map(UnixStream::from) else {
         eprintln!("error: only `discod runner` can use this command");
         return ExitCode::from(2);
     };
+
     // This process was executed through a file descriptor, so by default `ps` would show that
     // descriptor's number as the process name.
     let _ = set_name(c"disco-container");
     // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
+
     let is_root = matches!(&errand, ChildCommand::Build(plan) if !plan.root.is_rootless)
         || matches!(errand, ChildCommand::Enter { .. });
     if is_root && let Err(error) = apparmor::leave_profiles() {
@@ -63,6 +66,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
              {error}"
         );
     }
+
     let done = match errand {
         ChildCommand::Build(plan) => build(&plan, &control),
         ChildCommand::Enter { first, process } => {
@@ -76,6 +80,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         ChildCommand::Files(order) => files::inside::run(&order),
         ChildCommand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
+
     let Err(why) = done.map_err(String::from);
     // The runner waits only a few seconds for an error message. If it has stopped waiting, write to
     // the standard error, which goes to the task's log.
@@ -118,10 +123,12 @@ fn enter_as_user(first: u32) -> Result<(), RunnerError> {
         .map_err(cannot("enter the container"))
 }
 
+/// Builds the container from the inside, and then executes its program. Returns only on failure.
 fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, RunnerError> {
     // The cgroup namespace cannot be created earlier, because the current group of this process
     // becomes the root of the namespace.
     syscall::new_cgroup_namespace().map_err(cannot("separate its control group from the node"))?;
+
     if let Network::Own { address, address_6 } = plan.root.network {
         veth::configure(address.into(), address_6.map(Into::into))
             .map_err(cannot("set up its network"))?;
@@ -132,6 +139,7 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
     if plan.root.network == Network::Off {
         veth::configure_loopback().map_err(cannot("set up its network"))?;
     }
+
     let around = &plan.root.surroundings;
     for (name, value) in &around.sysctls {
         // The node's /proc shows the settings of this process's namespaces.
@@ -142,6 +150,7 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
             .and_then(|mut file| file.write_all(value.as_bytes()));
         written.map_err(cannot(format!("set {name} to `{value}`")))?;
     }
+
     let silence = around.stdin_open.then(silence).transpose().map_err(cannot("make its input"))?;
     root::build(&plan.root, &plan.process)?;
     if !around.tty {
@@ -150,6 +159,7 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
             .map_err(cannot("open /dev/null"))?;
         syscall::replace_stdio(input.as_fd(), 0).map_err(cannot("replace its input"))?;
     }
+
     let _ = (&*control).write_all(&[channel::BUILT]);
     // Wait for the byte with which the runner lets the program start. If the connection closes
     // instead, the runner died before the task had a record.
@@ -165,7 +175,8 @@ fn silence() -> io::Result<File> {
     File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()))
 }
 
-/// `first`: the id of the container's first process, as this process sees it.
+/// Enters a container's namespaces. `first` is the id of the container's first process, as this
+/// process sees it.
 fn enter(first: u32, namespaces: ThreadNameSpaceType) -> Result<(), RunnerError> {
     let pid =
         i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;

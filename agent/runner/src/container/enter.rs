@@ -62,6 +62,7 @@ pub(crate) fn start_beside(
     let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else {
         return Err("it is not a container".into());
     };
+
     let mut process = ContainerPlan::new(
         image,
         &task.order,
@@ -80,6 +81,7 @@ pub(crate) fn start_beside(
         false => order.command.clone(),
     };
     let process = Box::new(process.beside(&command, terminal, BESIDE));
+
     let first = task.process().hold().map_err(cannot("find it"))?.ok_or("it has ended")?;
     let is_rootless = effective_uid() != 0;
     let (program, control) = helper::program(0, terminal.is_some())?;
@@ -96,11 +98,13 @@ pub(crate) fn start_beside(
         };
         scope.spawn(fork).join().unwrap_or_else(|_| Err("cannot enter the container".into()))
     })?;
+
     let pid = child.pid;
     context::set_oom_score(pid, task.order.spec.oom_score_adj());
     let begun = child.release().map_err(|failure| cannot("enter the container")(failure.source));
     drop(program);
     begun?;
+
     // In its own namespace, the first process of a container has pid 1.
     let first = if container.host_pids || is_rootless { task.pid } else { 1 };
     let errand = match is_rootless {

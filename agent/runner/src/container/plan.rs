@@ -229,7 +229,7 @@ impl RootPlan {
         if self.keep_id.is_some() { IdMap::KeepId } else { IdMap::Root }
     }
 
-    /// Only the image and the mounts.
+    /// Plans a root file system with only the image and the mounts, and without network or devices.
     pub(super) fn of_files(
         image: &ImageConfig,
         order: &TaskOrder,
@@ -260,7 +260,8 @@ impl RootPlan {
 }
 
 impl ContainerPlan {
-    /// `host_name`: the name of the node's machine.
+    /// Plans a container's file system and process from its image and its service's declaration.
+    /// `host_name` is the name of the node's machine.
     ///
     /// # Errors
     /// The declaration or the image cannot be used. The error is a message for the user.
@@ -280,6 +281,7 @@ impl ContainerPlan {
             (None, Some(address)) => Network::Member(address),
             (None, None) => Network::Own { address: [0; 4], address_6: None },
         };
+
         let host_name = match &container.hostname {
             Some(name) => name.clone(),
             None if container.host_network => host_name.to_owned(),
@@ -292,6 +294,7 @@ impl ContainerPlan {
         if host_name.len() > HOST_NAME_BYTES_MAX {
             return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
         }
+
         let waits = awaits_program(&order.service);
         let mut surroundings = container.surroundings.as_deref().cloned().unwrap_or_default();
         // The program of `disco run` gets the user's own terminal.
@@ -300,9 +303,11 @@ impl ContainerPlan {
             check_sysctl(name, container.host_network)
                 .map_err(|why| format!("cannot set {name}: {why}"))?;
         }
+
         let mut limits = surroundings.limits.clone();
         let files = Some(container.files_max.unwrap_or(FILES_MAX));
         limits.entry("nofile".into()).or_insert(Ulimit { soft: files, hard: files });
+
         let process = ProcessPlan {
             waits,
             command: if waits {
@@ -327,6 +332,7 @@ impl ContainerPlan {
             nice: 0,
             init: container.init,
         };
+
         let root = RootPlan {
             tmpfs: container.tmpfs.iter().map(|path| inside(path)).collect::<Result<_, _>>()?,
             shm_bytes: container.shm_bytes.unwrap_or(SHM_BYTES),
@@ -408,9 +414,10 @@ pub(crate) fn single_command(
     command(image, &own, container)
 }
 
-/// Docker's rules: a declared command replaces the image's command and keeps its entrypoint. A
-/// declared entrypoint replaces both the image's entrypoint and the image's command. An empty
-/// declared entrypoint removes the image's entrypoint but keeps its command.
+/// Returns the container's command line. Docker's rules: a declared command replaces the image's
+/// command and keeps its entrypoint. A declared entrypoint replaces both the image's entrypoint and
+/// the image's command. An empty declared entrypoint removes the image's entrypoint but keeps its
+/// command.
 fn command(
     image: &ImageConfig,
     declared: &[String],
@@ -427,8 +434,8 @@ fn command(
     }
 }
 
-/// The declaration's variables replace those of the image. PORT and `DISCO_PORT_…` hold the
-/// declared ports, which are the ports inside the container.
+/// Builds a container's environment. The declaration's variables override the image's variables.
+/// PORT and `DISCO_PORT_…` hold the declared ports, which are the ports inside the container.
 fn environment(
     image: &ImageConfig,
     order: &TaskOrder,
@@ -445,12 +452,14 @@ fn environment(
     if around.is_some_and(|around| around.tty) {
         set("TERM", "xterm");
     }
+
     let unset = around.and_then(|around| around.unset_env.as_deref()).unwrap_or_default();
     for (name, value) in image.env.iter().filter_map(|variable| variable.split_once('=')) {
         if !unset.iter().any(|other| other == name) {
             set(name, value);
         }
     }
+
     for port in &order.spec.ports {
         set(&format!("DISCO_PORT_{}", port.port), &port.port.to_string());
     }
@@ -462,6 +471,7 @@ fn environment(
             set(&name, &value);
         }
     }
+
     for (name, value) in &order.spec.env {
         set(name, value);
     }
@@ -473,6 +483,7 @@ fn environment(
     for (name, value) in marks(node, order) {
         set(name, &value);
     }
+
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 

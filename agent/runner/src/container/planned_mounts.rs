@@ -185,6 +185,7 @@ pub(super) fn share_resolver(
     Ok(())
 }
 
+/// Plans one declared mount: its source, and the content that it starts with.
 fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
     let volume = |full: &str, number| {
         names_of(full, number).map(|(project, name)| MountOrigin::Volume { project, name })
@@ -198,6 +199,7 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
             .map(|(_, number)| *number)
     };
     let own = |full: &str| volume(full, number(full));
+
     let (source, content) = match &mount.source {
         MountSource::Volume(full) if mount.filling == Some(MountContent::Nothing) => {
             (own(full)?, VolumeContent::Nothing)
@@ -236,10 +238,12 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
             }
         }
     };
+
     let merges = order.merges.iter().filter(|merge| mount.source.volume() == Some(&merge.into));
     let merges = merges
         .map(|merge| Ok((volume(&merge.from, Some(merge.from_number))?, below(&merge.below)?)))
         .collect::<Result<_, String>>()?;
+
     Ok(PlannedMount {
         source,
         path: inside(&mount.path)?,

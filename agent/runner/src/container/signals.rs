@@ -37,7 +37,7 @@ pub(crate) fn to_end(task: &TaskFile, asked: i32) -> i32 {
     image.and_then(|signal| i32::try_from(signal).ok()).unwrap_or(asked)
 }
 
-/// `SIGQUIT`, `QUIT` or `3`.
+/// Parses a signal, written like `SIGQUIT`, `QUIT` or `3`.
 fn parse(text: &str) -> Option<u32> {
     let name = text.strip_prefix("SIG").unwrap_or(text);
     let named = NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);

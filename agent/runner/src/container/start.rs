@@ -112,6 +112,7 @@ impl PendingContainer {
             }
             failed => failed,
         };
+
         match runs {
             Ok(()) => {
                 self.child.0 = None;
@@ -149,6 +150,7 @@ impl PendingContainer {
                 storage::check_present(path.to_owned(), path.into(), Some(*had_much)).await?;
             }
         }
+
         let folder = self.context.tasks.folder(self.task.number());
         if let Some(folders) = HostFolders::of(&self.task, &folder)
             && let Some(path) = helpers::unblock(move || folders.replaced()).await
@@ -161,6 +163,7 @@ impl PendingContainer {
             .into());
         }
         Box::pin(storage::neighbours::check(runner_of(&folder), self.cluster, &self.task)).await?;
+
         for (name, number, path) in std::mem::take(&mut self.volumes) {
             let has_disk = self.task.order.disks.contains(&number);
             if has_disk {
@@ -169,6 +172,7 @@ impl PendingContainer {
                     .await
                     .map_err(cannot(format!("use the volume {name}")))?;
             }
+
             let mirrored = path.clone();
             let is_mirrored =
                 helpers::unblock(move || storage::paths::is_mirrored(&mirrored)).await;
@@ -176,6 +180,7 @@ impl PendingContainer {
                 let prepared = storage::mirrored::prepare(path.clone()).await;
                 prepared.map_err(cannot(format!("use the volume {name}")))?;
             }
+
             if self.task.order.filled.contains(&number) {
                 storage::check_present(
                     name.clone(),
@@ -184,6 +189,7 @@ impl PendingContainer {
                 )
                 .await?;
             }
+
             if has_disk || is_mirrored {
                 continue;
             }
@@ -196,6 +202,7 @@ impl PendingContainer {
                 .await
                 .map_err(cannot(what))?;
         }
+
         let control = self.control.try_clone().map_err(cannot("tell it what to build"))?;
         helpers::unblock(move || tell(&control, &errand)).await
     }
@@ -458,6 +465,7 @@ fn begin(
             .map_err(cannot("enter the network that it shares"))??,
         None => stage.fork(&program)?,
     };
+
     let builder = Builder(Some(child.pid));
     let pid = child.pid;
     child.release().map_err(|failure| {
@@ -466,6 +474,7 @@ fn begin(
     // `program` holds our copy of the child's end of the connection. Close that copy, or we would
     // never notice when the child closes its end.
     drop(program);
+
     let link = match &mut plan.root.network {
         Network::Node | Network::Off | Network::Member(_) | Network::Spare(_) => None,
         Network::Own { address, address_6 } => {

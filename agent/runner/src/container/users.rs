@@ -52,6 +52,7 @@ impl ProcessUser {
     }
 }
 
+/// Looks up a user and its groups in the contents of the image's /etc/passwd and /etc/group.
 /// `wanted` is `user` or `user:group`, where each part is a name or a numeric id; empty means root.
 /// A numeric id does not need an entry in the files.
 ///
@@ -61,6 +62,7 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUse
     let (user, named_group) =
         wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };
+
     // name:password:uid:gid:comment:home:shell (passwd(5))
     let users = passwd
         .lines()
@@ -78,6 +80,7 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUse
         None => user.parse().ok(),
     };
     let uid = uid.ok_or_else(|| missing("user", user, "/etc/passwd"))?;
+
     // name:password:gid:members (group(5))
     let groups: Vec<Vec<&str>> = group
         .lines()
@@ -90,6 +93,7 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUse
         .filter(|home| !home.is_empty())
         .unwrap_or("/")
         .to_owned();
+
     if let Some(name) = named_group.filter(|name| !name.is_empty()) {
         let number = groups
             .iter()
@@ -98,6 +102,8 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUse
         let gid = number.parse().map_err(|_| missing("group", name, "/etc/group"))?;
         return Ok(ProcessUser { uid, gid, groups: vec![gid], home });
     }
+
+    // No group was named, so use the user's primary group and every group that lists the user.
     let gid = known.as_ref().and_then(|fields| fields[3].parse().ok()).unwrap_or(0);
     let mut belongs = vec![gid];
     if let Some(name) = known.as_ref().map(|fields| fields[0]) {

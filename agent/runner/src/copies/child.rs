@@ -44,9 +44,9 @@ use std::{
 /// busy.
 const NICE: i32 = 5;
 
-/// `arguments` are the path of the volume, the path of a control group for this process to enter
-/// (or an empty one), and those of a `NodeFolder` if one is to be backed up. Then only the lock and
-/// the spool are beside the first path.
+/// Runs the child process that backs up or restores a volume. `arguments` are the volume's path,
+/// the path of a cgroup to enter (or an empty string), and optionally the arguments of a
+/// `NodeFolder`. With a `NodeFolder`, the first path only locates the lock and the spool.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(files), Some(runner), Some(path)) = (
@@ -56,16 +56,19 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     ) else {
         return ExitCode::FAILURE;
     };
+
     if let Some(group) = arguments.next().filter(|group| !group.is_empty()) {
         enter_group(Path::new(&group));
     }
     if let Err(error) = syscall::lower_priority(NICE) {
         log::warn!("cannot lower the priority of this process: {error}");
     }
+
     let mut stream = UnixStream::from(files);
     let mut runner = UnixStream::from(runner);
     let Ok(Some(order)) = receive::<ChildOrder>(&mut stream) else { return ExitCode::FAILURE };
     let mut files = RemoteRepository::new(stream, order.reports_progress);
+
     let outcome =
         carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
     let outcome = outcome.map_err(String::from).unwrap_or_else(|why| match files.is_full {
@@ -76,6 +79,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         true => CopyOutcome::Full(why),
         false => CopyOutcome::Failed(why),
     });
+
     // Release the lock first: sending the last message may block until earlier data has been read.
     files.lock = None;
     if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() {
@@ -100,6 +104,7 @@ fn carry_out(
             .map_err(|_| "the secret of the repository has a wrong length")?,
     );
     let around = path.parent().ok_or("the volume has no folder")?;
+
     // Only one process at a time may work on a volume.
     let lock = File::create(beside(path, COPY_LOCK)).map_err(cannot("lock the volume"))?;
     match lock.try_lock() {
@@ -111,6 +116,8 @@ fn carry_out(
     if order.fill_from.is_none() {
         owners::enter_to_read(path).map_err(cannot("get access to the files of containers"))?;
     }
+
+    // A restore returns here. For a backup, find the folder to read.
     let mut only = None;
     let (path, hidden) = &match (&order.fill_from, of_node) {
         (Some(snapshot), Some(folder)) => {
@@ -133,6 +140,7 @@ fn carry_out(
         )
         .into());
     }
+
     let room = File::open(around).and_then(free_space::left).map_err(cannot("look at the disk"))?;
     let measure = || match &only {
         Some(name) => {
@@ -151,6 +159,7 @@ fn carry_out(
     {
         files.will_back_up(&data);
     }
+
     let began = Instant::now();
     let mut paused_at = None;
     let mut pause = |on: bool| {
@@ -163,6 +172,7 @@ fn carry_out(
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
+
     let options = CopyOptions {
         spool: around.to_owned(),
         spool_bytes_max: (room / 4).min(COPY_SPOOL_BYTES_MAX),
@@ -180,6 +190,8 @@ fn carry_out(
     disco_copies::create(files, &secret).map_err(|error| files.failed(&error))?;
     let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause)
         .map_err(|error| files.failed(&error))?;
+
+    // Verify the backup by reading from it.
     let share = order.share.map(|(first, count)| CheckSample {
         first,
         count,
@@ -203,6 +215,7 @@ fn carry_out(
             return Err(format!("the backup cannot be read back: {}", files.failed(&error)).into());
         }
     };
+
     let paused_ms = copied.paused.as_millis() as u64;
     let since = paused_at.unwrap_or_default().as_millis() as u64;
     Ok(CopyOutcome::Copied(CopyRecord {

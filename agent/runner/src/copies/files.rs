@@ -1,5 +1,5 @@
-//! How the copying process reaches a repository: it sends each request over a socket, and the
-//! leader passes it on to the keeper.
+//! Gives the backup process access to a repository. Each request goes over a socket, and the leader
+//! forwards it to the node or bucket that stores the repository (the keeper).
 
 use super::message::{FileAnswer, FileRequest, FromChild, PIECE_BYTES, PROGRESS_EVERY};
 use crate::{copies::process::memory_bytes_max, storage::is_awaited};

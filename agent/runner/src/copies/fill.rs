@@ -41,7 +41,8 @@ const LOST_NAMES_MAX: usize = 8;
 /// The work folder of a bind mount. It is inside, because the bind mount may be a disk of its own.
 const WORK_INSIDE: &str = ".disco-restore";
 
-/// The caller holds the volume's lock.
+/// Restores a snapshot into the volume at `path`, or updates its standby. The caller must hold the
+/// volume's lock.
 pub(super) fn fill(
     order: &ChildOrder,
     snapshot: &str,
@@ -56,6 +57,7 @@ pub(super) fn fill(
     let path = &loop_volume::enter(path, None)?;
     let work =
         Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
+
     match (path.exists(), order.is_standby) {
         (true, true) => {
             return Err("the standby has become a volume, which no backup may change".into());
@@ -75,6 +77,7 @@ pub(super) fn fill(
             fs::rename(work.volume(), path).map_err(unwritten)?;
         }
     }
+
     sync_folder_of(path).and_then(|()| work.delete()).map_err(unwritten)?;
     lost.map_or(Ok(CopyOutcome::Filled), |lost| {
         salvaged(&lost)
@@ -82,7 +85,8 @@ pub(super) fn fill(
     })
 }
 
-/// Fills a folder of the node, if that has no data. `path` stands for it among the volumes.
+/// Restores a snapshot into a bind-mounted folder of the node, provided that the folder has no
+/// data. `path` represents that folder among the volumes.
 pub(super) fn fill_bind_mount(
     target: &NodeFolder,
     snapshot: &str,
@@ -95,6 +99,7 @@ pub(super) fn fill_bind_mount(
     if finished.exists() {
         return Ok(CopyOutcome::Filled);
     }
+
     let shown = target.path.display();
     if is_rootless() {
         let id = whole_id(files, snapshot)?;
@@ -105,6 +110,7 @@ pub(super) fn fill_bind_mount(
         };
         owners::enter_to_fill(path, map).map_err(unwritten)?;
     }
+
     let id = whole_id(files, snapshot)?;
     // The fill itself reports a damaged snapshot.
     let tags = disco_copies::snapshot_tags(files, secret, &id).unwrap_or_default();
@@ -112,6 +118,8 @@ pub(super) fn fill_bind_mount(
         fill_file(target, &id, files, secret)?;
         return fs::write(finished, []).map(|()| CopyOutcome::Filled).map_err(unwritten);
     }
+
+    // Restore into a work folder inside the target, and move the files up when all have arrived.
     fs::create_dir_all(&target.path).map_err(cannot(format!("make the folder {shown}")))?;
     let (top, _) = target.enter()?;
     let work = Work::inside(&top, WORK_INSIDE, &target.path)?;
@@ -129,6 +137,7 @@ pub(super) fn fill_bind_mount(
         work.catch_up(files, secret, snapshot)?;
         fs::rename(work.volume(), &complete).map_err(unwritten)?;
     }
+
     move_content(&complete, &top)
         .and_then(|()| fs::write(finished, []))
         .and_then(|()| work.delete())
@@ -182,7 +191,7 @@ fn move_content(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to)?.sync_all()
 }
 
-/// The map under which the owners in a snapshot are right.
+/// Returns the id map that restores a snapshot's files with the correct owners.
 fn ids_in(
     files: &mut RemoteRepository,
     secret: &RepositorySecret,
@@ -209,7 +218,8 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
-    /// In a folder of the node, which people know as `shown`.
+    /// Places the work folder inside `top`, a folder of the node. `shown` is that folder's path in
+    /// error messages.
     fn inside(top: &Path, name: &str, shown: &Path) -> Result<Work<'static>, RunnerError> {
         let folder = top.join(name);
         // Someone who may write to the folder could have prepared a link that leads elsewhere.
@@ -255,11 +265,13 @@ impl Work<'_> {
             self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(unwritten)?;
         let data = mounted.as_ref().map_or_else(|| self.volume(), loop_volume::DetachedMount::data);
         let notes = self.notes();
+
         let on_node = File::open(&self.folder).and_then(free_space::left).map_err(unwritten)?;
         let (_, inside) = free_space::size(data.parent().unwrap_or(&data)).map_err(unwritten)?;
         let unfinished =
             UnfinishedRestore { data: &data, notes: &notes, room: on_node.min(inside) };
         let list = self.lost.map(File::create).transpose().map_err(unwritten)?;
+
         // A move must go through all files, to count those without an owner.
         if self.is_move {
             folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(unwritten)?;
@@ -267,6 +279,7 @@ impl Work<'_> {
         if unfinished.snapshot().is_some_and(|id| id.starts_with(snapshot)) {
             return Ok(());
         }
+
         let source = (&*whole_id(files, snapshot)?, FOLDER);
         files.begin(CopyStage::Writing);
         let restored = match list.as_ref() {
@@ -279,6 +292,7 @@ impl Work<'_> {
             ),
             None => unfinished.catch_up(files, secret, source, None),
         };
+
         match restored {
             Ok(restored) if self.is_move && restored.without_owner > 0 => Err(format!(
                 "the new node cannot set the owners or extended attributes of {} files",
@@ -303,7 +317,8 @@ impl Work<'_> {
     }
 }
 
-/// `size`: set if the volume's size is the limit, and not the node's disk.
+/// Builds the error message for data that does not fit. `size` is set if the limit is the volume's
+/// size rather than the node's disk.
 fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
     let place = size.map_or_else(
         || "on the node's disk".into(),

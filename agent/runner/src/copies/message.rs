@@ -102,6 +102,7 @@ impl ChildOrder {
             how,
             ..
         } = order.clone();
+
         ChildOrder {
             name,
             secret,

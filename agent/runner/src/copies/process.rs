@@ -62,17 +62,20 @@ pub(crate) async fn copy(
     let (ours, theirs) = UnixStream::pair()?;
     let ours = Async::new(ours)?;
     let note = runner.join(format!("{volume}.{PAUSED}"));
+
     let mut folders = Vec::from_iter(of_node.map(OsString::from));
     if of_node.is_some() {
         let (answer, own) = async_channel::bounded(1);
         let _ = messages.send(Message::OwnFolders(answer)).await;
         folders.extend(own.recv().await.map_err(io::Error::other)?.into_iter().map(OsString::from));
     }
+
     let group = make_group(messages).await;
     let arguments = [path, group.as_ref().map(|(_, leaf)| leaf.into()).unwrap_or_default()]
         .into_iter()
         .chain(folders);
     let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
+
     // Whether this child has paused the services. The note alone does not show that, because the
     // note may belong to another child that holds the volume's lock.
     let mut has_paused = false;
@@ -88,6 +91,7 @@ pub(crate) async fn copy(
         std::future::pending().await
     };
     let ended = work.or(attend).await;
+
     // The child may have ended while the services were paused.
     if has_paused {
         hold(messages, volume, false).await;
@@ -136,12 +140,15 @@ async fn attend(
             child.write_all(&[NO]).await?;
             continue;
         }
+
         let mut pause_ms = [0; 8];
         child.read_exact(&mut pause_ms).await?;
         fs::write(note, [])?;
         *has_paused = true;
         let paused = hold(messages, volume, true).await;
         child.write_all(&[if paused { YES } else { NO }]).await?;
+
+        // Resume the services when the child asks for it, or when the pause reaches its time limit.
         let late = async {
             async_io::Timer::after(Duration::from_millis(
                 u64::from_le_bytes(pause_ms).min(COPY_PAUSE_MS_MAX),

@@ -77,8 +77,8 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// `None`: neither the service nor the image has a check, and the task need not wait for a
-    /// port.
+    /// Prepares a task's health checks and `post_start` hooks. Returns `None` if the task has
+    /// neither, and need not wait for a port.
     pub(crate) fn of(
         task: &TaskFile,
         secrets: Option<TaskSecrets>,
@@ -97,6 +97,7 @@ impl Checks {
             health.as_ref().is_some_and(|plan| matches!(plan.check, HealthCheck::Command(_)))
                 || !hooks.is_empty();
         let needs_none = !runs_program || spec.secrets().next().is_none();
+
         let plan = health
             .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
             .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))
@@ -104,6 +105,7 @@ impl Checks {
                 (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default())))
             })?;
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
+
         let messages = messages.clone();
         let spawner = spawner.clone();
         let pid = task.has_own_network().then_some(task.pid);
@@ -191,6 +193,7 @@ async fn keep_checking(
     let mut pause = first_pause;
     let mut fails = !passed;
     let mut log = FailureLog::default();
+
     while !(ends && passed) {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();
@@ -213,6 +216,8 @@ async fn keep_checking(
             }
             (passed, fails) = (passed || works, !works);
         }
+
+        // Until the first success, the pause starts short and grows with each check.
         pause = if passed {
             every
         } else {

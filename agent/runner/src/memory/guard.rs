@@ -1,4 +1,4 @@
-//! The guard's loop: it measures, asks `victim`, and carries the answer out.
+//! The memory guard's loop: measures memory usage, asks `victim` what to stop, and stops it.
 //!
 //! It runs beside the supervisor, which may be waiting for a disk just when memory runs out. On an
 //! idle node only the daemon's question wakes it.

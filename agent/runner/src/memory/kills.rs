@@ -18,7 +18,8 @@ impl Kills {
         self.recent.clone()
     }
 
-    /// `workers`: 0 if all of the workload ends.
+    /// Records an out-of-memory kill. `workers` is the number of killed worker processes, or 0 if
+    /// the whole workload is killed.
     pub(super) fn add(&mut self, workload: &Workload, cause: KillCause, workers: u32) {
         if self.recent.len() == KILLS_MAX {
             self.recent.remove(0);

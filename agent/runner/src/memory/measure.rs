@@ -11,7 +11,8 @@ use std::{
 
 const PROCESSES_MAX: usize = 4096;
 
-/// Empty for a process or a group that has just gone.
+/// Reads a file of a process or cgroup. Returns an empty string on failure, because either may have
+/// just disappeared.
 fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }

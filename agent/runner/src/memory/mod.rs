@@ -28,7 +28,7 @@ enum Notice {
 pub(crate) struct GuardHandle(Sender<Notice>);
 
 impl GuardHandle {
-    /// Also returns the future that does the guard's work.
+    /// Returns a handle to a new memory guard, and the future that runs the guard.
     pub(crate) fn new(
         cgroups: Option<&Cgroups>,
     ) -> (GuardHandle, impl Future<Output = ()> + use<>) {
@@ -37,7 +37,7 @@ impl GuardHandle {
         (GuardHandle(notices), guard.run(received))
     }
 
-    /// The guard is off until a daemon brings the setting.
+    /// Turns the memory guard on or off. The guard is off until a daemon sends the setting.
     pub(crate) fn switch(&self, is_on: bool) {
         self.send(Notice::Switch(is_on));
     }
@@ -48,12 +48,14 @@ impl GuardHandle {
         self.report().await;
     }
 
-    /// `is_adopted`: an earlier runner has started it.
+    /// Tells the guard to watch a workload. `is_adopted` means that an earlier runner started the
+    /// workload.
     pub(crate) fn started(&self, workload: Box<Workload>, is_adopted: bool) {
         self.send(Notice::Started { workload, is_adopted });
     }
 
-    /// `counts`: the last ones of its group. `is_killed`: the kernel has killed its first process.
+    /// Tells the guard that a workload has exited. `counts` are its cgroup's final counters.
+    /// `is_killed` means that the kernel killed its first process.
     pub(crate) fn ended(&self, pid: u32, counts: OomCounts, is_killed: bool) {
         self.send(Notice::Ended { pid, counts, is_killed });
     }

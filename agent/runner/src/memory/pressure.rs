@@ -47,8 +47,8 @@ impl Sample {
         reserve(self.memory.total)
     }
 
-    /// Free swap helps only as far as something can go there. `pinned`: the memory of the tasks that
-    /// may not swap.
+    /// Caps the free swap at the amount of memory that can still be swapped out. `pinned` is the
+    /// memory of the tasks that may not swap.
     pub(super) fn with_usable_swap(mut self, pinned: u64) -> Sample {
         let swapped = self.memory.swap_total.saturating_sub(self.memory.swap_free);
         let movable = self.anonymous.saturating_sub(swapped + pinned);
@@ -61,7 +61,8 @@ impl Sample {
         self.memory.available + self.memory.swap_free
     }
 
-    /// Code that is in use counts as available, so a stall can begin well above the reserve.
+    /// Returns whether less than twice the reserve is available. Code that is in use counts as
+    /// available, so a stall can begin well above the reserve.
     pub(super) fn is_tight(&self) -> bool {
         self.memory.total > 0 && self.memory.available < 2 * self.reserve()
     }
@@ -77,19 +78,20 @@ impl Sample {
         self.left() >= 2 * self.reserve()
     }
 
-    /// The kernel is about to kill a process.
+    /// Returns whether memory is so low that the kernel is about to kill a process.
     pub(super) fn is_exhausted(&self) -> bool {
         self.headroom() < self.reserve() / 3
     }
 
-    /// There is no time for the rest of a grace.
+    /// Returns whether memory is too low to wait for the rest of a grace period.
     pub(super) fn is_at_end(&self) -> bool {
         self.headroom() < self.reserve() / 5
     }
 
-    /// What programs can take before the kernel kills one. `available` is too rough for this: it
-    /// omits up to half of the page cache, and has slab that never goes. But only it knows of
-    /// other caches and of the zones' reserves, so it sets the bounds.
+    /// Estimates how much memory programs can allocate before the kernel kills a process.
+    /// `available` is too rough for this: it omits up to half of the page cache, and includes slab
+    /// memory that is never freed. It still bounds the estimate, because no other figure covers the
+    /// other caches and the zones' reserves.
     fn headroom(&self) -> u64 {
         let least = self.memory.available.saturating_sub(self.reserve() / 2);
         let most = 2 * self.memory.available + self.reserve() / 4;
@@ -112,8 +114,9 @@ impl Sample {
         }
     }
 
-    /// A backup or a pull also waits for the disk, but not in page faults. A program's first start
-    /// has faults, but no refaults.
+    /// Returns whether the machine has been thrashing since `before`. This requires both major page
+    /// faults and refaults: a backup or an image pull waits for the disk without page faults, and a
+    /// program's first start causes no refaults.
     fn has_stalled_since(&self, before: &Sample) -> bool {
         let per_second =
             |now: u64, then: u64| now.saturating_sub(then) * 1000 / (self.at_ms - before.at_ms);
@@ -156,7 +159,7 @@ impl Stall {
         }
     }
 
-    /// 0 if the machine does not stall at present.
+    /// Returns the length of the current stall, or 0 if the machine is not stalling.
     pub(super) fn length_ms(&self) -> u64 {
         if self.is_on { self.level_ms } else { 0 }
     }

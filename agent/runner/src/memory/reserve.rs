@@ -62,7 +62,8 @@ impl Ceiling {
     }
 }
 
-/// A ceiling that nobody adjusts would slow the tasks down for good.
+/// Removes the group's `memory.high` limit, which would throttle the tasks forever once nothing
+/// adjusts it.
 pub(super) fn lift_ceiling(group: &Path) {
     let _ = fs::write(group.join("memory.high"), "max");
 }

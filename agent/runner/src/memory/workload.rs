@@ -1,5 +1,6 @@
-//! What the guard measures and may end as a whole: a task, or a program that runs beside one.
-//! A program of `disco exec` that takes all memory must not cost its task's life.
+//! A workload is the unit that the memory guard measures and may kill: a task, or a program that
+//! runs beside a task. They are separate so that a `disco exec` program that exhausts memory does
+//! not get its task killed.
 
 use super::{
     measure,
@@ -147,7 +148,8 @@ impl Workload {
         });
     }
 
-    /// Unlike an ordinary stop, this does not wait for a disk.
+    /// Kills all of the workload's processes. Unlike an ordinary stop, this does not wait for a
+    /// disk.
     pub(super) fn kill(&self) {
         if self.group.as_deref().is_none_or(|group| groups::kill(group).is_err()) {
             self.processes().into_iter().for_each(kill_process);

@@ -172,8 +172,8 @@ impl Resource {
         ask("disconnect", request.nest(DISCONNECT_PARAMETERS, forced()))
     }
 
-    /// By force, because DRBD cannot know that the other node does not write. This would also
-    /// promote a half-synced disk.
+    /// Makes this node the DRBD primary. The promotion is forced, because DRBD cannot know that the
+    /// other node has stopped writing. Force would also promote a partly synced disk.
     pub(super) fn promote(&self) -> io::Result<()> {
         ask("become primary", head(PRIMARY, self.minor).nest(ROLE_PARAMETERS, forced()))
     }
@@ -198,7 +198,7 @@ pub(super) fn down(name: &str) -> io::Result<()> {
     ask("end", head(DOWN, NO_MINOR).nest(CONTEXT, named(name)))
 }
 
-/// `state`: a `union drbd_state`.
+/// Decodes the kernel's `union drbd_state`.
 fn status_of(state: u32) -> MirrorStatus {
     const UP_TO_DATE: u32 = 8;
     MirrorStatus {

@@ -49,7 +49,7 @@ impl Note {
         Ok(Note { file, turn, pairing, steps, resync_from })
     }
 
-    /// In place, so that a full disk does not prevent it.
+    /// Saves the note by overwriting its file in place, which also works on a full disk.
     pub(super) fn write(&self) -> io::Result<()> {
         let words =
             [self.turn, self.pairing, self.steps, self.resync_from.unwrap_or(0), self.steps]
@@ -100,7 +100,8 @@ pub(super) fn reset_metadata(volume: &Path, bytes: u64) -> io::Result<()> {
     sync_folder_of(volume)
 }
 
-/// The kernel refuses metadata whose activity log `drbdmeta` has not replayed. Ours has none.
+/// Marks the activity log in DRBD's metadata as clean. The kernel refuses metadata whose activity
+/// log `drbdmeta` has not replayed, but Disco uses no activity log.
 pub(super) fn clean_metadata(volume: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(beside(volume, MIRROR))?;
     let fields = [flags(&file)? | ACTIVITY_LOG_CLEAN, MAGIC];

@@ -101,7 +101,8 @@ pub(crate) fn carry_out(
     Ok(MirrorAnswer { status, failure: done.err().map(|error| error.to_string()), checksums })
 }
 
-/// Several nodes may share a kernel.
+/// Returns the prefix of this node's DRBD resource names. The prefix differs for each runner,
+/// because several nodes may share a kernel.
 fn prefix_of(runner: &Path) -> String {
     format!("disco-{:x}-", codec::fingerprint(runner.as_os_str().as_bytes()))
 }
@@ -138,8 +139,9 @@ impl Work<'_> {
         Ok(codec::fingerprint_of(&(process::boot()?, self.note.steps)))
     }
 
-    /// DRBD ends a resync without a flush, and a file system may forget new blocks until its next
-    /// journal commit. So a mirror reports `Connected` only after this.
+    /// Flushes the data of a finished resync to disk. DRBD ends a resync without a flush, and a
+    /// file system may forget new blocks until its next journal commit. So a mirror reports
+    /// `Connected` only after this.
     fn flush_resync(&mut self) -> io::Result<()> {
         if self.note.resync_from.is_none() {
             return Ok(());
@@ -177,6 +179,7 @@ impl Work<'_> {
             // The answer has the status for a new order.
             return Ok(());
         }
+
         if acts || order.turn > self.note.turn {
             self.note.turn = self.note.turn.max(order.turn);
             self.note.steps += u64::from(acts);
@@ -184,6 +187,7 @@ impl Work<'_> {
             let stops = matches!(order.step, Look | Disconnect | Detach);
             self.note.write().or_else(|error| if stops { Ok(()) } else { Err(error) })?;
         }
+
         let resource = self.resource()?;
         let path = &self.path;
         match order.step {
@@ -304,7 +308,8 @@ fn forget(path: &Path) -> io::Result<()> {
     paths::remove(&beside(path, MIRROR)).and_then(|()| process::sync_folder_of(path))
 }
 
-/// A backup may keep the volume mounted for hours: see `is_awaited`.
+/// Asks a running backup of the volume to stop, because it may keep the volume mounted for hours.
+/// See `is_awaited`.
 fn stop_copy(path: &Path) -> io::Result<()> {
     match try_lock(&beside(path, COPY_LOCK))? {
         (lock, false) => lock.set_len(1),

@@ -42,7 +42,8 @@ const ACCEPTED: Duration = Duration::from_secs(3);
 
 type Answered = (LinkAnswer, Option<OwnedFd>);
 
-/// `daemon`: the user id of the daemon.
+/// Handles one `LinkRequest`, and sends the answer followed by any sockets. `daemon` is the
+/// daemon's user id.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
     request: LinkRequest,
@@ -108,12 +109,14 @@ pub(crate) async fn serve(
             .map(|rows| (LinkAnswer::Traffic(rows), None)),
         LinkRequest::Connect { task, port } => connect(task, port, messages).await,
     };
+
     let (answer, socket) =
         answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
     frame::send(&mut &*stream, &answer).await?;
     for socket in socket.into_iter().chain(listeners) {
         descriptor::send(stream, socket).await?;
     }
+
     if let Some(task) = opens
         && !matches!(answer, LinkAnswer::Refused(_))
     {
@@ -185,8 +188,9 @@ async fn begin(
     helpers::unblock(start).await.map(|()| (LinkAnswer::Done, None))
 }
 
-/// The daemon gains no rights by this: it has started the processes of these two users, and may run
-/// programs in its tasks anyway.
+/// Opens a process of the daemon's user or the ingress's user for inspection. The daemon gains no
+/// rights by this: it has started the processes of these two users, and may run programs in its
+/// tasks anyway.
 fn inspect(pid: u32, daemon: u32) -> io::Result<InspectedProcess> {
     InspectedProcess::open(pid, &[daemon, USER_INGRESS])
 }

@@ -54,6 +54,8 @@ pub(crate) async fn serve(
     served
 }
 
+/// Sends the switch's descriptors to the caller, and then applies each order that arrives until the
+/// connection closes.
 async fn follow(
     mut stream: &Async<UnixStream>,
     own: Ipv4Address,
@@ -76,10 +78,12 @@ async fn follow(
             return frame::send(&mut stream, &LinkAnswer::Refused(error.to_string())).await;
         }
     };
+
     frame::send(&mut stream, &answer).await?;
     for one in descriptors {
         descriptor::send(stream, one).await?;
     }
+
     while let Some(order) = frame::receive::<SwitchOrder>(&mut stream).await? {
         let seats = order.table.members.values().flat_map(|member| &member.seats);
         let seated = seats.filter(|seat| seat.node == order.node).map(|seat| seat.task).collect();
@@ -135,6 +139,7 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
     const CHANGES_OF_NFTABLES: u32 = 1 << 6;
     /// RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF.
     const CHANGES_OF_FORWARDING: u32 = 1 << 23 | 1 << 24;
+
     let watch = |protocol, groups| {
         let socket = net::socket_with(
             AddressFamily::NETLINK,
@@ -147,6 +152,7 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
     };
     let sockets =
         [watch(Some(NETFILTER), CHANGES_OF_NFTABLES)?, watch(None, CHANGES_OF_FORWARDING)?];
+
     // An earlier release has made other rules.
     let mut is_first = true;
     loop {
@@ -157,12 +163,15 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
         {
             log::warn!("cannot restore the rules for containers on this machine: {error}");
         }
+
         let again = async {
             if switch.trouble().is_some() { Timer::after(TROUBLE_AGAIN) } else { Timer::never() }
                 .await;
             Ok(())
         };
         sockets[0].readable().or(sockets[1].readable()).or(again).await?;
+
+        // Let a burst of changes finish, and discard its notifications.
         Timer::after(SETTLED).await;
         for socket in &sockets {
             while matches!(

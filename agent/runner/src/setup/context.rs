@@ -88,7 +88,8 @@ pub(crate) struct TaskResources {
 }
 
 impl TaskResources {
-    /// `owner`: the user that the task will run as.
+    /// Creates a task's folder, output pipe and cgroup. `owner` is the user that the task will run
+    /// as.
     pub(crate) fn set(
         context: &RunnerContext,
         order: &TaskOrder,
@@ -99,12 +100,14 @@ impl TaskResources {
         let limits = context.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
         let folder = context.tasks.make_folder(order.number).map_err(unrecorded)?;
         context.tasks.set_passed(order.number, false).map_err(unrecorded)?;
+
         let (output, mut log) = pipe::make(&folder.join(pipe::NAME), owner)
             .map_err(cannot("make a pipe for its output"))?;
         if restarts == 0 {
             let _ = log.write_all(not_enforced(spec, limits).as_bytes());
         }
         let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
+
         let mut cgroup = None;
         if let Some(cgroups) = &context.cgroups {
             match cgroups.make(
@@ -124,6 +127,7 @@ impl TaskResources {
                 Err(_) => {}
             }
         }
+
         Ok(TaskResources {
             folder,
             output,
@@ -246,11 +250,11 @@ pub(crate) fn fork(
     Ok(child)
 }
 
-/// If memory runs out, the kernel should kill a task before it kills the daemon. But the service
-/// manager may protect the daemon with a negative score (`OOMScoreAdjust=`,
-/// proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
-/// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill
-/// the task sooner. A `declared` score comes first. Returns `false` if the kernel refuses that one.
+/// Sets a task's OOM score to `declared`, and returns `false` if the kernel refuses. If no declared
+/// score is applied, a negative score is reset to 0, so that the kernel kills a task before the
+/// daemon. Tasks can inherit a negative score from the service manager's `OOMScoreAdjust=`
+/// (proc_pid_oom_score_adj(5)). A positive score stays, because it only makes the kernel kill the
+/// task sooner.
 pub(crate) fn set_oom_score(pid: u32, declared: Option<i16>) -> bool {
     let path = format!("/proc/{pid}/oom_score_adj");
     if declared.is_some_and(|score| fs::write(&path, score.to_string()).is_ok()) {

@@ -91,6 +91,7 @@ pub(crate) fn assign(
             ports.insert(spec.port, public);
             continue;
         }
+
         let kept = before
             .get(&spec.port)
             .filter(|port| !taken.contains(port))
@@ -110,6 +111,7 @@ pub(crate) fn assign(
                 found = Some(bound);
             }
         }
+
         let bound = found.ok_or_else(|| format!("no free port on {ip} within {TRIES} tries"))?;
         ports.insert(spec.port, bound.port().map_err(|error| error.to_string())?);
         sockets.push(bound);

@@ -17,8 +17,9 @@ use std::{
 /// The kernel's limit for a value, and for the list of names (xattr(7)).
 const XATTR_BYTES_MAX: usize = 64 * 1024;
 
-/// `metadata` is that of `from`. `is_wanted` chooses the extended attributes by their names. If one
-/// cannot be copied, `on_failure` decides whether that is an error.
+/// Copies a file's owner and other attributes. `metadata` is that of `from`. `is_wanted` chooses
+/// the extended attributes by their names. If one cannot be copied, `on_failure` decides whether
+/// that is an error.
 pub(crate) fn copy_attributes(
     from: &Path,
     to: &Path,

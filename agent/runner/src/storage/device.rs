@@ -83,6 +83,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     if !about.file_type().is_block_device() {
         return refuse("it is not a block device");
     }
+
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let is_mounted = is_mount_point(folder)?;
     if is_mounted && fs::metadata(folder)?.dev() != about.rdev() {
@@ -94,6 +95,8 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
              delete their old data first",
         );
     }
+
+    // `note` records the file system's UUID, so that another device is not mistaken for this one.
     let noted = match fs::read_to_string(note) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         noted => Some(noted?),
@@ -112,6 +115,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     if is_mounted {
         return Ok(());
     }
+
     // The device is not in /etc/fstab, so it was not checked at boot. Check it now, unless it is in
     // use, for example by containers of an earlier runner.
     if open_unused(device).is_ok() {

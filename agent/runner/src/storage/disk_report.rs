@@ -115,7 +115,8 @@ pub(crate) fn usage(runner: &Path) -> Vec<DiskUse> {
     found
 }
 
-/// Another disk may have terabytes of files, so its own figures stand for the folder.
+/// Measures a folder's disk usage. For a folder on another disk, returns the usage of that whole
+/// disk, because walking terabytes of files would take too long.
 fn folder_use(runner: &Path, path: &str) -> Option<DiskUse> {
     if fs::metadata(path).ok()?.dev() == fs::metadata(runner).ok()?.dev() {
         return Some(item("folder", path.into(), path.as_ref()));

@@ -52,7 +52,8 @@ pub(crate) async fn check_present(
     .await
 }
 
-/// A volume that cannot be mounted does not count: the task's own attempt says why.
+/// Returns whether a volume has no data. Returns `false` if the volume cannot be mounted, so that
+/// the task's own attempt reports the error.
 fn is_empty(name: &str, path: &Path) -> bool {
     let mounted = (!name.starts_with('/') && loop_volume::needs_mount(path))
         .then(|| loop_volume::mount(path).ok())
@@ -78,7 +79,7 @@ pub fn look(path: &Path) -> io::Result<VolumeData> {
     count(path, Some(Instant::now() + COUNT_FOR))
 }
 
-/// `until`: when to stop counting; `None`: count all files.
+/// Counts a volume's files and bytes. Stops at the deadline `until`, if there is one.
 pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
     let mounted = loop_volume::needs_mount(path).then(|| loop_volume::mount(path)).transpose()?;
     let top = mounted.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data);

@@ -27,8 +27,8 @@ pub(crate) fn mark(cluster: ClusterId, service: &str, image: &str) -> String {
     format!("{MARK}{cluster},{},{}", single_of(service).unwrap_or(service), program_of(image))
 }
 
-/// What tells the mount namespace of a process from all others, also to a user without rights. It is
-/// the beginning of proc_pid_mountinfo(5), which has the id of a mount.
+/// Returns a fingerprint of a process's mount namespace, without needing privileges. It hashes the
+/// beginning of proc_pid_mountinfo(5), which contains a mount's id.
 pub fn namespace_of(pid: u32) -> Option<u64> {
     let mut head = [0; 16];
     File::open(format!("/proc/{pid}/mountinfo")).ok()?.read_exact(&mut head).ok()?;
@@ -74,7 +74,8 @@ pub(crate) async fn look_again(
     Ok(report)
 }
 
-/// `runner`: the runner's folder.
+/// Runs a child process that answers a query about other containers on this machine. `runner` is
+/// the runner's folder.
 pub(crate) async fn look(
     runner: &Path,
     cluster: ClusterId,

@@ -54,12 +54,12 @@ pub(crate) fn mark(folder: &Path) -> io::Result<()> {
     sync_folder_of(&marker)
 }
 
-/// Only for a folder that does not exist.
+/// Removes a folder's id map marker. Use this only for a folder that does not exist.
 pub(crate) fn unmark(folder: &Path) -> io::Result<()> {
     paths::remove(&marker_of(folder))
 }
 
-/// Call this before a folder is renamed.
+/// Copies a folder's id map marker to a new path. Call this before renaming the folder.
 pub(crate) fn copy_marker(from: &Path, to: &Path) -> io::Result<()> {
     match fs::read(marker_of(from)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -116,7 +116,8 @@ pub(crate) fn enter_to_fill(volume: &Path, map: IdMap) -> io::Result<()> {
     user_namespace::enter_new(map)
 }
 
-/// A user who cannot run containers has no files of other users either.
+/// Returns whether access to containers' files needs a user namespace. A user who cannot run
+/// containers has no such files, and needs no namespace.
 fn needs_namespace() -> bool {
     is_rootless() && IdRanges::find().is_ok() && user_namespace::forbidden().is_none()
 }

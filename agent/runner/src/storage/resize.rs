@@ -96,7 +96,8 @@ pub(crate) fn is_awaited(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|about| about.len() > 0)
 }
 
-/// `users`: the runner's folder and the volume's number, if tasks may use the volume.
+/// Makes one attempt to resize a volume, or to remove its size limit if `size` is `None`. `users`
+/// holds the runner's folder and the volume's number, if tasks may be using the volume.
 fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::Result<Attempt> {
     // A plain folder that stays a plain folder needs no work and no lock, unless another task is
     // resizing it. A resize creates the lock file before it reads the task records. So if there is
@@ -104,6 +105,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
     if size.is_none() && !beside(path, SIZE_LOCK).exists() && !path.is_file() {
         return Ok(Attempt::Done);
     }
+
     if size.is_some() {
         loop_volume::need_root()?;
     }
@@ -111,6 +113,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
     DirBuilder::new().recursive(true).mode(0o700).create(around)?;
     let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else { return Ok(Attempt::Locked) };
     remove(&beside(path, SPARE))?;
+
     let present = match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         about => Some(about?).filter(fs::Metadata::is_file).map(|about| about.len()),
@@ -124,6 +127,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
         }
         return Ok(Attempt::Done);
     }
+
     // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also
     // need this resize, so they cannot have opened the volume yet.
     let uses = |task: &record::TaskFile, number| {
@@ -136,6 +140,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
     {
         return Ok(Attempt::InUse(format!("task {}", task.id())));
     }
+
     let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;
     if !is_free {
         // Another process is copying the volume. That may take hours, and the service would be down
@@ -144,6 +149,8 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
         copy_lock.set_len(1)?;
         return Ok(Attempt::InUse("a copy".into()));
     }
+
+    // Grow the file system in place, if the new size allows it.
     if let Some(present) = present {
         let Some(file) = loop_volume::try_lock(path)? else {
             return Ok(Attempt::InUse("a process that has it mounted".into()));
@@ -157,6 +164,8 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
             return Ok(Attempt::Done);
         }
     }
+
+    // Otherwise create the volume, or copy its files into a new volume.
     match size {
         Some(bytes) if !path.exists() => loop_volume::create(path, bytes)?,
         _ => {
@@ -201,6 +210,7 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
         fs::remove_file(path)?;
         return size.map_or(Ok(()), |bytes| loop_volume::create(path, bytes));
     }
+
     let too_small = || {
         io::Error::other(format!(
             "its data ({}) does not fit: choose a larger `size`",
@@ -216,6 +226,7 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
             units::size(data.bytes)
         )));
     }
+
     let old = path.is_file().then(|| loop_volume::mount(path)).transpose()?;
     let new = size
         .map(|bytes| loop_volume::format(&spare, bytes).and_then(|()| loop_volume::mount(&spare)))
@@ -228,6 +239,8 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
         ErrorKind::StorageFull if size.is_some() => too_small(),
         _ => io::Error::other(format!("cannot copy its files: {error}")),
     })?;
+
+    // Make the new files durable, and then swap the old and the new volume atomically.
     syncfs(target)?;
     renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE)?;
     sync_folder_of(path)

@@ -13,7 +13,8 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 /// How many bytes of a program's stderr are included in an error message.
 const SAID_BYTES_MAX: u64 = 300;
 
-/// `line`: a program and its arguments, with spaces between them.
+/// Builds a command whose environment has only PATH. `line` is the program and its arguments,
+/// separated by spaces.
 pub(crate) fn command(line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());

@@ -1,4 +1,5 @@
-//! Tells the runner that its mover has been busy with the disk for too long.
+//! Tells the runner that its log writer process (the mover) has been blocked on the disk for too
+//! long.
 //!
 //! The runner and the mover share this timer. The mover starts the timer before each disk access
 //! and stops it afterwards. If the disk does not answer in time, the timer expires and wakes the

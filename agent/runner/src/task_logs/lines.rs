@@ -118,7 +118,8 @@ impl LogReader {
         self.earliest(true)
     }
 
-    /// Most logs are those of ended tasks, so only the first line of a batch `looks_at_all`.
+    /// Takes the oldest unread line of all logs. Logs that were read to their end are checked again
+    /// only if `looks_at_all` is set, because most belong to tasks that have exited.
     fn earliest(&mut self, looks_at_all: bool) -> io::Result<Option<LogLine>> {
         let since = self.wanted.since_ms;
         let follow = self.wanted.follow;
@@ -232,6 +233,8 @@ impl Cursor {
                 });
                 return Ok(());
             }
+
+            // Find the end of the next line. A line that is too long is split.
             let end =
                 self.piece.iter().take(TASK_LOG_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
             let (text, rest) = match end {
@@ -243,6 +246,7 @@ impl Cursor {
                 None if follow || self.piece.is_empty() => return Ok(()),
                 None => (self.piece.len(), self.piece.len()),
             };
+
             let ends_at = self.offset - (self.piece.len() - rest) as u64;
             let at_ms = self.time_of(ends_at)?;
             if at_ms >= since_ms {

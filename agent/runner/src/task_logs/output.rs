@@ -1,4 +1,4 @@
-//! Keeps the mover running, and discards output while the disk hangs.
+//! Keeps the log writer process (the mover) running, and discards output while the disk hangs.
 //!
 //! The runner keeps every pipe's reading end open, so a pipe's content is not lost when the mover
 //! dies. If the mover waits too long for the disk, the runner itself reads from any pipe that is
@@ -209,6 +209,8 @@ impl LogWriterHandle {
         self.pipes.lock().expect("no code that holds this lock can panic")
     }
 
+    /// Keeps the mover running, and restarts it whenever it exits. The mover is the process that
+    /// moves the tasks' output into their logs.
     async fn run(self: Arc<LogWriterHandle>, woken: Receiver<()>) {
         let hold = loop {
             if woken.recv().await.is_err() {
@@ -227,6 +229,7 @@ impl LogWriterHandle {
             Ok(alarm) => alarm,
             Err(error) => return log::error!("cannot move the tasks' output: {error}"),
         };
+
         let (mut scope_failures, mut failures) = (0, 0);
         loop {
             self.pipes().open.values_mut().for_each(|pipe| pipe.attended = false);
@@ -248,6 +251,7 @@ impl LogWriterHandle {
                 }
                 Err(error) => error,
             };
+
             if let Some(scope) = scope
                 && !self.is_heard.load(Ordering::Relaxed)
             {
@@ -258,6 +262,7 @@ impl LogWriterHandle {
                 async_io::Timer::after(SCOPE_AGAIN).await;
                 continue;
             }
+
             scope_failures = 0;
             failures = if self.is_heard.load(Ordering::Relaxed) {
                 0
@@ -277,8 +282,9 @@ impl LogWriterHandle {
         }
     }
 
-    /// `scope`: the scope that the mover must make. `None`: the mover joins the existing scope, if
-    /// there is one.
+    /// Starts the process that moves the tasks' output into their logs. `scope` is the systemd
+    /// scope that the process must create. With `None`, it joins the existing scope, if there is
+    /// one.
     fn start_mover(
         &self,
         hold: &OwnedFd,
@@ -301,6 +307,7 @@ impl LogWriterHandle {
                 command
             }
         };
+
         command.arg("__mover").current_dir("/").stdin(Stdio::null()).stdout(Stdio::null());
         prepare_child(&mut command, ChildSetup { descriptor_3: Some(theirs), own_session: true });
         let child = command.spawn()?;
@@ -309,6 +316,7 @@ impl LogWriterHandle {
         {
             existing.take_in(child.id())?;
         }
+
         alarm.set()?;
         ours.send(
             &ToLogWriter::Begin { logs: self.logs.to_string_lossy().into_owned() },
@@ -331,6 +339,7 @@ impl LogWriterHandle {
             if let Err(error) = self.hand_over(mover).await {
                 return error;
             }
+
             let new = async {
                 match woken.recv().await {
                     Ok(()) => Ok(Event::NewPipe),
@@ -350,6 +359,7 @@ impl LogWriterHandle {
                 }
                 alarm.readable().await.map(|()| Event::Late)
             };
+
             match said.or(new).or(late).await {
                 Err(error) => return error,
                 Ok(Event::Gone) => return ErrorKind::UnexpectedEof.into(),

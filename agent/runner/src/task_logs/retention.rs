@@ -32,14 +32,16 @@ pub(super) struct EndedLog<'a> {
 }
 
 impl<'a> EndedLog<'a> {
-    /// Each `disco run` is a service of its own. Those of one service count together.
+    /// Returns the group in which this log is counted. Each `disco run` is a separate service, but
+    /// all runs of one service form one group.
     fn owner(&self) -> (&'a str, bool) {
         let run_of =
             if migrated_by(self.service).is_none() { single_of(self.service) } else { None };
         (run_of.unwrap_or(self.service), run_of.is_some())
     }
 
-    /// Even an empty log takes a folder and files.
+    /// Returns the disk space charged to this log. There is a minimum, because even an empty log
+    /// needs a folder and files.
     fn cost(&self) -> u64 {
         self.bytes.max(TASK_LOG_BYTES_MIN)
     }
@@ -58,11 +60,13 @@ pub(super) fn room_on(disk_bytes: u64) -> u64 {
     (disk_bytes / TASK_LOGS_DISK_PART).clamp(TASK_LOGS_BYTES_MIN, TASK_LOGS_BYTES_MAX)
 }
 
-/// A verdict for each log. `logs` begins with the oldest task.
+/// Decides whether to keep, shorten or delete each log, so that the logs fit into `room` bytes.
+/// `logs` begins with the oldest task.
 pub(super) fn judge(logs: &[EndedLog<'_>], room: u64) -> Vec<Verdict> {
     let mut verdicts = vec![Verdict::Delete; logs.len()];
     let mut newest_first: Vec<usize> = (0..logs.len()).rev().collect();
     newest_first.sort_by_key(|index| logs[*index].age_ms);
+
     // For each owner, and apart for its successful runs: their cost, and the logs.
     let mut shares: BTreeMap<_, (u64, Vec<usize>)> = BTreeMap::new();
     for index in newest_first {
@@ -77,6 +81,9 @@ pub(super) fn judge(logs: &[EndedLog<'_>], room: u64) -> Vec<Verdict> {
         }
     }
     shares.values_mut().for_each(|(_, kept)| kept.sort_by_key(|at| Reverse(logs[*at].ending)));
+
+    // Free disk space until the logs fit. Take from successful runs first, and from the owner that
+    // uses the most.
     let mut excess = shares.values().map(|(cost, _)| cost).sum::<u64>().saturating_sub(room);
     while excess > 0 {
         let largest = shares

@@ -76,7 +76,8 @@ struct LogWriter {
 type Alive = bool;
 
 impl LogWriter {
-    /// `None`: the runner is gone already.
+    /// Sets up the writer from the runner's first message. Returns `None` if the runner has already
+    /// exited.
     fn begin(runner: PacketSocket) -> io::Result<Option<LogWriter>> {
         let Some((ToLogWriter::Begin { logs }, descriptors)) = runner.wait()? else {
             return Ok(None);
@@ -131,6 +132,7 @@ impl LogWriter {
         Ok(())
     }
 
+    /// Moves output from the tasks' pipes into their logs, and handles the runner's messages.
     /// Returns when the runner is gone.
     fn work(&mut self) -> io::Result<()> {
         loop {
@@ -143,12 +145,14 @@ impl LogWriter {
                 Some(Duration::ZERO)
             };
             let ready = pipe::wait_readable(&watched, timeout)?;
+
             if ready.contains(&true) || !self.waiting.is_empty() {
                 self.tidy_at = Some(Instant::now() + syscall::CODE_KEPT);
             } else if tidy == Some(Duration::ZERO) {
                 syscall::give_back_memory();
                 self.tidy_at = None;
             }
+
             let mut moved = 0;
             for index in (0..self.sources.len()).filter(|index| ready[index + 1]) {
                 moved += self.move_from(index)?;
@@ -156,6 +160,7 @@ impl LogWriter {
                     return Ok(());
                 }
             }
+
             if ready[0] {
                 match self.runner.receive()? {
                     Some(message) => self.waiting.push_back(message),

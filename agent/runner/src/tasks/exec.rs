@@ -139,6 +139,8 @@ pub(crate) async fn serve(
     let beside = beside.and_then(|beside| {
         if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) }
     });
+
+    // An order with a signal only signals the task, and starts no program.
     if let Some(signal) = order.signal {
         let send = |beside: ExecTarget| {
             let sent =
@@ -153,6 +155,7 @@ pub(crate) async fn serve(
         frame::send(&mut &*stream, &ExecOutput::Started).await?;
         return frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await;
     }
+
     let logged_as = order.logged_as.clone();
     let started =
         match beside.and_then(|beside| beside.with_user(user)).map(ExecTarget::with_free_memory) {
@@ -168,6 +171,7 @@ pub(crate) async fn serve(
         Err(why) => return frame::send(&mut &*stream, &ExecOutput::Refused(why)).await,
     };
     frame::send(&mut &*stream, &ExecOutput::Started).await?;
+
     let (stop, stop_requests) = async_channel::bounded(1);
     let workload =
         Box::new(Workload::beside(&beside.task, running.pid, running.group.clone(), stop));
@@ -201,6 +205,7 @@ impl Running {
         let group = self.group.clone();
         let guard = self.guard.clone();
         let first = !self.is_over.swap(true, Ordering::Relaxed);
+
         let status = helpers::unblock(move || {
             if !first {
                 return None;
@@ -211,6 +216,7 @@ impl Running {
             if let Some(guard) = guard {
                 guard.ended(pid, OomCounts::of(group.as_deref()), false);
             }
+
             let reap = move || {
                 let status = syscall::wait_for(pid);
                 if let Some(group) = group {
@@ -261,6 +267,7 @@ pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, R
             groups::give_way(group);
         }
     }
+
     let begun = match task.image {
         None => start_on_node(beside, order, &mut group),
         Some(_) => start_in_container(beside, order, &mut group),
@@ -268,6 +275,7 @@ pub(crate) fn start(beside: &ExecTarget, order: &ExecOrder) -> Result<Running, R
     let (pid, (input, output, error)) = begun.inspect_err(|_| {
         let _ = group.as_deref().map(groups::remove);
     })?;
+
     let process = ProcessHandle::of_child(pid).and_then(Async::new_nonblocking).map_err(failed)?;
     let open = |end: File| Async::new(end).map_err(failed);
     Ok(Running {
@@ -399,7 +407,8 @@ impl Running {
         request.failure
     }
 
-    /// When this returns, the program has ended.
+    /// Forwards the program's input and output over `stream`. When this function returns, the
+    /// program has exited or been killed.
     async fn relay(
         mut self,
         stream: &Async<UnixStream>,
@@ -409,6 +418,8 @@ impl Running {
     ) -> io::Result<()> {
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut input = self.input.take();
+
+        // Queue the program's output, followed by its exit status.
         let program = async {
             let errors = async {
                 if let Some(error) = &self.error {
@@ -436,6 +447,8 @@ impl Running {
             outputs.close();
             Ok(())
         };
+
+        // Send the queue to the daemon. Keep the tail of stderr, to log it if the program fails.
         let write = async {
             let mut buffer = frame::Buffer::default();
             let mut errors = Vec::new();
@@ -456,6 +469,8 @@ impl Running {
             }
             Ok(())
         };
+
+        // Pass the daemon's input to the program.
         let read = async {
             let mut buffer = frame::Buffer::default();
             while let Some(message) = buffer.receive::<ExecInput>(&mut &*stream).await? {
@@ -470,6 +485,7 @@ impl Running {
             }
             Ok(())
         };
+
         let told_to_end = async {
             let _ = beside.over.recv().await;
             Ok(())
@@ -479,6 +495,7 @@ impl Running {
             .or(hang_up(stream))
             .or(told_to_end)
             .await;
+
         let _ = self.process.get_ref().signal(SIGKILL);
         self.finish(None).await;
         relayed
@@ -499,6 +516,7 @@ impl Running {
         self.input = None;
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut last = Vec::new();
+
         let program = async {
             let errors = async {
                 if let Some(error) = &self.error {
@@ -528,12 +546,15 @@ impl Running {
             outputs.close();
             let _ = self.process.readable().await;
         };
+
         let keep = async {
             while let Ok(ExecOutput::Out(piece) | ExecOutput::Err(piece)) = written.recv().await {
                 last.extend(piece);
                 last.drain(..last.len().saturating_sub(kept));
             }
         };
+
+        // Each future returns two flags: whether the program exited, and whether the result counts.
         let ended = async {
             zip(program, keep).await;
             (true, true)
@@ -548,6 +569,7 @@ impl Running {
             (false, false)
         };
         let (ended, counts) = ended.or(late).or(told_to_end).await;
+
         if !ended {
             let _ = self.process.get_ref().signal(SIGKILL);
         }
@@ -586,6 +608,7 @@ async fn copy(
         if left.is_none() && process.get_ref().wait(Duration::ZERO).unwrap_or(false) {
             left = Some(rustix::pipe::fcntl_getpipe_size(from).unwrap_or(0) + LATE_BYTES_MAX);
         }
+
         let begun = Instant::now();
         // A terminal reports an error when its last process has closed it.
         let read = async { from.read(&mut piece).await.unwrap_or(0) };
@@ -598,6 +621,7 @@ async fn copy(
         if left.is_some() {
             patience = patience.saturating_sub(begun.elapsed());
         }
+
         if bytes == 0 || to.send(message(piece[..bytes].to_vec())).await.is_err() {
             return;
         }

@@ -36,6 +36,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
         .iter()
         .filter_map(|task| groups::around(&leaf(task)?, task.node).map(Path::to_owned))
         .collect();
+
     let running = tasks.into_iter().filter(|task| task.exit.is_none());
     let ending = running.map(Ending::begin).collect::<io::Result<Vec<_>>>()?;
     let deadline = Instant::now() + patience;
@@ -44,6 +45,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     while Instant::now() < deadline && ending.iter().filter(|task| task.runs()).count() > 0 {
         thread::sleep(LOOK_AGAIN);
     }
+
     mirror::stop_all(folder, true, kill::without_waiting);
     let mut failed = Ok(());
     for ended in ending {
@@ -59,6 +61,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
         let _ = leaf(&task).map(|leaf| groups::remove(&leaf));
         container::clean(&mut task);
     }
+
     nodes.iter().for_each(|node| groups::remove_empty(node));
     if let Some(runner) = ProcessRecord::read(&folder.join(RUNNER_PID))? {
         runner.end(RUNNER_ENDS_WITHIN)?;

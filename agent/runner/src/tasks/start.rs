@@ -71,11 +71,13 @@ pub(crate) fn start(
             source,
         })?;
     }
+
     if let Some(found) = &request.order.port_in_use {
         return Err(ports::in_use(found.port.public, &found.holder).into());
     }
     DiskReserve::of(context.tasks.top()).make_way();
     context.lease.check(&request.order.spec)?;
+
     if request.order.spec.container.is_some() {
         let (started, building) = container::start(node, context, switch, request, before, taken)?;
         let binds_on_node = started
@@ -92,12 +94,15 @@ pub(crate) fn start(
         };
         return Ok((started, Some(PendingTask::Container(building, closing))));
     }
+
+    // The task has no image, so its program runs directly on the node.
     let order = &request.order;
     let spec = &order.spec;
     let user = context.users.user_of(order)?;
     let before = before.map(|task| task.ports).unwrap_or_default();
     let address = own_address(&node.host);
     let ports = ports::assign(&spec.ports, |_| address, &before, taken)?;
+
     let environment = environment(node, order, &request.secrets, user.as_ref(), &ports);
     let cwd = PathBuf::from(spec.cwd.as_deref().unwrap_or("/"));
     let command = match awaits_program(&order.service) {
@@ -106,6 +111,7 @@ pub(crate) fn start(
     };
     let path = resolve(&command, &environment, &cwd)?;
     let program = program(&path, &command, &environment, &cwd, user.as_ref())?;
+
     let mut stage =
         TaskResources::set(context, order, request.restarts, program.identity.as_ref())?;
     let program = Program { nice: stage.nice(spec), ..program };
@@ -119,6 +125,8 @@ pub(crate) fn start(
                  later; SO_REUSEADDR avoids this"
             ));
         }
+
+        // Hold the program back if it must wait for its links or for a port.
         let held = if task.order.spec.links.is_some() || !closing.is_empty() {
             Some(PendingTask::Program(
                 HeldProgram { child, path, task: task.clone(), context: context.clone() },
@@ -130,6 +138,7 @@ pub(crate) fn start(
         };
         Ok((task, process, held))
     });
+
     match started {
         Ok((task, process, held)) => Ok((
             StartedTask { task, process, output: stage.output, reserved: ReservedPorts::default() },
@@ -179,6 +188,7 @@ pub(crate) fn environment(
     let mut set = |name: &str, value: String| variables.insert(name.to_owned(), value);
     let inherited =
         |name: &str, otherwise: &str| env::var(name).unwrap_or_else(|_| otherwise.to_owned());
+
     set("PATH", inherited("PATH", PATH));
     set("LANG", inherited("LANG", "C.UTF-8"));
     match user {
@@ -189,6 +199,7 @@ pub(crate) fn environment(
             set("HOME", user.home.clone())
         }
     };
+
     for (name, value) in
         link_variables(order, |_, index| link_address_on_node(order.number, index).to_string())
     {
@@ -205,6 +216,7 @@ pub(crate) fn environment(
             secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default().to_owned(),
         );
     }
+
     for (declared, port) in ports {
         set(&format!("DISCO_PORT_{declared}"), port.to_string());
     }
@@ -235,7 +247,8 @@ pub(crate) fn program(
     })
 }
 
-/// The error does not show the value, which may be a secret.
+/// Formats an environment variable as `NAME=value`. The error does not show the value, which may be
+/// a secret.
 fn variable((name, value): (&String, &String)) -> Result<CString, String> {
     CString::new(format!("{name}={value}"))
         .map_err(|_| format!("the variable {name:?} contains a NUL byte"))

@@ -131,8 +131,9 @@ pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
 }
 
 impl WatchedTask {
-    /// `process`: the task's first process. `None`: it has ended already. Also returns whether the
-    /// end is in doubt (`shutdown.rs`).
+    /// Waits until the task has exited. `process` is its first process, or `None` if that has
+    /// already exited. Returns the event to report, and whether a shutdown may have caused the exit
+    /// (see `shutdown.rs`).
     pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> (TaskEvent, bool) {
         let has_run = process.is_some();
         let mut stop = Stop::resume(self.task.stopping, self.task.failure.clone());
@@ -173,6 +174,7 @@ impl WatchedTask {
         let was_draining = self.task.stopping.is_some_and(|begun| begun.signal == NO_SIGNAL_YET);
         let mut known =
             was_draining.then(|| Event::Wish(StopRequest { drains: true, ..self.declared_stop() }));
+
         loop {
             let event = match known.take() {
                 Some(event) => event,
@@ -256,6 +258,7 @@ impl WatchedTask {
             }
             return;
         }
+
         let mut signalled = false;
         let mut alone = 0;
         let mut pause = LOOK_FIRST;
@@ -270,6 +273,7 @@ impl WatchedTask {
                 kill::signal_each(&others, signal, None);
                 signalled = true;
             }
+
             // Return if the deadline has passed, the process has ended, or there is another
             // request. The caller detects and handles each case.
             let over = stop.deadline.is_some_and(|deadline| Instant::now() >= deadline);
@@ -339,6 +343,7 @@ impl WatchedTask {
             if left.is_empty() {
                 return;
             }
+
             if stop.deadline.is_none() {
                 stop.ask(&request);
             }
@@ -347,6 +352,7 @@ impl WatchedTask {
             let signal = i32::try_from(request.signal).unwrap_or(SIGTERM);
             let except = stop.told_group.map(|_| self.task.pid);
             kill::signal_each(&new, signal, except);
+
             let look = async {
                 async_io::Timer::after(pause).await;
                 Event::Late
@@ -421,6 +427,7 @@ fn try_finish(
         log::error!("task {} has not ended yet: {error}", task.id());
         return None;
     }
+
     let exit = seen
         .or_else(|| is_child.then(|| syscall::collect(task.pid)).flatten().map(ProcessExit::from))
         .unwrap_or(ProcessExit::Unknown);
@@ -432,12 +439,14 @@ fn try_finish(
     if is_killed && let Some(cause) = counts.cause_since(OomCounts::default()) {
         task.failure = Some(why_killed(cause, task.order.spec.memory));
     }
+
     if let Some((cgroups, group)) = cgroups.zip(group)
         && let Err(error) = cgroups.remove(group)
     {
         log::warn!("cannot remove the cgroup of task {}: {error}", task.id());
     }
     container::clean(task);
+
     task.exit = Some(exit);
     if let Err(error) = tasks.write(task) {
         log::warn!("cannot record how task {} ended: {error}", task.id());

@@ -1,5 +1,5 @@
-//! The child's side: it changes its root, gives up its rights, and only then looks at a path.
-//! Standard input is its connection to the daemon.
+//! The child process for `disco cp`. It changes its root and drops its privileges before it
+//! resolves any path. Standard input is its connection to the daemon.
 
 use crate::container::files_order::{FilesOrder, FilesRoot, HAS_ENDED};
 use crate::{

@@ -1,4 +1,4 @@
-//! The runner's side: finds out where the files are, and hands the connection to a child.
+//! The runner's side of `disco cp`: locates the files, and hands the connection to a child process.
 
 use crate::container::files_order::{FilesOrder, FilesRoot, HAS_ENDED};
 use crate::{
@@ -64,7 +64,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Returns the child's process id.
+/// Starts a child process that performs `work` on the files of a volume or task, and talks directly
+/// to the daemon. Returns the child's process id.
 fn start(
     daemon: &UnixStream,
     context: &RunnerContext,
@@ -100,11 +101,15 @@ fn start(
             (root, lock, Some(task))
         }
     };
+
+    // The task's user and working directory, which default to those of its image.
     let process = task.as_ref().map(|TaskFile { order, image, .. }| {
         let [user, cwd] = image.as_ref().map_or(["", ""], |image| [&image.user, &image.cwd]);
         let cwd = order.spec.cwd.as_deref().unwrap_or(cwd).trim_start_matches('/');
         (order.spec.user.as_deref().unwrap_or(user).to_owned(), format!("/{cwd}"))
     });
+
+    // Mounting needs a new mount namespace. Without root, it also needs a user namespace.
     let makes_mounts = matches!(root, FilesRoot::Volume(_) | FilesRoot::Stopped(_));
     let needs_ids = makes_mounts && own_uid != 0;
     let namespaces =
@@ -114,6 +119,7 @@ fn start(
         _ => helper::program(namespaces.cast_unsigned(), false)?,
     };
     program.identity = identity;
+
     let input = File::from(OwnedFd::from(daemon.try_clone()?));
     let null = File::options().write(true).open("/dev/null").map_err(cannot("open /dev/null"))?;
     let child = HeldChild::fork(&program, [&input, &null, &null], None)
@@ -129,6 +135,7 @@ fn start(
     }
     child.release().map_err(|failure| cannot("start a process")(failure.source))?;
     drop(program);
+
     let lock = lock.map(text);
     let order = ChildCommand::Files(Box::new(FilesOrder { root, work, lock, process }));
     channel::send(&control, &order).map(|()| pid).map_err(|error| {
@@ -138,8 +145,9 @@ fn start(
     })
 }
 
-/// The files of a container that does not run. Unlike a start, this makes no volume or folder that
-/// is missing, and delivers nothing into a volume. `current`: see `FilesPlace::Task`.
+/// Plans the root file system of a stopped container, so that its files can be accessed. Unlike a
+/// start, this creates no missing volume or folder, and copies nothing into a volume. For
+/// `current`, see `FilesPlace::Task`.
 fn stopped(
     context: &RunnerContext,
     node: &NodeInfo,
@@ -153,6 +161,7 @@ fn stopped(
     else {
         return Err(never_started("its container"));
     };
+
     let volumes = order.spec.data().zip(&order.volumes);
     for (name, number) in volumes.filter(|(name, _)| !name.starts_with('/')) {
         device::provide(&runner.join(VOLUMES), node.volumes_device.as_deref())?;
@@ -165,9 +174,11 @@ fn stopped(
             .into());
         }
     }
+
     let mut root = RootPlan::of_files(image, order, container)?;
     root.places = places(context, &folder, node);
     root.is_rootless = syscall::effective_uid() != 0;
+
     root.mounts.retain(|mount| match &mount.source {
         MountOrigin::Node(path) => !is_socket(path),
         source => !matches!(source, MountOrigin::KeySocket(_)),
@@ -183,6 +194,7 @@ fn stopped(
             return Err(format!("its bind mount {path} is missing on the node").into());
         }
     }
+
     id_map::recall(&mut root)?;
     Ok(root)
 }

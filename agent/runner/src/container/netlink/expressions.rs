@@ -369,7 +369,7 @@ impl Rule {
         self.compare(true, &padded(name))
     }
 
-    /// 6: TCP; 17: UDP.
+    /// Matches packets by transport protocol number: 6 for TCP, 17 for UDP.
     pub(crate) fn transport_is(self, protocol: u8) -> Rule {
         self.about_packet(16).is(&[protocol])
     }
@@ -395,7 +395,8 @@ impl Rule {
         .is(&LOCAL.to_ne_bytes())
     }
 
-    /// Information about the connection: NFT_CT_*.
+    /// Matches if a bit of the connection's property `key` (NFT_CT_*) is set, or is clear if `has`
+    /// is false.
     fn connection_has(self, key: u32, bit: u32, has: bool) -> Rule {
         self.add("ct", Attributes::default().number(1, FIRST).number(2, key))
             .masked(bit.to_ne_bytes())

@@ -124,8 +124,8 @@ fn request(kind: u16, family: u8, states: u32, id: &[u8]) -> Message {
     )
 }
 
-/// `struct inet_diag_msg` begins with the family, three other bytes, and the id of the socket: two
-/// ports, then two addresses. End 0 is the socket's own.
+/// Parses the address of one end of a socket. `struct inet_diag_msg` begins with the family, three
+/// other bytes, and the id of the socket: two ports, then two addresses. End 0 is the socket's own.
 fn end_of(socket: &[u8], end: usize) -> Option<SocketAddr> {
     let port = u16::from_be_bytes(*socket.get(4 + 2 * end..)?.first_chunk()?);
     let address: &[u8; 16] = socket.get(8 + 16 * end..)?.first_chunk()?;

@@ -114,8 +114,9 @@ pub(crate) fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Resu
     send(open(Some(protocol))?, messages, messages.len() - 2)
 }
 
-/// `last` is the index of the only message that the kernel must acknowledge. If `last` equals the
-/// number of messages, the kernel must acknowledge all messages.
+/// Sends the messages to the kernel in one datagram. `last` is the index of the only message that
+/// the kernel must acknowledge. If `last` equals the number of messages, the kernel must
+/// acknowledge all messages.
 fn send(socket: OwnedFd, messages: &[Message], last: usize) -> io::Result<()> {
     let mut bytes = Vec::new();
     let mut expected = 0;
@@ -198,7 +199,8 @@ pub(crate) fn call(protocol: Protocol, message: Message) -> io::Result<Vec<u8>> 
     exchange(open(Some(protocol))?, &message, &mut take).map(|()| found)
 }
 
-/// `take` returns whether more answers may follow.
+/// Sends a request, and passes each answer to `take`, which returns whether more answers may
+/// follow.
 fn exchange(
     socket: OwnedFd,
     message: &Message,

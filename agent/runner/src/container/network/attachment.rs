@@ -1,4 +1,4 @@
-//! Connects a container's network, and leads ports of the node to it.
+//! Connects a container's network, and forwards ports of the node to the container.
 
 use super::{
     cleanup, firewall,
@@ -220,9 +220,9 @@ fn mappings(task: &TaskFile) -> Vec<PortMapping> {
     host.map_or_else(Vec::new, |host| mappings_of(&task.order.spec, &task.ports, host))
 }
 
-/// A node on a person's own machine opens ports only at loopback addresses, which no container
-/// reaches. So the switch also opens the public ones at the address that containers have for the
-/// machine, unless a person has confined them with `at`.
+/// Makes public ports reachable from containers on a local node. Such a node opens ports only at
+/// loopback addresses, which containers cannot reach. So the switch also opens public ports at the
+/// address that containers use for the machine, unless the user has restricted a port with `at`.
 fn also_for_containers(mut plug: SwitchPort, spec: &ServiceSpec, host: IpAddr) -> SwitchPort {
     let hairpin = spec
         .container

@@ -48,7 +48,7 @@ impl Chain {
         self.name == "FORWARD" && self.table == "filter" || self.table == FIREWALLD
     }
 
-    /// Why the packets cannot pass, and what lets them.
+    /// Returns a warning that this chain may block containers, with the commands that fix it.
     fn trouble(&self) -> String {
         let Chain { table, name, .. } = self;
         let family = [(nft::IPV4, "ip"), (nft::IPV6, "ip6")]
@@ -114,10 +114,12 @@ pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
             });
         }
     }
+
     // If the table mentions our interfaces, the administrator has probably added a rule for them
     // already.
     let trouble = trouble
         .or_else(|| others.iter().find(|chain| !chain.table_mentions(PREFIX)).map(Chain::trouble));
+
     let allow = |way| format!("`iptables-legacy -I FORWARD -{way} {PREFIX}+ -j ACCEPT`");
     trouble.or_else(|| {
         legacy_iptables::refuses().then(|| {
@@ -126,7 +128,9 @@ pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
     })
 }
 
-/// firewalld forgets this when it restarts. That changes its table, so it is asked again.
+/// Asks firewalld to trust the interface, and returns advice for the user if that fails. firewalld
+/// forgets the setting when it restarts, but a restart changes its table, which triggers another
+/// request.
 fn ask_firewalld(chain: &Chain, interface: &str) -> Option<String> {
     let is_trusted = || {
         // A wildcard is stored as a comparison of just the first five bytes, which is an attribute

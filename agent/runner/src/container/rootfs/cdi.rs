@@ -36,7 +36,7 @@ pub(super) struct OpenMount<'a> {
 }
 
 impl OpenMount<'_> {
-    /// Call this before `pivot_root`.
+    /// Prepares a mount of one of the node's files. Call this before `pivot_root`.
     pub(super) fn open(file: &NodeFile) -> Result<OpenMount<'_>, RunnerError> {
         let NodeFile { on_node, in_container, read_only } = file;
         let tree = copy_mounts(on_node)?;
@@ -45,7 +45,7 @@ impl OpenMount<'_> {
         Ok(OpenMount { tree, path: in_container, is_folder: Path::new(on_node).is_dir() })
     }
 
-    /// Call this after `pivot_root`.
+    /// Attaches the mount inside the container. Call this after `pivot_root`.
     pub(super) fn attach(self) -> Result<(), RunnerError> {
         make_place(Path::new(self.path), self.is_folder)?;
         let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
@@ -69,7 +69,8 @@ pub(super) struct PreparedHooks<'a> {
 }
 
 impl PreparedHooks<'_> {
-    /// Call this before the image is mounted. Returns `None` if there are no hooks.
+    /// Prepares the hooks of the container's CDI devices. Call this before the image is mounted.
+    /// Returns `None` if there are no hooks.
     pub(super) fn new(root: &RootPlan) -> Result<Option<PreparedHooks<'_>>, RunnerError> {
         if root.cdi.hooks.is_empty() {
             return Ok(None);

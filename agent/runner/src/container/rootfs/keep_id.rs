@@ -1,4 +1,5 @@
-//! The further steps in building a container in which the node's user keeps their id.
+//! The extra steps for building a rootless container in which the node's user keeps the same user
+//! id.
 //!
 //! The builder begins as that user, with all capabilities of its namespace, so that the runner can
 //! use what it makes in the node's folders. After `pivot_root`, it becomes the container's root.
@@ -35,7 +36,8 @@ pub(super) fn convert_own_files(root: &RootPlan) -> Result<(), RunnerError> {
         .map_err(cannot("adapt the owners of its files"))
 }
 
-/// Call this when the volumes are open. Then no other container is filling a new one.
+/// Converts the file owners in the container's volumes to its id map. Call this after opening the
+/// volumes, when no other container can be filling a new volume.
 pub(super) fn convert_volumes(root: &RootPlan) -> Result<(), RunnerError> {
     convert(root, |folder| folder.starts_with(&root.places.volumes))
         .map_err(cannot("adapt the owners of its volumes"))
@@ -77,8 +79,8 @@ pub(super) fn layer(root: &RootPlan, name: &str) -> io::Result<PathBuf> {
     Ok(finished)
 }
 
-/// Unlike `copy::folder`, this keeps the marks of overlayfs. `linked`: where each file with several
-/// names was copied to.
+/// Copies a layer recursively. Unlike `copy::folder`, this keeps the markers of overlayfs. `linked`
+/// records where each file with several hard links was copied to.
 fn copy_layer(from: &Path, to: &Path, linked: &mut BTreeMap<u64, PathBuf>) -> io::Result<()> {
     let about = fs::symlink_metadata(from)?;
     if let Some(first) = linked.get(&about.ino()) {

@@ -134,9 +134,10 @@ impl OpenPart<'_> {
         Ok((open_tree(opened, "", flags)?, held))
     }
 
-    /// Delivers the files `from` of this layer, unless they are there or would replace the
-    /// service's own. `note` has the layer that the part has got last, and is empty if that is not
-    /// known.
+    /// Copies the uploaded files at `from`, which belong to `layer`, into the volume, unless they
+    /// are already there. If that would overwrite the service's own changes without the user's
+    /// consent, copies nothing and returns the affected files. The file `note` names the layer that
+    /// was delivered last, and is empty if that layer is unknown.
     fn deliver(
         &self,
         layer: &str,
@@ -159,6 +160,8 @@ impl OpenPart<'_> {
         if !is_missing && noted.as_deref() == Some(layer) && !begun.exists() {
             return Ok(None);
         }
+
+        // Work out which files were delivered before, including by an interrupted delivery.
         let mut all = listing(&place.notes.join(LISTING));
         let new = FileListing::of(from)?;
         let mut last = all.part(below);
@@ -174,6 +177,7 @@ impl OpenPart<'_> {
             UploadDelivery { from, to: &to, last: &last.clone(), new: &listing(&begun) }
                 .note_arrived(&mut last)?;
         }
+
         let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
         let lost = delivery.losses()?;
         let is_agreed = used.as_ref().is_some_and(|used| !used.exists());
@@ -182,6 +186,7 @@ impl OpenPart<'_> {
             all.add(below, listing.clone());
             write_note(&place.notes.join(LISTING), &codec::encode(&all))
         };
+
         write_listing(&last)?;
         write_note(note, b"")?;
         if !lost.is_empty() && !is_agreed {
@@ -194,6 +199,8 @@ impl OpenPart<'_> {
                 names,
             }));
         }
+
+        // Keep the files that will be replaced, and then deliver the new files.
         if !lost.is_empty() {
             delivery.keep(&lost, &join(&folder_for_replaced(place.volume)?, below))?;
         }
@@ -201,6 +208,7 @@ impl OpenPart<'_> {
         delivery.carry_out()?;
         // Without extended attributes, the user is asked more often after a move.
         let _ = lsetxattr(&to, DELIVERED, layer.as_bytes(), XattrFlags::empty());
+
         write_listing(&new)?;
         used.map_or(Ok(()), |used| write_note(&used, b""))?;
         write_note(note, layer.as_bytes()).and_then(|()| fs::remove_file(begun))?;
@@ -224,8 +232,8 @@ fn folder_for_replaced(volume: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Another container may be changing the volume, so the kernel makes sure that no link leads out of
-/// it.
+/// Opens a path inside a volume. Another container may be changing the volume, so the kernel checks
+/// that no symbolic link leads outside.
 fn open_inside(volume: &Path, below: &Path) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     Ok(openat2(
@@ -267,7 +275,8 @@ impl OpenMerge {
     }
 }
 
-/// Without a readable note, every file that differs counts as the service's own.
+/// Reads a saved file listing. An unreadable listing is treated as empty, so every file that
+/// differs counts as changed by the service.
 fn listing(note: &Path) -> FileListing {
     fs::read(note).ok().and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
 }
@@ -287,10 +296,9 @@ fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// On the user's machine, the files belong to whoever has made them. If the container could not
-/// write to them, those of `owners` go to the container's user. An image that starts as root shows
-/// by its own folder at this path which user it will switch to. Returns whether the container can
-/// write now.
+/// Gives the files of `owners` to the container's user, if that user could not otherwise write to
+/// them. For an image that starts as root, the owner of the image's folder at this path shows which
+/// user it will switch to. Returns whether the container can now write.
 fn suit(to: &Path, at: &Path, who: &ProcessUser, owners: &[u32], is_new: bool) -> io::Result<bool> {
     let about = fs::symlink_metadata(to)?;
     let (uid, gid) = if is_new

@@ -243,7 +243,8 @@ pub(in crate::container) fn open<'a>(
     Ok(Opened { mounts, volumes, copies: copies.transpose()?, held: held.transpose()? })
 }
 
-/// `mount`: the first mount of the volume.
+/// Opens a volume, and the sources from which it will be filled. `mount` is the volume's first
+/// mount.
 fn open_volume(
     root: &RootPlan,
     mount: &PlannedMount,
@@ -256,6 +257,7 @@ fn open_volume(
     if let (Some(subpath), Some(_)) = (&mount.subpath, &unfilled) {
         return Err(no_subpath(mount, subpath));
     }
+
     let first = || match &mount.content {
         VolumeContent::Nothing | VolumeContent::Part { .. } => Ok(InitialContent::Nothing),
         VolumeContent::Once(layer) => Ok(InitialContent::Packed(tree(&content_of(root, layer)?)?)),
@@ -278,6 +280,7 @@ fn open_volume(
     let unfilled = unfilled
         .map(|volume| Ok::<_, RunnerError>((volume, first()?, PathBuf::from(&mount.path))))
         .transpose()?;
+
     let notes = matches!(mount.content, VolumeContent::Part { .. })
         .then(|| tree(&folders::open_notes(&places.volumes, project, name)?));
     let mut merges = Vec::new();
@@ -299,6 +302,7 @@ fn open_volume(
             });
         }
     }
+
     let volume = Volume { seen: tree(&folder)?, unfilled, notes: notes.transpose()?, merges };
     Ok((folder, volume))
 }
@@ -314,6 +318,7 @@ fn open_part<'a>(
         let files = tree(&content_of(root, layer)?)?;
         restrict_mounts(&files, true, false).map_err(cannot("protect a layer")).map(|()| files)
     };
+
     let before = root
         .before
         .as_ref()
@@ -326,6 +331,7 @@ fn open_part<'a>(
     } else {
         part.first_layer.map(|layer| layer.hex())
     };
+
     Ok(Some(OpenPart {
         part,
         written,
@@ -355,14 +361,16 @@ fn content_of(root: &RootPlan, layer: &str) -> Result<OwnedFd, RunnerError> {
     })
 }
 
-/// The daemon owns this folder, so a link there must not lead root elsewhere.
+/// Opens the folder of a task's key socket without following symbolic links. The daemon owns the
+/// folder, and must not be able to redirect root to another path.
 fn key_socket_of(places: &HostPaths, task: u64) -> io::Result<OwnedFd> {
     let path = format!("{}/{task}", key_socket::FOLDER);
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     Ok(openat2(File::open(&places.daemon)?, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
-/// A container controls these files, so none of its links is followed.
+/// Opens a regular file in a task's writable layer. Follows no symbolic links, because the
+/// container controls these files.
 fn file_of_task(places: &HostPaths, task: u64, path: &str) -> io::Result<OwnedFd> {
     let folder = File::open(format!("{}/{task}", places.runner))?;
     let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -379,7 +387,7 @@ fn no_subpath(mount: &PlannedMount, subpath: &str) -> RunnerError {
     .into()
 }
 
-/// A link in the volume must not lead out of it.
+/// Opens the mount's `subpath`, if it has one. Rejects symbolic links that lead out of the volume.
 fn open_subpath(open: &mut Open, volume: &Path) -> Result<(), RunnerError> {
     let Some(subpath) = &open.mount.subpath else { return Ok(()) };
     let volume = File::open(volume).map_err(cannot("open a volume"))?;
@@ -419,6 +427,7 @@ fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), Runne
         fs::create_dir_all(path)
             .map_err(cannot(format!("make the folder {shown} on this node")))?;
     }
+
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let source = rustix::fs::open(path, flags, Mode::empty())
         .map_err(cannot(format!("open {shown} on this node")))?;
@@ -427,6 +436,7 @@ fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), Runne
     let real = fs::read_link(format!("/proc/self/fd/{}", source.as_raw_fd()))
         .map_err(cannot(format!("find {shown}")))?;
     refuse_own(&real, own, path)?;
+
     let hidden = own
         .iter()
         .filter_map(|own| Path::new(own).strip_prefix(&real).ok())
@@ -656,6 +666,8 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError
             .into()),
         };
     }
+
+    // The path does not resolve, so a symbolic link here is dangling.
     if path.is_symlink() {
         if path.parent().is_some_and(nfs::holds) {
             return Err(format!(
@@ -668,6 +680,7 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError
         fs::remove_file(path)
             .map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
     }
+
     let around = path.parent().unwrap_or(Path::new("/"));
     let made = keep_id::make_for_user(path, || {
         fs::create_dir_all(around)?;

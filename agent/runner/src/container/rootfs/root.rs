@@ -315,6 +315,7 @@ fn stack(
     let HostPaths { task, .. } = &root.places;
     let at = format!("{task}/{name}");
     fs::create_dir_all(&at).map_err(cannot("make a folder for its files"))?;
+
     let lower = layers.iter().map(|name| {
         let opened =
             keep_id::layer(root, name).and_then(|path| Ok(folder(&path.to_string_lossy())?));
@@ -330,6 +331,7 @@ fn stack(
     let own = |path| folder(path).map_err(cannot("open its folder"));
     let upper = own(upper)?;
     let work = work.map(own).transpose()?;
+
     // All options together have to fit into 4096 bytes, so the layers are named by the numbers of
     // their descriptors.
     chdir("/proc/self/fd").map_err(cannot("enter /proc/self/fd"))?;
@@ -349,6 +351,7 @@ fn stack(
     // attributes that an ordinary user may set.
     let options =
         format!("{folders}{}", if user_namespace::is_inside() { ",userxattr" } else { "" });
+
     let mounted =
         mount("overlay", &*at, "overlay", flags, Some(&*text(options)?)).map_err(io::Error::from);
     mounted.map_err(|error| match error.kind() {

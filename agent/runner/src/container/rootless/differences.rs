@@ -1,5 +1,5 @@
-//! Tells the plan what a service cannot do without root on this machine, and what it gets in
-//! another way than with root.
+//! Produces the plan's warnings and errors for services that behave differently, or cannot work,
+//! without root on this machine.
 
 use super::id_map::{declares_id, has_shifted_id, with_entries};
 use crate::{
@@ -86,7 +86,7 @@ pub(in crate::container) fn refuse_options(
     }
 }
 
-/// For a command that the user copies into a shell.
+/// Quotes a path for a command that the user copies into a shell.
 fn quoted(path: &Path) -> String {
     shell::quoted(&path.to_string_lossy())
 }
@@ -141,6 +141,7 @@ fn first_unprivileged_port() -> u16 {
     setting.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(1024)
 }
 
+/// Returns a warning for each resource limit that cannot be applied without root.
 fn of_limits(
     spec: &ServiceSpec,
     container: &ContainerSpec,
@@ -159,6 +160,7 @@ fn of_limits(
             ));
         }
     }
+
     for mount in &container.mounts {
         if mount.tmpfs.as_ref().is_some_and(|options| options.contains("size=")) {
             warnings.push(format!(
@@ -167,6 +169,7 @@ fn of_limits(
             ));
         }
     }
+
     for (name, resource) in resources() {
         let wanted = match container.surroundings.as_ref().and_then(|all| all.limits.get(name)) {
             Some(limit) => limit.hard.unwrap_or(u64::MAX),
@@ -180,6 +183,7 @@ fn of_limits(
     warnings
 }
 
+/// Returns a warning for each container option that behaves differently without root.
 fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     if container.privileged {
@@ -197,6 +201,7 @@ fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
                 .into(),
         );
     }
+
     if container.host_network && spec.deploy.is_none() {
         warnings.push(format!(
             "it can neither change this machine's network, nor open raw sockets or ports \
@@ -204,6 +209,7 @@ fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
             first_unprivileged_port()
         ));
     }
+
     let options = container.surroundings.as_deref();
     let sockets = container.mounts.iter().filter_map(|mount| match &mount.source {
         MountSource::Node(path)
@@ -220,6 +226,7 @@ fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
             ));
         }
     }
+
     for port in &spec.ports {
         if let Some((public, at)) = port.public.zip(port.address())
             && !at.is_loopback()
@@ -237,7 +244,9 @@ fn may(about: &fs::Metadata, access: Access) -> bool {
     about.mode() >> shift & access.bits() == access.bits()
 }
 
-/// Looks for files whose owners no container can be, like those that Docker has left.
+/// Checks a bind mount for files that a rootless container cannot access because of their owner,
+/// such as files that Docker has left. Returns a warning, or an error if the whole mount is
+/// unusable.
 fn of_bind_mount(
     path: &str,
     is_written: bool,
@@ -246,6 +255,7 @@ fn of_bind_mount(
     let Owner { uid, gid } = Owner::current();
     let is_foreign = |about: &fs::Metadata| ranges.inside(about.uid()).is_none();
     let mut above = Path::new(path).ancestors().filter_map(|at| Some((at, fs::metadata(at).ok()?)));
+
     if let Err(error) = fs::metadata(path) {
         let verb = if error.kind() == ErrorKind::NotFound { "make" } else { "reach" };
         return match above.next() {
@@ -260,6 +270,7 @@ fn of_bind_mount(
             _ => Ok(None),
         };
     }
+
     let (verb, needed) = match is_written {
         true => ("write to", Access::READ_OK | Access::WRITE_OK),
         false => ("read", Access::READ_OK),
@@ -271,6 +282,7 @@ fn of_bind_mount(
     };
     let shown = closed.display();
     let trouble = format!("it cannot {verb} {shown}, which belongs to user {}", about.uid());
+
     // Folders of the system are often mounted without `:ro`, only to be read. Data that lies among
     // the user's own files is meant to be written.
     let is_among_own = above.any(|(_, about)| about.uid() == uid);
@@ -280,6 +292,7 @@ fn of_bind_mount(
         |at: &Path| at.file_name().is_some_and(|name| name.as_encoded_bytes()[0] == b'.');
     let is_whole = is_closed(&files[0].1)
         || files[1..].iter().all(|(at, about)| is_closed(about) || is_hidden(at));
+
     let way_out = match is_among_own {
         true => format!(
             "stop what else uses it, and take it over with `sudo chown -R {uid}:{gid} {}`; or \

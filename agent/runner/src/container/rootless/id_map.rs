@@ -1,4 +1,4 @@
-//! Chooses who the node's user is inside a container, on a node without root.
+//! Chooses the user id that the node's user has inside a rootless container.
 //!
 //! The user can be only one of the container's users, and only that one's files are the user's own.
 //! Most containers write as root, so that is the default. A container that runs with the user's id,
@@ -75,7 +75,8 @@ pub(in crate::container) fn choose(
     }
 }
 
-/// A task of `disco run` sees the files as its service does, whichever user it has.
+/// Returns whether this is a `disco run` task whose service uses `IdMap::KeepId`. Such a task sees
+/// file owners as its service does, whichever user it runs as.
 fn runs_for_such_service(order: &TaskOrder, tasks: &TaskRecords) -> io::Result<bool> {
     let Some(service) = single_of(&order.service) else { return Ok(false) };
     let keeps_id = |task: &TaskFile| {

@@ -1,5 +1,5 @@
-//! What is decided differently for containers on a node without root. Their network is the same,
-//! up to `network::relay`.
+//! Support for rootless containers. Their network is the same as with root, except for
+//! `network::relay`.
 
 pub(super) mod check;
 pub(super) mod differences;

@@ -72,7 +72,8 @@ pub(in crate::container) fn entries(from: &Path, to: &Path) -> io::Result<()> {
     content(from, to, fs::metadata(from)?.dev(), &mut BTreeMap::new())
 }
 
-/// `linked`: where each file with several names was copied to.
+/// Copies a folder's content recursively, skipping folders on other devices. `linked` records where
+/// each file with several hard links was copied to.
 fn content(
     from: &Path,
     to: &Path,
@@ -220,7 +221,8 @@ fn leave_out(file: &Path, attribute: &[u8], error: Errno) -> Result<(), Errno> {
     Ok(())
 }
 
-/// The marks of overlayfs and our own describe only the file that has them.
+/// Returns whether to copy an extended attribute. The markers of overlayfs and Disco are skipped,
+/// because they describe only the original file.
 fn is_copied(attribute: &[u8]) -> bool {
     let starts = |prefix: &str| attribute.starts_with(prefix.as_bytes());
     let is_mark = starts("user.overlay.") || starts("user.disco.");

@@ -129,6 +129,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolu
             Err(Errno::NOENT) => {}
             opened => return Ok((opened?, None)),
         }
+
         match fs::create_dir(&new) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -143,6 +144,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolu
         if Path::new(around).join(name).exists() {
             continue;
         }
+
         // Delete anything that an interrupted copy left behind.
         for entry in fs::read_dir(&new)? {
             let entry = entry?;
@@ -152,6 +154,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<UnfilledVolu
                 fs::remove_file(entry.path())?
             }
         }
+
         let volume = locked.try_clone()?;
         return Ok((
             volume,

@@ -1,5 +1,5 @@
-//! Keeps a task from returning after a boot to an empty stand-in for a folder of the node, as when
-//! a disk is not mounted.
+//! Prevents a task from starting after a reboot if its bind-mounted folder has become empty, for
+//! example because a disk is not mounted.
 //!
 //! Between two boots, a person who deletes such a folder means it, and the task starts as with
 //! Docker.

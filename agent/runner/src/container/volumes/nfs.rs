@@ -65,10 +65,12 @@ fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
     let network = network_of(runner_pid).map_err(cannot("find the node's network"))?;
     move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
         .map_err(cannot("enter the node's network"))?;
+
     let host = share.host().ok_or("it names no server")?;
     let addresses = (host, 0).to_socket_addrs().map_err(cannot(format!("find {host}")))?;
     let address =
         addresses.map(|address| address.ip()).min().ok_or("the server has no address")?.to_string();
+
     let system = fsopen("nfs", FsOpenFlags::FSOPEN_CLOEXEC).map_err(explain)?;
     let mut flags = MountAttrFlags::empty();
     for (name, value) in
@@ -94,6 +96,7 @@ fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
             (_, None) => fsconfig_set_flag(&system, name).map_err(refused)?,
         }
     }
+
     Ok(fsconfig_create(&system)
         .and_then(|()| fsmount(&system, FsMountFlags::FSMOUNT_CLOEXEC, flags))
         .map_err(explain)?)

@@ -1,5 +1,5 @@
-//! Volumes in memory that several containers mount. As in Docker, one is empty when its first
-//! container starts, and goes when its last one has ended.
+//! In-memory volumes that several containers share. As in Docker, such a volume is empty when its
+//! first container starts, and is deleted when its last container exits.
 //!
 //! Each has a folder in /dev/shm, with its files and with a mark for each task that uses it. Root
 //! mounts a tmpfs with the declared options there. Any other user cannot mount anything that
@@ -84,7 +84,7 @@ pub(in crate::container) fn set_owner(tree: &File, options: &str) -> io::Result<
     folder.set_permissions(Permissions::from_mode(number("mode=", 8).unwrap_or(0o1777)))
 }
 
-/// Each such mount of a task, with its options and its folder.
+/// Returns each shared tmpfs mount of a task, with its options and its folder.
 fn volumes(node: NodeId, order: &TaskOrder) -> impl Iterator<Item = (&Mount, &str, PathBuf)> {
     let mounts = order.spec.container.iter().flat_map(|container| &container.mounts);
     mounts.filter_map(move |mount| {
@@ -94,7 +94,8 @@ fn volumes(node: NodeId, order: &TaskOrder) -> impl Iterator<Item = (&Mount, &st
     })
 }
 
-/// Every user can make names in /dev/shm.
+/// Checks that `top` is a folder of this process's user, because any user can create entries in
+/// /dev/shm.
 fn check_owner(top: &Path) -> io::Result<()> {
     let about = fs::symlink_metadata(top)?;
     if about.is_dir() && about.uid() == effective_uid() {

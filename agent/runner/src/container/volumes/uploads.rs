@@ -1,5 +1,5 @@
-//! Brings the changes that a user has made beside cluster.js into the volume in which a service
-//! writes to the same files.
+//! Applies the user's edits of files in the project folder to a volume in which the service also
+//! writes to those files.
 //!
 //! Three versions of each file are compared: the one that was delivered last, the new one, and the
 //! one in the volume. A file that the user has not changed is left alone. If a change would replace
@@ -158,8 +158,8 @@ impl UploadDelivery<'_> {
         Ok(())
     }
 
-    /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so
-    /// that they do not pass for the service's.
+    /// Records in `last` the changes that this interrupted delivery has completed, so that they are
+    /// not mistaken for changes made by the service.
     pub(crate) fn note_arrived(&self, last: &mut FileListing) -> io::Result<()> {
         for name in self.changed() {
             if self.now(path_of(name))?.as_ref() == self.new.content(name) {
@@ -313,7 +313,8 @@ impl UploadDelivery<'_> {
         folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
     }
 
-    /// `owners`: files of the first user go to the second.
+    /// Copies one file or folder to the destination. `owners` holds two pairs of uid and gid: files
+    /// that belong to the first user are given to the second.
     fn put(&self, name: &Path, owners: Option<((u32, u32), (u32, u32))>) -> io::Result<()> {
         let from = join(self.from, name);
         let to = join(self.to, name);
@@ -324,6 +325,7 @@ impl UploadDelivery<'_> {
             }
             _ => Ok(()),
         };
+
         let folder = |name: &Path, is_changed: bool| {
             let from = join(self.from, name);
             let to = join(self.to, name);
@@ -336,6 +338,7 @@ impl UploadDelivery<'_> {
             }
             Ok::<_, io::Error>(())
         };
+
         // The service may have deleted the folders above it.
         name.ancestors()
             .skip(1)
@@ -350,9 +353,12 @@ impl UploadDelivery<'_> {
                 .is_ok_and(|there| there.uid() == 0 && there.mode() & 0o7777 == 0o755);
             return folder(name, is_plain || self.last.content(&key(name)).is_some());
         }
+
+        // Copy under a temporary name, so that the service never sees a partial file.
         let unfinished = to.with_file_name(UNFINISHED);
         let _ = fs::remove_file(&unfinished);
         copy::one(&from, &unfinished, &about).and_then(|()| suit(&unfinished, &about))?;
+
         // If the user has changed only the content, the file keeps the rights that the service has
         // given it.
         let has_same_permissions = self
@@ -367,6 +373,7 @@ impl UploadDelivery<'_> {
             lchown(&unfinished, Some(there.uid()), Some(there.gid()))
                 .and_then(|()| fs::set_permissions(&unfinished, there.permissions()))?;
         }
+
         copy::sync(&unfinished)?;
         if fs::symlink_metadata(&to).is_ok_and(|there| there.is_dir()) {
             fs::remove_dir_all(&to)?;

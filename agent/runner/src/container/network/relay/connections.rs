@@ -47,7 +47,8 @@ pub(super) async fn pass_on(caller: Async<TcpStream>, target: io::Result<(OwnedF
     }
 }
 
-/// The other side must not mistake a failure for the end of the data.
+/// Makes closing the stream send a TCP reset, so that the peer does not mistake a failure for the
+/// end of the data.
 fn reset(stream: &Async<TcpStream>) {
     let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
 }

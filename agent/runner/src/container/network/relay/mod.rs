@@ -1,4 +1,4 @@
-//! Connects the switch of a node without root with its machine.
+//! The relay connects the switch of a rootless node to the machine's network.
 //!
 //! An ordinary user may make networks and connect them with each other, but not with the machine's.
 //! So the switch leads to a further network, the `edge`, which plays the machine. One process, the

@@ -1,5 +1,5 @@
-//! Passes on the pings of containers, if the machine lets its user ping (`ping_group_range` in
-//! icmp(7)). An answer is made from its request, so nothing else can come in this way.
+//! Forwards containers' pings, if the machine allows the node's user to ping (`ping_group_range` in
+//! icmp(7)). Each reply is built from its request, so no other data can enter this way.
 
 use async_io::Timer;
 use futures_lite::FutureExt;

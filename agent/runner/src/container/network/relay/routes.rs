@@ -1,4 +1,4 @@
-//! Decides where the relay leads a connection or a datagram.
+//! Decides where the relay forwards a connection or a datagram.
 
 use crate::container::network::{
     tables::{AllowedSources, PortMapping},
@@ -32,7 +32,8 @@ pub(super) fn open_port(port: &PortMapping) -> OpenPort {
 }
 
 impl Routes {
-    /// The address in the edge for a caller at a port of the machine. `None`: it may not go there.
+    /// Returns the address in the relay's network to which a connection to the machine's port `at`
+    /// is forwarded. Returns `None` if `caller` may not use that port.
     pub(super) fn inward(&self, at: OpenPort, caller: IpAddr) -> Option<SocketAddr> {
         let port = self.ports.iter().find(|port| open_port(port) == at)?;
         let is_near =
@@ -46,8 +47,8 @@ impl Routes {
         is_allowed.then_some((self.switch, port.inside).into())
     }
 
-    /// The real address for one that a container has called. `None`: it may not go there.
-    /// `name_server` gives the machine's.
+    /// Translates the address that a container connects to into the real destination. Returns
+    /// `None` if the destination is forbidden. `name_server` returns the machine's DNS server.
     pub(super) fn outward(
         &self,
         wanted: SocketAddrV4,

@@ -81,7 +81,7 @@ impl Connection {
         self.tcp_state.is_none_or(|state| state == SYN_SENT)
     }
 
-    /// `None` for IPv6.
+    /// Returns the connection's caller, requested address and actual target, or `None` for IPv6.
     pub(super) fn call(&self) -> Option<TrackedConnection> {
         let address = |end: SocketAddr| {
             if let IpAddr::V4(ip) = end.ip() { Some(Ipv4Address::from(ip)) } else { None }
@@ -128,7 +128,8 @@ pub(super) fn keep(
     change(open, is_meant, |named| Message::new(UPDATE, 0, named.number(TIMEOUT, seconds)))
 }
 
-/// `request` gets the attributes that name a chosen connection.
+/// Sends a netlink request for each tracked connection that `is_meant` selects. `request` builds
+/// the message from the attributes that identify the connection.
 fn change(
     open: OpenSocket,
     mut is_meant: impl FnMut(&Connection) -> bool,

@@ -150,7 +150,8 @@ pub(super) struct SwitchNamespace {
 }
 
 impl SwitchNamespace {
-    /// The switch that an earlier runner has left, if it is whole. `folder`: the runner's.
+    /// Returns the switch that an earlier runner has left, if it is intact. `folder` is the
+    /// runner's folder.
     pub(super) fn find(folder: &Path) -> Option<SwitchNamespace> {
         let record = Record::read(folder)?;
         if let Some(host) = record.relay_host {
@@ -178,6 +179,7 @@ impl SwitchNamespace {
         } else {
             (on_own_thread(new_network)?, None)
         };
+
         let id = RandomState::new().hash_one(folder);
         let [first, second, ..] = own.ip().octets();
         let numbers = BLOCKS.end as u16..=u16::MAX;
@@ -197,6 +199,7 @@ impl SwitchNamespace {
             })?,
             None => connect(host)?,
         };
+
         let has_tun = inside(&network, || set_up(link, own, edge.as_ref()))?;
         let uplink = (link.address.into(), index);
         let has_ipv6 = link.address_6.is_some();
@@ -211,10 +214,13 @@ impl SwitchNamespace {
             relay_host: edge.is_some().then_some(host),
         };
         record.write(folder)?;
+
         if let Some(edge) = edge {
             let relay = Some(Relay::new(folder, &network, edge, host)?);
             return Ok(SwitchNamespace { network, relay, record });
         }
+
+        // A bind mount keeps the namespace alive while the runner restarts.
         let keep = || {
             DirBuilder::new().recursive(true).mode(0o700).create(MOUNTS)?;
             File::create(record.mount())?;
@@ -286,8 +292,8 @@ impl SwitchNamespace {
         })
     }
 
-    /// Connects the network `container`, in place of any earlier connection. `pid` makes the name
-    /// of the interface unique.
+    /// Connects the network namespace `container` to the switch, replacing any earlier connection.
+    /// `pid` makes the interface's name unique.
     pub(super) fn plug_in(
         &self,
         container: &File,
@@ -302,12 +308,14 @@ impl SwitchNamespace {
                 "this node uses IPv6, so `mtu` must be at least {MTU_MIN_6}"
             )));
         }
+
         let unplug =
             |name| index_of(name).map_or(Ok(()), |index| ask(None, &[routes::no_interface(index)]));
         inside(container, || unplug("eth0"))?;
         // Without root, only a process outside of both user namespaces has rights in both networks.
         let in_switch = inside(&self.network, || unplug(&name).and_then(|()| socket::open(None)))?;
         ask_through(in_switch, &[routes::pair(&name, HARDWARE, container, options.mtu)])?;
+
         inside(&self.network, || {
             let index = index_of(&name)?;
             ask(None, &[routes::route(index, address.ip().into(), None)])?;
@@ -321,6 +329,7 @@ impl SwitchNamespace {
                 )
             })
         })?;
+
         inside(container, || {
             let index = veth::configure(address.ip(), address_6)?;
             // A route brings questions to the name server. So the container needs no NAT, and its
@@ -354,10 +363,12 @@ pub(crate) fn remove(folder: &Path) {
     let _ = fs::remove_file(folder.join(RECORD));
 }
 
-/// Runs in the new namespace. Returns whether it has got a TUN device. `edge`: the relay's network.
+/// Configures the switch from inside its new network namespace. Returns whether the switch has a
+/// TUN device or a substitute. `edge` is the relay's network namespace.
 fn set_up(uplink: HostInterface, own: Ipv4Address, edge: Option<&File>) -> io::Result<bool> {
     // The rules come first, because they load the module that has the settings for connections.
     rules::close(own)?;
+
     for interface in ["all", "default", "eth0"] {
         OF_INTERFACES
             .iter()
@@ -366,6 +377,7 @@ fn set_up(uplink: HostInterface, own: Ipv4Address, edge: Option<&File>) -> io::R
     SETTINGS.iter().try_for_each(|(name, value)| set(name, value))?;
     // This fails if the kernel has no IPv6.
     let _ = set("ipv6/conf/all/disable_ipv6", "1");
+
     let tun = match (syscall::open_tun(NODES), edge) {
         (Err(_), Some(edge)) => stand_in_for_tun(edge).map(|()| None),
         (tun, _) => tun.map(Some),
@@ -380,6 +392,7 @@ fn set_up(uplink: HostInterface, own: Ipv4Address, edge: Option<&File>) -> io::R
         let _ = ask(None, &[routes::no_discipline(index)]);
         ask(None, &[routes::queue_length(index, WAITING_MAX), routes::up(index)])?;
     }
+
     if uplink.address_6.is_some() {
         set("ipv6/conf/all/forwarding", "1")?;
         for name in [
@@ -392,6 +405,7 @@ fn set_up(uplink: HostInterface, own: Ipv4Address, edge: Option<&File>) -> io::R
             set(&format!("ipv6/conf/{name}"), "0")?;
         }
     }
+
     ask(None, &[routes::up(LOOPBACK)])?;
     veth::lead_out(uplink.address, uplink.address_6)?;
     take_address(own)?;
@@ -401,7 +415,8 @@ fn set_up(uplink: HostInterface, own: Ipv4Address, edge: Option<&File>) -> io::R
     Ok(tun.is_ok())
 }
 
-/// Some machines keep /dev/net/tun for root. A veth pair with a packet socket needs no device file.
+/// Creates a veth pair as a substitute for the TUN device. Some machines keep /dev/net/tun for
+/// root. A veth pair with a packet socket needs no device file.
 fn stand_in_for_tun(edge: &File) -> io::Result<()> {
     ask(None, &[routes::pair(NODES, syscall::PACKET_PEER, edge, None)])?;
     ask(None, &[routes::no_arp(index_of(NODES)?)])?;
@@ -418,8 +433,8 @@ fn take_address(own: Ipv4Address) -> io::Result<()> {
     )
 }
 
-/// By itself, the kernel tracks only about 8,000 connections for 1 GB of memory. A higher setting
-/// stays.
+/// Enlarges the kernel's connection tracking table, which by default holds only about 8,000
+/// connections for 1 GB of memory. Never lowers the setting.
 fn size_table_of_connections() {
     let places = (machine::memory() / BYTES_PER_CONNECTION).min(1 << 21);
     for (name, wanted) in

@@ -76,7 +76,8 @@ pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, SwitchProblem);
 type SwitchProblem = Arc<Mutex<Option<String>>>;
 
 impl SharedSwitch {
-    /// `folder`: the runner's.
+    /// Creates the shared handle, adopting an earlier runner's switch if there is one. `folder` is
+    /// the runner's folder.
     pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
         let frame = SwitchNamespace::find(&folder);
         let trouble = SwitchProblem::default();
@@ -237,7 +238,8 @@ impl Switch {
         *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
     }
 
-    /// What follows `LinkAnswer::Switch`.
+    /// Returns the descriptors that are sent after `LinkAnswer::Switch`. Creates the switch if
+    /// necessary.
     pub(crate) fn descriptors(
         &mut self,
         own: Ipv4Address,
@@ -271,6 +273,7 @@ impl Switch {
         if self.exists() { self.inside(|| traffic::read(&self.policy)) } else { Ok(Vec::new()) }
     }
 
+    /// Updates the switch's rules and forwarded ports to match `order`.
     pub(crate) fn follow(&mut self, order: &SwitchOrder) -> io::Result<()> {
         let policy = Policy::new(order).map_err(io::Error::other)?;
         if policy != self.policy {
@@ -286,6 +289,7 @@ impl Switch {
                 log::warn!("cannot end the connections of tasks that are gone: {error}");
             }
         }
+
         let forward = |port: &ForwardedPort| {
             let address = port.at.ip().into();
             let callers = AllowedSources::Everybody;
@@ -330,13 +334,15 @@ impl Switch {
         self.plugs.values().map(|plug| (plug.address, plug.pid)).collect()
     }
 
-    /// Waiting SYNs and datagrams move to another task only when the kernel has forgotten their
-    /// connection.
+    /// Deletes the tracked connections that the policy has made outdated, and aborts the sockets
+    /// that still wait on them. Pending SYNs and datagrams reach another task only after the kernel
+    /// has forgotten their connection.
     fn forget_outdated(&mut self) -> io::Result<()> {
         let running = self.running();
         let moved: Vec<Ipv4Address> =
             self.left.iter().filter(|left| self.policy.elsewhere.contains(left)).copied().collect();
         self.left.retain(|left| !moved.contains(left));
+
         let mut broken = BTreeSet::new();
         let mut half_closed = HalfClosedSockets::of(&self.frame()?.network, &running);
         self.inside(|| {
@@ -360,6 +366,7 @@ impl Switch {
             }
             is_outdated
         })?;
+
         if broken.is_empty() {
             return Ok(());
         }
@@ -400,7 +407,8 @@ impl Switch {
         Ok(())
     }
 
-    /// `own` counts only for a new switch, and until its first order.
+    /// Returns the switch, creating it if necessary. The address `own` applies only to a new
+    /// switch, and only until its first order.
     fn provide(&mut self, own: Ipv4Address, host: IpAddr) -> io::Result<&SwitchNamespace> {
         let frame =
             self.frame.take().map_or_else(|| SwitchNamespace::make(&self.folder, own, host), Ok)?;

@@ -1,5 +1,5 @@
-//! Who may call whom, and where an address leads: a `SwitchOrder` in terms of addresses alone. No
-//! I/O.
+//! Translates a `SwitchOrder` into addresses: which address may connect to which, and where each
+//! address is routed. This module has no I/O.
 
 use disco_model::network::{
     switch::SwitchOrder,
@@ -39,6 +39,8 @@ pub(super) struct TrackedConnection {
 }
 
 impl Policy {
+    /// Derives the switch's policy from an order.
+    ///
     /// # Errors
     /// The order has an address where it may not be. The sender has fewer rights than the runner,
     /// so this is checked.
@@ -46,6 +48,7 @@ impl Policy {
         let mut policy = Policy { own: order.table.own, ..Policy::default() };
         let members = &order.table.members;
         let mut networks: BTreeMap<&str, BTreeSet<Ipv4Address>> = BTreeMap::new();
+
         for (name, member) in members {
             policy.check(member).map_err(|address| {
                 format!("{address} cannot be an address of the service {name}")
@@ -55,6 +58,7 @@ impl Policy {
                     .insert(seat.address);
                 policy.direct.extend(seat.is_direct.then_some(seat.address));
             }
+
             if member.seats.iter().any(|seat| seat.node == order.node) {
                 for (fixed, target) in order.table.fixed_addresses_for(name) {
                     policy
@@ -69,6 +73,7 @@ impl Policy {
                 .networks
                 .keys()
                 .for_each(|network| networks.entry(network).or_default().extend(&member.blocks));
+
             for &block in &member.blocks {
                 let targets =
                     member.links.values().filter_map(|target| members.get(target)).chain([member]);
@@ -81,6 +86,7 @@ impl Policy {
                 );
             }
         }
+
         policy.networks = networks.into_values().collect();
         Ok(policy)
     }

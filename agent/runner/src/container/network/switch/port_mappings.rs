@@ -1,4 +1,5 @@
-//! Between the switch and the world: the way out, and the ports of the node that lead to tasks.
+//! NAT between the switch and the outside: outgoing connections, and the node's ports that are
+//! forwarded to tasks.
 //!
 //! The machine sends such a port to a port of the switch, which chooses the task.
 
@@ -38,6 +39,7 @@ pub(super) fn open(
     if let Some(relay) = &frame.relay {
         return open_at_relay(frame, relay, forwards, before.unwrap_or_default(), nodes);
     }
+
     let inner = at_switch(forwards);
     let on_machine = |is_open: &dyn Fn(&PortMapping) -> bool| {
         let open = forwards.iter().zip(&inner).filter(|((mapping, _), _)| is_open(mapping));
@@ -52,6 +54,7 @@ pub(super) fn open(
             nodes,
         )
     };
+
     // A port closes on the machine first. Otherwise the switch would refuse visitors meanwhile,
     // whom `discod links` can take.
     let has = |forwards: &[PortForward], mapping: &PortMapping| {
@@ -62,9 +65,11 @@ pub(super) fn open(
     if before.is_none_or(|before| before.iter().any(|(mapping, _)| !has(forwards, mapping))) {
         on_machine(&|mapping| before.is_none_or(|before| has(before, mapping)))?;
     }
+
     let before = before.unwrap_or_default();
     open_in_switch(frame, forwards, before)?;
     on_machine(&|_| true)?;
+
     // A sender that began before the port was open would otherwise stay on its old way for as long
     // as it sends.
     let own = disco_os::syscall::interface_addresses().unwrap_or_default();
@@ -136,8 +141,9 @@ fn changed<'a>(forwards: &'a [PortForward], before: &'a [PortForward]) -> Vec<&'
     changed.map(|(mapping, _)| mapping).collect()
 }
 
-/// The forwards with their ports at the switch, which does not see the address that a visitor has
-/// called. Each address shifts its ports, so that they stay the same while other ports come and go.
+/// Gives each forwarded address and port a distinct port at the switch, which cannot see the
+/// address that a client has connected to. The offset is derived from the address, so that the
+/// ports stay stable while other ports come and go.
 fn at_switch(forwards: &[PortForward]) -> Vec<PortForward> {
     let mut owners = BTreeMap::new();
     let shifted = |(mapping, tasks): &PortForward| {
@@ -155,6 +161,7 @@ fn at_switch(forwards: &[PortForward]) -> Vec<PortForward> {
     forwards.iter().map(shifted).collect()
 }
 
+/// Installs the switch's nftables rules that forward published ports to tasks.
 fn in_switch(frame: &SwitchNamespace, forwards: &[PortForward]) -> io::Result<()> {
     let mut changes = Vec::new();
     for own in frame.uplink().addresses() {
@@ -165,6 +172,7 @@ fn in_switch(frame: &SwitchNamespace, forwards: &[PortForward]) -> io::Result<()
             Some(address) if own.is_ipv6() => IpAddr::V6(address),
             _ => task.ip().into(),
         };
+
         let mut inward = Vec::new();
         for (mapping, tasks) in forwards.iter().filter(|(mapping, _)| {
             frame.relay.is_some() || mapping.address.is_ipv4() == own.is_ipv4()
@@ -178,6 +186,7 @@ fn in_switch(frame: &SwitchNamespace, forwards: &[PortForward]) -> io::Result<()
                     .map(|(rule, task)| rule.redirect(address(*task), mapping.inside)),
             );
         }
+
         changes.extend(nft::fresh_table(family, TABLE));
         changes.extend(nft::chain(
             family,
@@ -199,6 +208,7 @@ fn in_switch(frame: &SwitchNamespace, forwards: &[PortForward]) -> io::Result<()
             None,
             vec![to(rule(), UPLINK).masquerade()],
         ));
+
         if own.is_ipv6() {
             let forward = vec![
                 rule().connection_is(ESTABLISHED | RELATED).accept(),
@@ -231,5 +241,6 @@ fn in_switch(frame: &SwitchNamespace, forwards: &[PortForward]) -> io::Result<()
             ));
         }
     }
+
     nft::carry_out(changes)
 }

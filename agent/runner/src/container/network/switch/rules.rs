@@ -53,7 +53,8 @@ pub(super) fn close(own: Ipv4Address) -> io::Result<()> {
     follow(&Policy { own, ..Policy::default() })
 }
 
-/// Call this in the switch.
+/// Replaces the switch's nftables rules with the rules for `policy`. Must run in the switch's
+/// network namespace.
 pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     let mut changes = nft::fresh_table(IPV4, TABLE);
     changes.extend(LINKS.make(policy.links.iter().map(|(caller, target)| [caller.0, target.0])));
@@ -74,6 +75,7 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     changes.extend(DIRECT.make(policy.direct.iter().map(|address| [address.0])));
     changes.extend(ELSEWHERE.make(policy.elsewhere.iter().map(|address| [address.0])));
     changes.extend(ITSELF.make(policy.here.iter().map(|address| [address.0; 2])));
+
     changes
         .extend(branch("refuse", vec![rule().transport_is(6).refuse(), rule().refuse_by_icmp()]));
     changes.extend(chain(
@@ -86,6 +88,7 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     changes.extend(first_packets(policy));
     changes.extend(forwarding(policy.own));
     changes.extend(own_sockets());
+
     let callers = vec![
         // Applications believe `X-Forwarded-For` only from a private address. The caller of a
         // public port must not seem to have one.
@@ -98,6 +101,8 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     nft::carry_out(changes)
 }
 
+/// Builds the NAT rules for the first packet of each connection. They mark allowed connections, and
+/// balance them across a service's tasks.
 fn first_packets(policy: &Policy) -> Vec<Message> {
     let mut changes = Vec::new();
     let mut services = Vec::new();
@@ -110,6 +115,7 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
         services.extend(blocks.iter().map(|block| ([block.0], name.clone())));
     }
     changes.extend(SERVICES.make_map(services));
+
     let linked = vec![
         rule().mark_connection(LINKED),
         from(NODES).accept(),
@@ -119,12 +125,15 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
         rule().go_by(SERVICES),
     ];
     changes.extend(branch("linked", linked));
+
     let visitor = || from_a_node(policy.own).among(PUBLIC);
     let mut first = vec![
         rule().among(LINKS).go_to("linked"),
         visitor().hops_left().is(&[INGRESS_HOPS]).mark_connection(VISITOR | OF_INGRESS).accept(),
         visitor().mark_connection(VISITOR).accept(),
     ];
+
+    // Services on the same network may connect to each other.
     for (number, blocks) in policy.networks.iter().enumerate() {
         let callers =
             Set { table: TABLE, name: &format!("network-{number}"), key: [Source(BLOCK_MASK)] };
@@ -140,6 +149,7 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
         changes.extend(fixed_addresses(policy));
         first.push(from(TASKS).go_by(FIXED));
     }
+
     changes.extend(chain("first", "nat", nft::PREROUTING, -100, first));
     changes
 }
@@ -170,10 +180,12 @@ fn fixed_addresses(policy: &Policy) -> Vec<Message> {
     changes
 }
 
+/// Builds the filter rules for the packets that the switch forwards.
 fn forwarding(own: Ipv4Address) -> Vec<Message> {
     const ICMP: u8 = 1;
     /// Type and code, in the place where other protocols have their source port.
     const PORT_UNREACHABLE: [u8; 2] = [3, 3];
+
     let outward = vec![
         from(INTERNAL).go_to("refuse"),
         // The fixed address of a service without tasks must not lead to a host outside.
@@ -188,6 +200,7 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
         from(TASKS).accept(),
         rule().drop(),
     ];
+
     // A task that has just ended has no route here. A balanced connection then waits: the next
     // order leads it to another task. So the receiving node refuses with ICMP, which the caller's
     // node can tell from the reset of a closed port.
@@ -199,6 +212,7 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
         rule().connection_was_redirected(true).drop(),
         rule().go_to("refuse"),
     ];
+
     let forward = vec![
         rule().connection_is(ESTABLISHED).accept(),
         from_a_node(own)
@@ -217,6 +231,7 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
         // does, and TCP tries again.
         rule().drop(),
     ];
+
     [
         branch("outward", outward),
         branch("allowed", allowed),
@@ -225,7 +240,7 @@ fn forwarding(own: Ipv4Address) -> Vec<Message> {
     .concat()
 }
 
-/// The sockets that `discod links` and the ingress have in the switch.
+/// Builds the filter rules for the sockets that `discod links` and the ingress have in the switch.
 fn own_sockets() -> Vec<Message> {
     let known = || rule().connection_is(ESTABLISHED | RELATED).accept();
     let served = || from(TASKS).destination().is(&NAME_SERVER.octets());
@@ -236,6 +251,7 @@ fn own_sockets() -> Vec<Message> {
         served().connection_is_marked(LINKED).accept(),
         rule().go_to("refuse"),
     ];
+
     let output = vec![
         known(),
         to(rule(), TASKS)
@@ -255,6 +271,7 @@ fn own_sockets() -> Vec<Message> {
         rule().among(ELSEWHERE).among(PUBLIC).mark_connection(VISITOR).accept(),
         rule().go_to("refuse"),
     ];
+
     [
         chain("received", "filter", nft::INPUT, 0, input),
         chain("sent", "filter", nft::OUTPUT, 0, output),

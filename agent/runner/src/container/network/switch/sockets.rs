@@ -11,8 +11,8 @@ const WAITING_MAX: i32 = 4096;
 /// Room for some thousand questions that come at once.
 const QUESTIONS_BYTES: usize = 2 << 20;
 
-/// What follows `LinkAnswer::Switch`, without the TUN device. The runner keeps these open, so
-/// callers wait while `discod links` restarts.
+/// Opens the sockets that are sent after `LinkAnswer::Switch`, except the TUN device. The runner
+/// keeps the sockets open, so callers wait while `discod links` restarts.
 pub(super) fn served() -> io::Result<Vec<OwnedFd>> {
     // `discod links` closes the earlier runner's sockets, which would reset the connections that
     // wait there. From Linux 5.14 on, the kernel can pass them to the new ones.

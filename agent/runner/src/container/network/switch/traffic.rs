@@ -37,11 +37,13 @@ const ELEMENTS_MAX: u32 = 16_384;
 const KEPT: Duration = Duration::from_secs(14 * 86_400);
 const PORTS_KEPT: Duration = Duration::from_secs(86_400);
 
-/// Makes the table. Call this in the switch.
+/// Creates the nftables table that counts opened and refused connections. Must run in the switch's
+/// network namespace.
 pub(super) fn count() -> io::Result<()> {
     let rule = || Rule::new(IPV4);
     let mut changes = vec![nft::table(IPV4, TABLE), PORTS.make_for_notes(ELEMENTS_MAX, PORTS_KEPT)];
     changes.extend([OPENED, REFUSED, FAILING].map(|set| set.make_for_notes(ELEMENTS_MAX, KEPT)));
+
     let mut answers =
         vec![from(UPLINK).accept(), rule().source().is(&NAME_SERVER.octets()).accept()];
     // All visitors count as the block 0.0.0.0.
@@ -68,6 +70,7 @@ pub(super) fn count() -> io::Result<()> {
                 .note(ports, SetUpdate::Newest),
         );
     }
+
     changes.extend(nft::branch(IPV4, TABLE, "answers", answers));
     // Before NAT, while an answer still has the task as its source.
     let rare = vec![rule().tcp_flags(SYN | RESET).differs_from(&[0]).go_to("answers")];
@@ -75,7 +78,8 @@ pub(super) fn count() -> io::Result<()> {
     nft::carry_out(changes)
 }
 
-/// Call this in the switch.
+/// Returns the connection counts for each pair of caller and target. Must run in the switch's
+/// network namespace.
 pub(super) fn read(policy: &Policy) -> io::Result<Vec<ConnectionCounts>> {
     let mut rows: BTreeMap<[u32; 2], ConnectionCounts> = BTreeMap::new();
     let ago_ms = |kept: Duration, left| kept.saturating_sub(left).as_millis() as u64;
@@ -90,6 +94,8 @@ pub(super) fn read(policy: &Policy) -> io::Result<Vec<ConnectionCounts>> {
     FAILING.notes()?.into_iter().for_each(|note| {
         rows.entry(note.key).or_default().refused_for_ms = Some(ago_ms(KEPT, note.expires_in))
     });
+
+    // Sort the oldest refusals first, so that each row keeps its newest refusal.
     let mut ports = PORTS.notes()?;
     ports.sort_unstable_by_key(|note| note.expires_in);
     for note in ports {
@@ -97,6 +103,8 @@ pub(super) fn read(policy: &Policy) -> io::Result<Vec<ConnectionCounts>> {
         rows.entry([caller, target]).or_default().last_refusal =
             Some(((port >> 16) as u16, ago_ms(PORTS_KEPT, note.expires_in)));
     }
+
+    // Count the connections that are open now.
     connections::each(|connection| {
         let Some(call) = connection
             .call()
@@ -115,6 +123,7 @@ pub(super) fn read(policy: &Policy) -> io::Result<Vec<ConnectionCounts>> {
             .into_iter()
             .for_each(|caller| rows.entry([caller, call.target.block().0]).or_default().open += 1);
     })?;
+
     Ok(rows
         .into_iter()
         .map(|([from, to], row)| ConnectionCounts {
