@@ -1,9 +1,9 @@
 //! What follows from a service's spec for its place in the cluster's network.
 
 use super::{
+    ipv4_address::Ipv4Address,
     link::{is_link_name, link_variable},
     network_options::{NetworkMode, NetworkOptions},
-    table::Ipv4Address,
 };
 use crate::{
     base::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},

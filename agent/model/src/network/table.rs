@@ -5,6 +5,7 @@
 //! 1,024 for the connection between a switch and its machine. Services get the rest in blocks
 //! of 16.
 
+pub use super::ipv4_address::Ipv4Address;
 use crate::base::ids::{NodeId, TaskNumber};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::{fmt, net::Ipv4Addr, ops::Range};
@@ -35,11 +36,6 @@ impl fmt::Display for NetworkRangeError {
 
 impl core::error::Error for NetworkRangeError {}
 
-/// An IPv4 address.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-#[cbor(transparent)]
-pub struct Ipv4Address(#[n(0)] pub u32);
-
 impl Ipv4Address {
     /// Reads a range like `10.88.0.0/16`.
     ///
@@ -69,10 +65,6 @@ impl Ipv4Address {
                 || matches!(self.ip().octets(), [100, 64..128, ..] | [198, 18 | 19, ..]))
     }
 
-    pub const fn ip(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(self.0)
-    }
-
     /// The first address of its block.
     pub const fn block(self) -> Ipv4Address {
         Ipv4Address(self.0 & BLOCK_MASK)
@@ -81,24 +73,6 @@ impl Ipv4Address {
     /// The first address of its range.
     pub const fn range(self) -> Ipv4Address {
         Ipv4Address(self.0 & RANGE_MASK)
-    }
-}
-
-impl From<Ipv4Addr> for Ipv4Address {
-    fn from(ip: Ipv4Addr) -> Ipv4Address {
-        Ipv4Address(ip.to_bits())
-    }
-}
-
-impl fmt::Display for Ipv4Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.ip().fmt(f)
-    }
-}
-
-impl fmt::Debug for Ipv4Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.ip().fmt(f)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use crate::{
     base::units::{option, size},
-    network::{network_options::NetworkOptions, table::Ipv4Address},
+    network::{ipv4_address::Ipv4Address, network_options::NetworkOptions},
     projects::key_socket::KeyAccess,
 };
 use alloc::{
