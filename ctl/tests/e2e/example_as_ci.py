@@ -59,7 +59,9 @@ def main(logins: Path, words: list[str]) -> int:
 
     as_ci = [*with_certificate(logins, project_of(line)), *words]
     before = deployed()
-    code = subprocess.call(as_ci)
+    # The caller searches a plan's output for errors, so a refusal must not precede the administrator's plan.
+    attempt = subprocess.run(as_ci, stderr=subprocess.PIPE if words == ["plan"] else None, check=False)
+    code = attempt.returncode
 
     # The first attempt had the terminal, so only a second one shows why it has failed.
     is_refused = (
@@ -69,7 +71,11 @@ def main(logins: Path, words: list[str]) -> int:
     )
     with (logins / "outcomes").open("a") as outcomes:
         print("refused" if is_refused else "allowed", line, file=outcomes)
-    return subprocess.call(as_administrator) if is_refused else code
+    if is_refused:
+        return subprocess.call(as_administrator)
+
+    sys.stderr.buffer.write(attempt.stderr or b"")
+    return code
 
 
 if __name__ == "__main__":
