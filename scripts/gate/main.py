@@ -104,9 +104,8 @@ def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:
 
 
 def main(words: Sequence[str]) -> int:
-    usage = HELP + "".join(f"\n{tier + ':':7}{' '.join(TIERS[tier])}" for tier in ("basic", "gate", "full", "extra"))
     if {"-h", "--help"} & {*words}:
-        print(usage)
+        print(HELP + "".join(f"\n{tier + ':':7}{' '.join(TIERS[tier])}" for tier in ("basic", "gate", "full", "extra")))
         return 0
     failures = Failures(TARGET / "test/failed.json")
     try:
