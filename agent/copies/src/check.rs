@@ -1,5 +1,5 @@
-//! Reads stored data back and verifies it: all that one snapshot needs, a share of the repository's
-//! files, or both.
+//! Reads stored data back and verifies it: all the data of one snapshot, a sample of the
+//! repository's files, or both.
 
 use crate::{
     CheckSummary, Error, RepositorySecret, RepositoryStorage,
@@ -14,33 +14,37 @@ use std::collections::BTreeMap;
 /// How much of a file one request fetches.
 const PIECE_BYTES: u64 = 2 << 20;
 
-/// Packs, index files and snapshots, chosen by the first 16 bits of their ids. Shares that follow
-/// each other cover the whole repository in turn.
+/// A sample of the repository's packs, index files and snapshots, selected by the first 16 bits of
+/// their ids. Consecutive samples cover the whole repository in turn.
 #[derive(Clone, Debug)]
 pub struct CheckSample {
-    /// The first value.
+    /// The first 16-bit id prefix in the sample.
     pub first: u16,
-    /// How many values, up to 65536. After 65535 comes 0.
+    /// The number of prefixes in the sample, up to 65536. The range wraps around from 65535 to 0.
     pub count: u32,
-    /// Further files, with their lengths: those that a backup has just stored.
+    /// Additional files to verify, with their lengths: the files that a backup has just stored.
     pub written: Vec<(String, u64)>,
 }
 
 impl CheckSample {
+    /// Whether an id that begins with these two bytes is in the sample.
     fn has(&self, bytes: [u8; 2]) -> bool {
         u32::from(u16::from_be_bytes(bytes).wrapping_sub(self.first)) < self.count
     }
 
+    /// Lists the files of the sample, with their lengths.
     fn files(&self, place: &mut dyn RepositoryStorage) -> Result<BTreeMap<String, u64>, Error> {
         let folders = Vec::from_iter(
             (0..=u8::MAX).filter(|high| (0..=u8::MAX).any(|low| self.has([*high, low]))),
         );
         let mut files = packs_in(place, &folders)?;
+
         // A backup reads neither earlier snapshots nor superseded index files, so nothing else
         // would notice their damage.
         for folder in ["index", "snapshots"] {
             files.extend(place.list(folder).map_err(place_error("list", folder))?);
         }
+
         files.retain(|(name, _)| id_of(name).is_some_and(|id| self.has([id.0[0], id.0[1]])));
         Ok(self
             .written
@@ -64,9 +68,9 @@ pub fn check(
     read_back(place, secret, Some(snapshot), None)
 }
 
-/// Does what [`check`] does for `snapshot`, and compares each file of `share` with the digest that
-/// is its name. No chunk is fetched twice. A share has only the packs that exist;
-/// [`copy`](crate::copy) notices missing ones.
+/// Verifies `snapshot` as [`check`] does, and verifies each file of the sample `share` against the
+/// digest in the file's name. No chunk is fetched twice. A sample includes only the packs that
+/// exist; [`copy`](crate::copy) notices missing packs.
 ///
 /// # Errors
 /// As [`check`].
@@ -79,6 +83,7 @@ pub fn read_back(
     let mut files = share.map(|share| share.files(place)).transpose()?.unwrap_or_default();
     place.will_process(files.values().sum());
     let mut checked = CheckSummary { files: 0, bytes: 0 };
+
     if let Some(snapshot) = snapshot {
         let mut repository = Repository::open(place, secret)?;
         let tree = repository.snapshot(snapshot)?.tree;
@@ -88,6 +93,8 @@ pub fn read_back(
         check.tree(&tree, 0)?;
         check.chunks(&mut files)?;
     }
+
+    // Verify the files of the sample that the check of the snapshot has not already read.
     for (name, length) in files {
         read_whole(place, &name, length, &mut |_| ())?;
         checked.bytes += length;
@@ -97,24 +104,28 @@ pub fn read_back(
 
 struct Check<'a, 'p> {
     repository: Repository<'p>,
-    /// For each position in the index, as what the snapshot needs that blob. A tree is verified
-    /// already.
+    /// For each position in the index, the kind of blob that the snapshot needs there, if any. A
+    /// tree that is marked here has already been verified.
     needed: Vec<Option<BlobKind>>,
     checked: &'a mut CheckSummary,
 }
 
 impl Check<'_, '_> {
+    /// Verifies a tree and its subtrees, counts their files, and marks the chunks that the files
+    /// need.
     fn tree(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
         // The snapshot's own tree is one level above the top folder.
         if depth > DEPTH_MAX + 1 {
             return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
         }
+
         // Folders with the same content share one tree, so this tree may have been visited already.
         if self.needed[self.repository.position(id)?].replace(BlobKind::Tree)
             == Some(BlobKind::Tree)
         {
             return Ok(());
         }
+
         for node in self.repository.nodes(id)? {
             let node = node?;
             self.checked.files += u64::from(node.kind != NodeKind::Dir);
@@ -128,17 +139,20 @@ impl Check<'_, '_> {
         Ok(())
     }
 
-    /// Verifies the needed chunks. If their pack is in `files`, reads it whole, and removes it from
-    /// there.
+    /// Verifies the chunks that are marked as needed. If a chunk's pack is in `files`, verifies the
+    /// whole pack and removes the pack from `files`.
     fn chunks(self, files: &mut BTreeMap<String, u64>) -> Result<(), Error> {
         let Check { mut repository, needed, checked } = self;
         repository.release_buffers();
-        // In the order in which they are stored, most requests fetch several chunks.
+
+        // Sort the chunks by their stored location, so that most requests fetch several chunks.
         let mut order: Vec<u32> = (0..)
             .zip(needed)
             .filter_map(|(position, kind)| (kind == Some(BlobKind::Data)).then_some(position))
             .collect();
         order.sort_unstable_by_key(|position| repository.index.order(*position as usize));
+
+        // Announce the amount of work. The packs in `files` have already been announced.
         for position in &order {
             let (pack, blob) = repository.locate(*position as usize)?;
             checked.bytes += blob.plain_length();
@@ -146,6 +160,8 @@ impl Check<'_, '_> {
                 repository.place.will_process(blob.length.into());
             }
         }
+
+        // Verify the chunks, one pack at a time.
         let mut rest = &order[..];
         while let Some(first) = rest.first() {
             let (pack, _) = repository.locate(*first as usize)?;
@@ -154,11 +170,13 @@ impl Check<'_, '_> {
             };
             let positions;
             (positions, rest) = rest.split_at(rest.iter().take_while(is_in_pack).count());
+
             if let Some((name, length)) = files.remove_entry(&pack_name(&pack)) {
                 repository.release_buffers();
                 read_pack(&mut repository, &name, length, positions)?;
                 continue;
             }
+
             for position in positions.iter().map(|position| *position as usize) {
                 let (_, blob) = repository.locate(position)?;
                 repository.stream(pack, &[blob], Nearby::Chunks, &mut |_| ())?;
@@ -184,7 +202,7 @@ fn read_pack(
     unpacker.finish().map_err(|why| damaged(name, why))
 }
 
-/// Reads a file once from its beginning to its end, and compares it with the digest in its name.
+/// Streams a whole file to `sink`, and verifies the file against the digest in its name.
 fn read_whole(
     place: &mut dyn RepositoryStorage,
     name: &str,
@@ -200,6 +218,7 @@ fn read_whole(
         })?;
         place.has_processed(piece);
     }
+
     if id_of(name).is_some_and(|id| id.0 == digest.finish().as_ref()) {
         Ok(())
     } else {
@@ -207,13 +226,14 @@ fn read_whole(
     }
 }
 
-/// The names and lengths of the packs whose ids begin with one of these bytes, and perhaps of
-/// others.
+/// Lists the names and lengths of the packs whose ids begin with one of the bytes in `folders`. The
+/// result may include other packs too.
 pub(crate) fn packs_in(
     place: &mut dyn RepositoryStorage,
     folders: &[u8],
 ) -> Result<Vec<(String, u64)>, Error> {
-    // One long list is cheaper than many short ones. A keeper with an older release cannot make it.
+    // One long listing is cheaper than many short listings. But a node with an older release cannot
+    // list all of `data` at once.
     let mut packs =
         if folders.len() > 4 { place.list("data").unwrap_or_default() } else { Vec::new() };
     if packs.is_empty() {
@@ -225,7 +245,7 @@ pub(crate) fn packs_in(
     Ok(packs)
 }
 
-/// The digest in the name of a file. `config` has none.
+/// Parses the digest in the name of a repository file. Returns `None` for `config`.
 pub(crate) fn id_of(name: &str) -> Option<Id> {
     name.rsplit_once('/')?.1.to_owned().try_into().ok()
 }

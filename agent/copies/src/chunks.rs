@@ -1,8 +1,9 @@
 //! Cuts files into chunks at positions that depend on the content, so that an insertion does not
 //! change the chunks that follow it.
 //!
-//! A long chunk is read twice, in parts: first for its end and its id, and then, if the repository
-//! lacks it, to store it. Its fingerprint shows whether both reads have seen the same bytes.
+//! A long chunk is read twice, in parts: first to find its end and its id, and then, if the
+//! repository lacks the chunk, to store it. The chunk's fingerprint shows whether both reads have
+//! seen the same bytes.
 
 use crate::{
     Error,
@@ -59,6 +60,7 @@ impl Chunker {
         {
             return Ok(average);
         }
+
         let mut start = [0; 40];
         let length = file.read_at(&mut start, 0)?;
         let is_database = old.is_some_and(|_| is_changed) || is_database(&start[..length]);
@@ -84,8 +86,8 @@ impl Chunker {
         (data > LARGE as u64).then_some(nearest)
     }
 
-    /// Reads the unread pieces from `file`, and passes each of their chunks to `store`. Returns the
-    /// pieces with these chunks in their place.
+    /// Reads the unread pieces from `file`, cuts them into chunks, and passes each chunk to
+    /// `store`. Returns `pieces` with each unread piece replaced by its chunks.
     pub(crate) fn read(
         &mut self,
         file: &File,
@@ -100,6 +102,7 @@ impl Chunker {
                 content.push(*piece);
                 continue;
             };
+
             let mut start = from;
             while start < to {
                 let mut chunk = self.cut(file, average, start..to, failed)?;
@@ -117,8 +120,9 @@ impl Chunker {
         Ok(content)
     }
 
-    /// Reads the first chunk of this range. It ends where `fastcdc::v2020::cut_gear` would end it,
-    /// which needs the whole chunk in memory.
+    /// Reads the first chunk of a range of the file, and computes the chunk's id. The chunk ends
+    /// where `fastcdc::v2020::cut_gear` would cut. That function is not used, because it needs the
+    /// whole chunk in memory.
     fn cut<'a>(
         &'a mut self,
         file: &'a File,
@@ -129,13 +133,16 @@ impl Chunker {
         let Chunker { gear, buffer, fingerprints } = self;
         let (strict, loose) = select_masks(average, Normalization::Level1);
         let longest = (end - start).min(2 * average as u64) as usize;
-        // FastCDC tests bytes in pairs, and so never an odd last one.
+
+        // FastCDC tests bytes in pairs, so it never tests the last byte of an odd length.
         let tested = longest & !1;
         let zones = [(average / 2, average.min(tested), strict), (average, tested, loose)];
+
         let mut digest = Context::new(&SHA256);
         let mut fingerprint = [0; 16];
         let (mut length, mut hash) = (0, 0);
         loop {
+            // Read the next part, and search it for a cut point.
             let wanted = &mut buffer[..PART_BYTES.min(longest - length)];
             let part = read_part(file, start + length as u64, wanted).map_err(failed)?;
             let cut = zones.iter().find_map(|(from, to, mask)| {
@@ -145,6 +152,7 @@ impl Chunker {
             let count = cut.unwrap_or(part.len());
             digest.update(&part[..count]);
             length += count;
+
             let is_last = count < PART_BYTES || length == longest;
             let is_held = is_last && length == count;
             if !is_held && count > 0 {
@@ -174,7 +182,7 @@ pub(crate) struct Chunk<'a> {
     pub length: usize,
     file: &'a File,
     start: u64,
-    /// All of it is in `buffer`, and `fingerprint` is not made yet.
+    /// The whole chunk is in `buffer`, and `fingerprint` has not been computed yet.
     is_held: bool,
     buffer: &'a mut [u8],
     fingerprint: [u8; 16],
@@ -183,14 +191,16 @@ pub(crate) struct Chunk<'a> {
 }
 
 impl Chunk<'_> {
-    /// Its bytes, unless it is too long for the memory.
+    /// Returns the chunk's bytes, or `None` if the chunk is too long to be held in memory.
     pub(crate) fn held(&self) -> Option<&[u8]> {
         self.is_held.then(|| &self.buffer[..self.length])
     }
 
-    /// Passes the parts of a chunk that is not held to `visit`. Returns whether `id` is theirs,
-    /// which it is not if the file has changed. With `renews`, the chunk becomes whatever is read
-    /// now, even nothing, which takes longer.
+    /// Reads a chunk that is not held in memory a second time, and passes its parts to `visit`.
+    /// Returns whether the parts match `id`, which is false if the file has changed.
+    ///
+    /// With `renews`, the chunk's id and length are recomputed from the bytes that are read now,
+    /// even if there are none. That takes longer.
     pub(crate) fn read_again(
         &mut self,
         renews: bool,
@@ -211,12 +221,14 @@ impl Chunk<'_> {
             self.fingerprints.add(&mut fingerprint, part);
             length += part.len();
         }
+
         if let Some(digest) = digest {
             (self.id, self.length, self.fingerprint) = (digest.into(), length, fingerprint);
         }
         Ok(fingerprint == self.fingerprint)
     }
 
+    /// Converts the chunk to a piece, computing its fingerprint if that is still missing.
     fn into_piece(mut self) -> FilePiece {
         if self.is_held {
             self.fingerprints.add(&mut self.fingerprint, &mut self.buffer[..self.length]);
@@ -229,14 +241,17 @@ impl Chunk<'_> {
     }
 }
 
-/// Rolls `hash` over the bytes, and returns the position of the first one that matches the mask.
+/// Rolls `hash` over the bytes. Returns the position of the first byte at which the hash matches
+/// the mask, which is a cut point.
 fn find_cut(gear: &[u64; 256], hash: &mut u64, mask: u64, bytes: &[u8]) -> Option<usize> {
     let mut rolled = *hash;
     let mut is_cut = |byte: u8| {
         rolled = (rolled << 1).wrapping_add(gear[usize::from(byte)]);
         rolled & mask == 0
     };
-    // The compiler unrolls no loops in a release that is built for size.
+
+    // The loop is unrolled by hand, because the compiler unrolls no loops when it optimizes for
+    // size.
     let (fours, rest) = bytes.as_chunks();
     for (number, [a, b, c, d]) in fours.iter().enumerate() {
         let within = match () {
@@ -248,12 +263,13 @@ fn find_cut(gear: &[u64; 256], hash: &mut u64, mask: u64, bytes: &[u8]) -> Optio
         };
         return Some(4 * number + within);
     }
+
     let within = rest.iter().position(|byte| is_cut(*byte));
     *hash = rolled;
     Some(4 * fours.len() + within?)
 }
 
-/// Fills `buffer`, or as much of it as the file still has.
+/// Reads from offset `from` until `buffer` is full or the file ends. Returns the filled part.
 fn read_part<'a>(file: &File, from: u64, buffer: &'a mut [u8]) -> io::Result<&'a mut [u8]> {
     let mut held = 0;
     while held < buffer.len() {

@@ -1,5 +1,5 @@
-//! Makes a backup. Most of the data is read while the services run, and the rest is held while they
-//! are paused.
+//! Makes a backup. Most of the data is read while the services run. The rest is cloned or copied to
+//! a temporary file ("held") while the services are paused.
 
 use crate::{
     CopyOptions, CopySummary, Error, RepositorySecret, RepositoryStorage,
@@ -36,10 +36,10 @@ const FLUSHES_MAX: u32 = 5;
 /// Backs up folders into one new snapshot. Each item of `folders` has a name and a path.
 /// [`restore`](crate::restore) later selects a folder by that name.
 ///
-/// Copies most of the data while the services run. Then calls `pause(true)`, holds whatever has
-/// changed in the meantime, and calls `pause(false)`, even after an error. Between these two calls,
-/// the function never waits for `place`. The parent process must resume the services itself if this
-/// process is killed, or if the pause lasts longer than allowed.
+/// Backs up most of the data while the services run. Then calls `pause(true)`, clones or locally
+/// copies whatever has changed in the meantime, and calls `pause(false)`, even after an error.
+/// Between these two calls, the function never waits for `place`. The parent process must resume
+/// the services itself if this process is killed, or if the pause lasts longer than allowed.
 ///
 /// # Errors
 /// No snapshot is left after an error. If the services could not be resumed in time, that is the
@@ -58,8 +58,10 @@ pub fn copy(
 
     let mut repository = Repository::open(place, secret)?;
     repository.load_index(false)?;
-    // The backup stores nothing again that the index lists.
+    // Data that the index lists is not stored again, so make sure that its packs still exist.
     repository.check_packs()?;
+
+    // Start from the previous backup, so that unchanged files need not be read.
     let parent = parent::find(&mut repository, options.parent.as_deref(), &paths)?;
     let origins = tops.iter().map(parent::origin).collect::<Result<Vec<_>, _>>()?;
     let spool = Spool::new(options);
@@ -74,6 +76,8 @@ pub fn copy(
             since = parent.time;
         }
     }
+
+    // Read the folders while the services run, then once more while they are paused.
     let packs = Packs::new(spool, secret.key())?;
     let chunker = Chunker::new(secret.chunk_seed());
     let held = HeldChanges::new(spool, tops.iter().map(|top| top.folder.as_fd()))?;
@@ -83,6 +87,7 @@ pub fn copy(
     let paused =
         if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
 
+    // Store the data that was held during the pause, and build the trees.
     let Copy { mut repository, mut packs, chunker, held, draft, since, .. } = copy;
     let is_cloned = held.is_cloned;
     packs.upload(repository.place)?;
@@ -99,6 +104,8 @@ pub fn copy(
     let FileCounts { files, bytes, skipped } = finish.counts;
     drop(finish);
     packs.flush(&mut repository)?;
+
+    // Write the snapshot last, when all the data that it refers to is stored.
     let hostname = options.host.clone();
     let tags = options.tags.clone();
     let snapshot = SnapshotFile {
@@ -123,6 +130,7 @@ pub fn copy(
     })
 }
 
+/// Validates the name of a folder to back up, and opens the folder.
 fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
     let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
     if name.is_empty()
@@ -134,11 +142,13 @@ fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
             format!("`{name}` is not a valid name for a folder in a backup"),
         )));
     }
+
     let folder = open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         .map_err(|error| failed(error.into()))?;
     Ok(SourceFolder { name, path, folder })
 }
 
+/// A backup in progress.
 struct Copy<'a> {
     repository: Repository<'a>,
     packs: Packs<'a>,
@@ -146,7 +156,8 @@ struct Copy<'a> {
     chunker: Chunker,
     options: &'a CopyOptions,
     tops: Vec<SourceFolder<'a>>,
-    /// What the last pass has found, or else the previous backup.
+    /// The files that the last pass has found. Before the first pass, the files of the previous
+    /// backup.
     draft: Draft<'a>,
     /// When the last pass began.
     since: Time,
@@ -171,8 +182,8 @@ impl<'a> Copy<'a> {
         Ok(())
     }
 
-    /// Pauses the services and holds what has changed since the last pass. Does not use the
-    /// network.
+    /// Pauses the services, holds the data that has changed since the last pass, and resumes the
+    /// services. Returns the length of the pause. Does not use the network.
     fn read_paused(&mut self, switch: PauseControl<'a>) -> Result<Duration, Error> {
         // A clone waits until the file's dirty pages are on the disk, so write most of them while
         // the services still run.
@@ -181,6 +192,7 @@ impl<'a> Copy<'a> {
                 break;
             }
         }
+
         let mut pause = Pause::begin(switch, self.options.pause_max)?;
         let draft = self.pass(false, Some(&mut pause));
         let paused = pause.end()?;
@@ -188,7 +200,7 @@ impl<'a> Copy<'a> {
         Ok(paused)
     }
 
-    /// Returns how long it took.
+    /// Flushes the file systems of all folders to disk. Returns how long that took.
     fn flush(&self) -> Result<Duration, Error> {
         let started = Instant::now();
         self.tops.iter().try_for_each(|top| {
@@ -197,6 +209,8 @@ impl<'a> Copy<'a> {
         Ok(started.elapsed())
     }
 
+    /// Walks all folders once, and writes the files that it finds to a new draft. `pause` is `None`
+    /// if the services are running.
     fn pass(
         &mut self,
         is_first: bool,

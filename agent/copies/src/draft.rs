@@ -1,9 +1,9 @@
 //! A draft lists all files that one pass over the folders has found, so that the next pass reads
-//! only those that have changed.
+//! only the files that have changed.
 //!
-//! It is a local file, written and read from start to end: each folder is followed by its entries,
-//! sorted by name. So a pass needs no network, and holds one entry at a time. Restic's trees cost
-//! far more to write and to parse, so they are made once, after the pause.
+//! A draft is a local file that is written and read sequentially: each folder is followed by its
+//! entries, sorted by name. So a pass needs no network, and keeps one entry in memory at a time.
+//! Restic's trees cost far more to write and to parse, so they are built once, after the pause.
 
 use crate::{
     Error,
@@ -17,7 +17,8 @@ use std::{
 };
 
 const BUFFER_BYTES: usize = 64 << 10;
-/// In the order of their declaration.
+/// All kinds in the order of their declaration, so that a stored number is an index into this
+/// array.
 const KINDS: [NodeKind; 5] =
     [NodeKind::File, NodeKind::Dir, NodeKind::Symlink, NodeKind::Fifo, NodeKind::Other];
 
@@ -82,6 +83,7 @@ impl<'a> DraftWriter<'a> {
         self.entry(entry).map_err(|error| self.spool.failed(error))
     }
 
+    /// Flushes the draft, and reopens it for reading from the start.
     pub(crate) fn finish(self) -> Result<Draft<'a>, Error> {
         let DraftWriter { spool, file } = self;
         let mut file = file.into_inner().map_err(|error| spool.failed(error.into()))?;
@@ -92,6 +94,7 @@ impl<'a> DraftWriter<'a> {
         Ok(draft)
     }
 
+    /// Serializes one entry. `Draft::entry` reads the fields in the same order.
     fn entry(&mut self, entry: &DraftEntry) -> io::Result<()> {
         let FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size } =
             entry.about;
@@ -110,6 +113,7 @@ impl<'a> DraftWriter<'a> {
             [entry.depth, entry.average, entry.is_cloned.into(), entry.pieces.len()]
                 .map(|number| number as u64),
         )?;
+
         let attributes = if entry.attributes.is_empty() {
             Vec::new()
         } else {
@@ -119,6 +123,7 @@ impl<'a> DraftWriter<'a> {
             self.numbers([bytes.len() as u64])?;
             self.file.write_all(bytes)?;
         }
+
         entry.pieces.iter().try_for_each(|piece| match *piece {
             FilePiece::Zeros(count) => self.numbers([0, count, 0]),
             FilePiece::Unread { from, to } => self.numbers([1, from, to]),
@@ -172,11 +177,13 @@ impl Draft<'_> {
         }
     }
 
+    /// Returns the next entry, and reads ahead the entry that follows it.
     fn advance(&mut self) -> Result<Option<DraftEntry>, Error> {
         let next = self.entry().map_err(|error| self.spool.failed(error))?;
         Ok(std::mem::replace(&mut self.next, next))
     }
 
+    /// Deserializes one entry. Returns `None` at the end of the draft.
     fn entry(&mut self) -> io::Result<Option<DraftEntry>> {
         if self.file.fill_buf()?.is_empty() {
             return Ok(None);
@@ -186,10 +193,12 @@ impl Draft<'_> {
         let [mode, uid, gid] = [mode, uid, gid].map(|number| number as u32);
         let [mtime, ctime] = [self.array()?, self.array()?].map(i128::from_le_bytes);
         let about = FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
+
         let [depth, average, is_cloned, pieces] = self.numbers()?.map(|number| number as usize);
         let [name, target, attributes] = [self.bytes()?, self.bytes()?, self.bytes()?];
         let attributes =
             if attributes.is_empty() { Vec::new() } else { serde_json::from_slice(&attributes)? };
+
         let pieces = (0..pieces).map(|_| self.piece()).collect::<io::Result<_>>()?;
         Ok(Some(DraftEntry {
             depth,
@@ -218,6 +227,7 @@ impl Draft<'_> {
         })
     }
 
+    /// Reads a byte string that is prefixed with its length.
     fn bytes(&mut self) -> io::Result<Vec<u8>> {
         let [length] = self.numbers()?;
         let mut bytes = vec![0; length as usize];

@@ -6,7 +6,7 @@ use std::{io, path::PathBuf, time::Duration};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An operation on the storage that holds the repository (its `Place`) failed. Try again later.
+    /// An operation on the storage that holds the repository failed. Try again later.
     #[error("cannot {action} {name} of the repository")]
     Place {
         /// What was tried, like `read`.

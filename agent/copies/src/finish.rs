@@ -33,8 +33,8 @@ pub(crate) struct FileCounts {
 }
 
 impl SnapshotFinisher<'_, '_> {
-    /// Stores the folder whose entries come next in the draft. `path`: its path in the snapshot,
-    /// for error messages.
+    /// Stores the folder whose entries come next in the draft, including its subfolders, and
+    /// returns the id of its tree. `path` is the folder's path in the snapshot, for error messages.
     pub(crate) fn tree(&mut self, depth: usize, path: &Path) -> Result<Id, Error> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         let mut tree = TreeBuilder::new();
@@ -50,19 +50,26 @@ impl SnapshotFinisher<'_, '_> {
                     continue;
                 }
             }
+
             self.counts.files += u64::from(node.kind != NodeKind::Dir);
             self.counts.bytes += node.size;
             tree.push(&node).map_err(failed)?;
         }
+
         self.packs.store_tree(self.repository, tree.finish().map_err(failed)?)
     }
 
+    /// Fills in the chunk ids and the size of a file's `node`. First stores any of the file's data
+    /// that was held during the pause.
     fn content(&mut self, entry: DraftEntry, node: &mut Node, path: &Path) -> Result<(), Error> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
-        // Services can make sparse files of any length.
+        // Refuse a file with more chunks than a tree can list. Services can make sparse files of
+        // any length.
         if entry.about.size / ZEROS > CHUNKS_MAX {
             return Err(failed(tree::too_long()));
         }
+
+        // Store the held data, which is either in a clone of the file or was set aside.
         let mut store = |chunk: &mut Chunk<'_>| {
             self.packs.add(&mut self.repository.index, chunk)?;
             self.packs.upload(self.repository.place)
@@ -80,6 +87,8 @@ impl SnapshotFinisher<'_, '_> {
             pieces =
                 self.chunker.read(&self.held.aside, entry.average, &pieces, &mut store, &failed)?;
         }
+
+        // List the chunks. All holes share one stored chunk of zeros.
         let content = node.content.insert(Vec::new());
         for piece in pieces {
             node.size += piece.length();
@@ -99,7 +108,7 @@ impl SnapshotFinisher<'_, '_> {
     }
 }
 
-/// The node for an entry, without its content.
+/// Converts a draft entry to a restic node, without the content.
 fn node(entry: &DraftEntry) -> Node {
     let FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, .. } = entry.about;
     let has_links = kind == NodeKind::File && links > 1;

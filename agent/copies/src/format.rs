@@ -94,7 +94,7 @@ pub(crate) enum BlobKind {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct IndexFile {
-    /// The index files whose whole content this one repeats.
+    /// The index files that this file replaces. It repeats their whole content.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub supersedes: Vec<Id>,
     pub packs: Vec<IndexPack>,
@@ -136,7 +136,8 @@ pub(crate) struct SnapshotFile {
     pub hostname: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// For each path, which folder was there. Restic ignores this field.
+    /// For each path, the identity of the folder that was backed up: its inode and creation time.
+    /// Restic ignores this field.
     #[serde(default, rename = "disco_origins")]
     pub origins: Vec<String>,
     /// See [`crate::SnapshotOwner`]. Restic ignores this field.
@@ -277,6 +278,8 @@ pub(crate) fn unquote(quoted: &str) -> Option<Vec<u8>> {
         name.extend_from_slice(&rest.as_bytes()[..at]);
         let sign = *rest.as_bytes().get(at + 1)?;
         rest = rest.get(at + 2..)?;
+
+        // A hexadecimal escape: `\x` is a byte, `\u` and `\U` are a character.
         let digits = match sign {
             b'x' => 2,
             b'u' => 4,
@@ -293,6 +296,8 @@ pub(crate) fn unquote(quoted: &str) -> Option<Vec<u8>> {
             }
             continue;
         }
+
+        // An escape with one letter, such as `\n`.
         let (_, byte) = [
             (b'a', 7),
             (b'b', 8),
@@ -309,6 +314,7 @@ pub(crate) fn unquote(quoted: &str) -> Option<Vec<u8>> {
         name.push(byte);
     }
     name.extend_from_slice(rest.as_bytes());
+
     let is_name = !name.is_empty()
         && name != b"."
         && name != b".."

@@ -37,12 +37,12 @@ impl Blob {
         self.start() + u64::from(self.length)
     }
 
-    /// Whether it begins in the same pack where `other` ends.
+    /// Whether this blob begins exactly where `other` ends, in the same pack.
     pub(crate) fn follows(&self, other: &Blob) -> bool {
         self.pack == other.pack && self.start() == other.end()
     }
 
-    /// The length of the chunk or tree itself.
+    /// The length of the chunk or tree after decryption and decompression.
     pub(crate) fn plain_length(&self) -> u64 {
         if self.plain > 0 {
             self.plain.into()
@@ -81,6 +81,7 @@ impl Index {
         }
     }
 
+    /// Sorts the loaded blobs by id for binary search, and removes duplicates.
     pub(crate) fn sort(&mut self) {
         // If two index files list a pack, all its blobs keep the first of its two numbers.
         self.sorted.sort_unstable_by_key(|blob| (u128::from_be_bytes(blob.half), blob.pack));
@@ -95,6 +96,8 @@ impl Index {
         if self.fresh.len() < (self.sorted.len() / 16).clamp(FRESH_MIN, FRESH_MAX) {
             return;
         }
+
+        // Move the fresh entries into `sorted`.
         let blob = |half| Blob { half, pack: u32::MAX, offset: 0, length: 0, plain: 0 };
         let mut end = self.sorted.len();
         self.sorted.resize(end + self.fresh.len(), blob(Half::default()));
@@ -143,7 +146,7 @@ impl Index {
         packs
     }
 
-    /// Each pack once for each time that an index file lists it.
+    /// Returns the packs that the index files list. A pack appears once for each time it is listed.
     pub(crate) fn listed_packs(&self) -> &[Id] {
         &self.packs
     }

@@ -1,4 +1,4 @@
-//! Copies the data of volumes into a restic-format repository, and restores the data from there.
+//! Backs up the data of volumes into a restic-format repository, and restores the data from there.
 //!
 //! A backup must be readable without Disco, because Disco itself may be broken when the backup is
 //! needed. So the repository has the format of
@@ -73,11 +73,11 @@ pub struct RepositorySecret(pub [u8; 32]);
 /// How to make a backup.
 #[derive(Clone, Debug)]
 pub struct CopyOptions {
-    /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no
-    /// names, so nothing remains after a crash.
+    /// A folder on a local disk for data that is waiting to be uploaded. The files in the folder
+    /// are unnamed temporary files, so nothing remains after a crash.
     pub spool: PathBuf,
-    /// The maximum number of bytes that may wait in `spool` as they were read. As many again may
-    /// wait compressed. If it is below 32 MiB, memory is used instead.
+    /// The maximum number of uncompressed bytes that may wait in `spool`. The same amount of
+    /// compressed data may wait there too. If the value is below 32 MiB, memory is used instead.
     pub spool_bytes_max: u64,
     /// The name of the machine, which `restic snapshots` shows.
     pub host: String,
@@ -167,6 +167,7 @@ pub fn create(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> R
     if exists && Repository::open(place, secret)?.has_key_file()? {
         return Ok(());
     }
+
     let mut put = |name: &str, bytes: &[u8]| {
         place.put(name, bytes.len() as u64, &mut &*bytes).map_err(place_error("write", name))
     };
@@ -175,6 +176,7 @@ pub fn create(place: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> R
     if exists {
         return Ok(());
     }
+
     let mut id = [0; 32];
     seal::random(&mut id);
     // Restic uses this polynomial to cut its own chunks. The polynomial must be irreducible. This

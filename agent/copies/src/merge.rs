@@ -1,10 +1,10 @@
 //! Merges small index files, so that the number of files that a backup or a restore reads does not
 //! grow with the number of backups.
 //!
-//! A node may add files to a repository, but never delete one. So the small files stay until the
+//! A node may add files to a repository, but never delete a file. So the small files stay until the
 //! next pruning, and the merged file names them in `supersedes`. Readers begin with the longest
-//! files, and skip those that are superseded. So a merge is one write, which neither a crash nor a
-//! reader can see in part, and the small files stand in if the merged one is lost.
+//! files, and skip superseded files. A merge is therefore a single atomic write, and the small
+//! files serve as a fallback if the merged file is lost.
 
 use crate::{
     Error,
@@ -13,16 +13,16 @@ use crate::{
 };
 use std::ops::Range;
 
-/// Only files of similar length are merged, so that an entry is written only a few times. Longer
-/// files than these are never merged.
+/// The size classes of index files. Only files of the same class are merged, so that an entry is
+/// rewritten only a few times. Files that are too long for any class are never merged.
 const CLASSES: [Range<u64>; 3] = [0..4 << 10, 4 << 10..32 << 10, 32 << 10..256 << 10];
 /// A class is merged when it has this many files.
 const FILES_MIN: usize = 8;
 /// The total length of the files that are merged into one. It limits the memory for a merge.
 const BYTES_MAX: u64 = 2 << 20;
 
-/// The groups of files that should each become one file. `files`: those that are not superseded,
-/// with their lengths.
+/// Returns the groups of index files that should each be merged into one file. `files` are the
+/// index files that are not superseded, with their lengths.
 pub(crate) fn due(files: &[(Id, u64)]) -> Vec<Vec<Id>> {
     let mut groups = Vec::new();
     for class in CLASSES {
@@ -37,7 +37,7 @@ pub(crate) fn due(files: &[(Id, u64)]) -> Vec<Vec<Id>> {
     groups
 }
 
-/// Adds the content of these index files to `merged`.
+/// Adds the content of the index files in `group` to `merged`, and records them as superseded.
 pub(crate) fn absorb(
     repository: &mut Repository<'_>,
     group: &[Id],

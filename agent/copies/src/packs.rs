@@ -33,7 +33,7 @@ const PACK_BYTES: u64 = 16 << 20;
 /// file.
 const INDEX_BLOBS: usize = 16_384;
 const INDEX_PACKS: usize = 32;
-/// The places in `Packs::open`.
+/// Positions in `Packs::open`.
 const CHUNKS: usize = 0;
 const TREES: usize = 1;
 const OTHER: usize = 2;
@@ -63,10 +63,10 @@ struct Pack {
     blobs: Vec<IndexBlob>,
 }
 
-/// A blob that is being written behind the end of its pack. It becomes a part of the pack only by
-/// [`Packs::commit`]. Otherwise the next blob overwrites it.
+/// A blob that is being written after the end of its pack. It becomes part of the pack only when
+/// [`Packs::commit`] is called. Otherwise the next blob overwrites it.
 struct NewBlob {
-    /// Its place in `Packs::open`.
+    /// The position of the blob's pack in `Packs::open`.
     pack: usize,
     cipher: Cipher,
     /// The digest and the length of the pack, with what is written of this blob.
@@ -80,9 +80,9 @@ struct NewBlob {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Compression {
-    /// Each part becomes a frame of its own. Zstd reads a row of frames as one text.
+    /// Each part becomes a separate zstd frame. Zstd decodes consecutive frames as one stream.
     Always,
-    /// For a blob that has only one part.
+    /// Compress only if that saves enough space. For a blob that has only one part.
     IfItPays,
     Never,
 }
@@ -120,6 +120,8 @@ impl<'a> Packs<'a> {
         Ok(id)
     }
 
+    /// Adds a tree, unless the repository already has it, and returns its id. Uploads a finished
+    /// pack.
     pub(crate) fn store_tree(
         &mut self,
         repository: &mut Repository<'_>,
@@ -148,9 +150,13 @@ impl<'a> Packs<'a> {
         if self.waiting.iter().map(|(_, length, _)| length).sum::<u64>() > self.spool.bytes_max() {
             return Err(self.spool.overflow());
         }
+
         if let Some(bytes) = chunk.held() {
             return self.append(BlobKind::Data, chunk.id, bytes).map(|()| index.add(&chunk.id));
         }
+
+        // A long chunk must be read again. If the file has changed since the first read, the second
+        // attempt stores the bytes that are there now, under a new id.
         for renews in [false, true] {
             let mut blob = self.begin(CHUNKS)?;
             let mut push = |part: &[u8]| self.push(&mut blob, part, Compression::Always);
@@ -161,7 +167,8 @@ impl<'a> Packs<'a> {
         Ok(())
     }
 
-    /// Stores a blob even if the repository has it, as when its present pack is to be deleted.
+    /// Stores a blob even if the repository already has it. Pruning does this before it deletes the
+    /// blob's current pack.
     pub(crate) fn store_again(
         &mut self,
         place: &mut dyn RepositoryStorage,
@@ -186,6 +193,7 @@ impl<'a> Packs<'a> {
         self.list(place)
     }
 
+    /// Adds a blob that is wholly in memory to the open pack for its kind.
     fn append(&mut self, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
         let how =
             if bytes.len() > PART_BYTES { Compression::Always } else { Compression::IfItPays };
@@ -194,6 +202,7 @@ impl<'a> Packs<'a> {
         self.commit(blob, id)
     }
 
+    /// Starts a new blob in the pack `self.open[number]`, and creates that pack if necessary.
     fn begin(&mut self, number: usize) -> Result<NewBlob, Error> {
         let pack = match &mut self.open[number] {
             Some(pack) => pack,
@@ -204,6 +213,7 @@ impl<'a> Packs<'a> {
                 blobs: Vec::new(),
             }),
         };
+
         let nonce = self.buffer.first_chunk_mut().expect("the buffer has room for a nonce");
         random(nonce);
         let cipher = self.key.cipher(nonce);
@@ -223,6 +233,7 @@ impl<'a> Packs<'a> {
         if blob.buffered > NONCE_BYTES {
             self.write_buffer(blob)?;
         }
+
         let failed = self.spool_error();
         let room = &mut self.buffer[blob.buffered..];
         let mut length = part.len();
@@ -236,11 +247,13 @@ impl<'a> Packs<'a> {
             length = part.len();
             room[..length].copy_from_slice(part);
         }
+
         blob.cipher.encrypt(&mut room[..length]);
         blob.buffered += length;
         Ok(())
     }
 
+    /// Writes the buffered bytes of a blob to the pack's file.
     fn write_buffer(&self, blob: &mut NewBlob) -> Result<(), Error> {
         let pack = self.open[blob.pack].as_ref();
         let bytes = &self.buffer[..std::mem::take(&mut blob.buffered)];
@@ -250,12 +263,14 @@ impl<'a> Packs<'a> {
         written.map_err(self.spool_error())
     }
 
+    /// Appends the authentication tag to a blob, and writes the blob's remaining bytes.
     fn write_end(&mut self, blob: &mut NewBlob) -> Result<(), Error> {
         self.buffer[blob.buffered..][..TAG_BYTES].copy_from_slice(&blob.cipher.tag());
         blob.buffered += TAG_BYTES;
         self.write_buffer(blob)
     }
 
+    /// Completes a blob and records it in its pack. Finishes the pack if it is full.
     fn commit(&mut self, mut blob: NewBlob, id: Id) -> Result<(), Error> {
         self.write_end(&mut blob)?;
         let is_tree = blob.pack == TREES;
@@ -268,16 +283,20 @@ impl<'a> Packs<'a> {
             length: length as u32,
             uncompressed_length: blob.plain,
         });
+
         (pack.digest, pack.length) = (blob.digest, blob.end);
         self.new_bytes += length;
         let is_full = pack.length >= PACK_BYTES || pack.blobs.len() >= INDEX_BLOBS;
         if is_full { self.finish(is_tree) } else { Ok(()) }
     }
 
-    /// Finishes a pack by appending the list of its blobs.
+    /// Finishes the open pack of trees or of chunks: appends the list of its blobs, and queues the
+    /// pack for upload.
     fn finish(&mut self, is_tree: bool) -> Result<(), Error> {
         let open = self.open[usize::from(is_tree)].take();
         let Some(mut pack) = open.filter(|pack| !pack.blobs.is_empty()) else { return Ok(()) };
+
+        // Build restic's pack header: the type, lengths and id of each blob.
         let mut header = Vec::with_capacity(NONCE_BYTES + pack.blobs.len() * 41 + TAG_BYTES + 4);
         header.resize(NONCE_BYTES, 0);
         for blob in &pack.blobs {
@@ -289,14 +308,19 @@ impl<'a> Packs<'a> {
             }
             header.extend(blob.id.0);
         }
+
+        // Append the encrypted header, followed by its length.
         self.key.seal_in_place(&mut header);
         header.extend((header.len() as u32).to_le_bytes());
         pack.file.write_all_at(&header, pack.length).map_err(self.spool_error())?;
         pack.digest.update(&header);
         pack.length += header.len() as u64;
-        // A blob that was not committed may have reached further.
+
+        // Truncate the file, because a blob that was not committed may have left bytes after the
+        // header.
         pack.file.set_len(pack.length).map_err(self.spool_error())?;
         pack.blobs.shrink_to_fit();
+
         self.waiting.push((
             pack.file,
             pack.length,
@@ -312,6 +336,7 @@ impl<'a> Packs<'a> {
             place.put(&name, length, &mut file).map_err(place_error("write", &name))?;
             self.unlisted.packs.push(pack);
         }
+
         let blobs: usize = self.unlisted.packs.iter().map(|pack| pack.blobs.len()).sum();
         if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= INDEX_PACKS {
             self.list(place)
@@ -321,7 +346,7 @@ impl<'a> Packs<'a> {
     }
 
     /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to
-    /// their blobs.
+    /// their blobs. Also merges small index files if there are enough of them.
     pub(crate) fn flush(&mut self, repository: &mut Repository<'_>) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
@@ -333,12 +358,14 @@ impl<'a> Packs<'a> {
         self.list(repository.place)
     }
 
+    /// Writes an index file for the packs that are not listed yet, if there are any.
     fn list(&mut self, place: &mut dyn RepositoryStorage) -> Result<(), Error> {
         let index = std::mem::take(&mut self.unlisted);
         if index.packs.is_empty() { Ok(()) } else { self.write(place, "index", &index).map(drop) }
     }
 
-    /// Writes a file that is not a pack: an index or a snapshot.
+    /// Uploads `content` to `folder` as compressed and encrypted JSON, and returns the file's id.
+    /// Used for the files that are not packs: indexes and snapshots.
     pub(crate) fn write(
         &mut self,
         place: &mut dyn RepositoryStorage,
@@ -348,6 +375,7 @@ impl<'a> Packs<'a> {
         let mut blob = self.begin(OTHER)?;
         // A first byte of 2 means that the rest is compressed.
         self.push(&mut blob, &[2], Compression::Never)?;
+
         let failed = self.spool_error();
         let mut json = BufWriter::with_capacity(JSON_PART_BYTES, Frames(self, &mut blob));
         let written = serde_json::to_writer(&mut json, content).map_err(io::Error::from);
@@ -356,6 +384,7 @@ impl<'a> Packs<'a> {
             .map_err(|error| error.downcast().unwrap_or_else(failed))?;
         drop(json);
         self.write_end(&mut blob)?;
+
         let mut file = self.open[OTHER].take().expect("`begin` has opened it").file;
         let id = Id::from(blob.digest);
         let name = format!("{folder}/{id}");
@@ -370,7 +399,7 @@ impl<'a> Packs<'a> {
     }
 }
 
-/// Compresses a text into a blob.
+/// A writer that compresses its input into a blob, one zstd frame per write.
 struct Frames<'r, 'a>(&'r mut Packs<'a>, &'r mut NewBlob);
 
 impl Write for Frames<'_, '_> {

@@ -19,7 +19,8 @@ const CANDIDATES_MAX: usize = 32;
 
 static ZEROS_ID: LazyLock<Id> = LazyLock::new(|| Id(sha256(&vec![0; ZEROS as usize])));
 
-/// `named`: see [`Options::parent`](crate::Options::parent).
+/// Finds the previous snapshot of the same `paths`, if there is one. `named` is the snapshot's id
+/// or its first digits, see [`CopyOptions::parent`](crate::CopyOptions::parent).
 pub(crate) fn find(
     repository: &mut Repository<'_>,
     named: Option<&str>,
@@ -38,6 +39,7 @@ pub(crate) fn find(
     if named.is_some() && ids.is_empty() {
         return Err(damaged(&format!("snapshots/{prefix}"), "it is missing"));
     }
+
     let read = |id| Ok((id, repository.file(&format!("snapshots/{id}"))?));
     let snapshots: Vec<(Id, SnapshotFile)> =
         ids.into_iter().take(CANDIDATES_MAX).map(read).collect::<Result<_, Error>>()?;
@@ -47,15 +49,15 @@ pub(crate) fn find(
         .max_by_key(|(_, snapshot)| snapshot.time))
 }
 
-/// Tells a folder from others that take its place, for example after a restore: its inode, and when
-/// that was created.
+/// Returns the identity of a folder: its inode number and creation time. The identity distinguishes
+/// the folder from a later folder at the same path, for example after a restore.
 pub(crate) fn origin(top: &SourceFolder<'_>) -> Result<String, Error> {
     let about = statx(&top.folder, "", AtFlags::EMPTY_PATH, StatxFlags::INO | StatxFlags::BTIME);
     let about = about.map_err(|error| top.failed(b"", error.into()))?;
     Ok(format!("{}@{}.{:09}", about.stx_ino, about.stx_btime.tv_sec, about.stx_btime.tv_nsec))
 }
 
-/// Adds the nodes of a tree, and all below them, to the draft.
+/// Adds the nodes of a tree and of all its subtrees to the draft.
 pub(crate) fn import(
     repository: &mut Repository<'_>,
     tree: &Id,
@@ -66,8 +68,10 @@ pub(crate) fn import(
         let node = node?;
         let name = unquote(&node.name)
             .ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
-        // If an index file was lost, the files that it has listed count as new.
+        // Skip a file whose chunks are missing from the index, as after the loss of an index file.
+        // The file then counts as new.
         let Some(pieces) = pieces(repository, &node) else { continue };
+
         let Node {
             kind, mode, uid, gid, mtime, ctime, inode, device_id: device, links, size, ..
         } = node;
@@ -88,6 +92,7 @@ pub(crate) fn import(
             pieces,
             ..DraftEntry::new(depth, name, about)
         })?;
+
         if let Some(tree) = node.subtree
             && depth <= DEPTH_MAX
         {
@@ -97,6 +102,7 @@ pub(crate) fn import(
     Ok(())
 }
 
+/// Converts the chunk ids of a node to pieces. Returns `None` if a chunk is not in the index.
 fn pieces(repository: &Repository<'_>, node: &Node) -> Option<Vec<FilePiece>> {
     let mut pieces = Vec::new();
     for id in node.content.iter().flatten() {

@@ -1,9 +1,9 @@
-//! Keeps the pause of the services short. In the pause, changed data is only held. It is cut,
-//! hashed and compressed afterwards.
+//! Keeps the pause of the services short. During the pause, changed data is only captured ("held").
+//! The data is cut into chunks, hashed and compressed afterwards.
 //!
-//! Where the file system can, a changed file is cloned (ioctl_ficlone(2)), which reads none of its
-//! data. Elsewhere the file is compared with its earlier chunks, and the parts that differ are set
-//! aside in the spool.
+//! If the file system supports it, a changed file is cloned (ioctl_ficlone(2)), which reads none of
+//! its data. Otherwise the file is compared with its earlier chunks, and the parts that differ are
+//! copied to a temporary file in the spool ("set aside").
 //!
 //! A clone takes time for each extent of the file, and what the services overwrite while a clone
 //! exists becomes new extents. So each clone is closed as soon as it is read.
@@ -22,16 +22,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A smaller file is read sooner than it is cloned, because a clone waits until the file's dirty
-/// pages are on the disk.
+/// Smaller files are not cloned. Reading them is faster, because a clone waits until the file's
+/// dirty pages are on the disk.
 const CLONE_BYTES_MIN: u64 = 256 << 10;
-/// While a clone exists, the services need new space for all that they overwrite. So a quarter of
-/// the clones' size must be free, or this.
+/// Cloning requires free disk space: a quarter of the clones' total size, or this much if that is
+/// less. While a clone exists, the services need new space for all that they overwrite.
 const ROOM_ENOUGH: u64 = 4 << 30;
 /// Each clone needs a descriptor. This many are left for folders and packs.
 const OTHER_DESCRIPTORS: u64 = 512;
 const BUFFER_BYTES: u64 = 128 << 10;
 
+/// Pauses the services when called with `true`, and resumes them when called with `false`.
 pub(crate) type PauseControl<'a> = &'a mut dyn FnMut(bool) -> io::Result<()>;
 
 /// The services are paused from [`Pause::begin`] until [`Pause::end`], or until the time is up.
@@ -43,6 +44,7 @@ pub(crate) struct Pause<'a> {
 }
 
 impl<'a> Pause<'a> {
+    /// Pauses the services. If that fails, resumes them and returns an error.
     pub(crate) fn begin(switch: PauseControl<'a>, limit: Duration) -> Result<Pause<'a>, Error> {
         let began = Instant::now();
         if let Err(source) = switch(true) {
@@ -53,8 +55,8 @@ impl<'a> Pause<'a> {
         Ok(Pause { switch, began, limit, is_late: false })
     }
 
-    /// Resumes the services if the time is up. The pass still goes on, to find out how long a pause
-    /// it needs.
+    /// Resumes the services if the time is up. The pass continues anyway, to measure how long the
+    /// pause would have to be.
     pub(crate) fn tick(&mut self) {
         if !self.is_late && self.began.elapsed() > self.limit {
             self.is_late = true;
@@ -64,7 +66,8 @@ impl<'a> Pause<'a> {
         }
     }
 
-    /// Resumes the services, and returns how long they were paused.
+    /// Resumes the services, and returns how long they were paused. Fails if the pause exceeded its
+    /// limit.
     pub(crate) fn end(mut self) -> Result<Duration, Error> {
         self.tick();
         if self.is_late {
@@ -75,9 +78,10 @@ impl<'a> Pause<'a> {
     }
 }
 
-/// The changed data, as it was in the pause.
+/// The changed data, as it was captured during the pause.
 pub(crate) struct HeldChanges<'a> {
     spool: Spool<'a>,
+    /// A temporary file with the changed parts of the files that were not cloned.
     pub aside: File,
     aside_bytes: u64,
     /// In the order of their entries in the draft.
@@ -89,6 +93,7 @@ pub(crate) struct HeldChanges<'a> {
 }
 
 impl<'a> HeldChanges<'a> {
+    /// Creates an empty store for changed data, and tests whether all `folders` support cloning.
     pub(crate) fn new<'f>(
         spool: Spool<'a>,
         mut folders: impl Iterator<Item = BorrowedFd<'f>>,
@@ -113,6 +118,8 @@ impl<'a> HeldChanges<'a> {
         if size < CLONE_BYTES_MIN {
             return false;
         }
+
+        // Cloning needs a spare file descriptor and enough free disk space.
         let bytes = self.cloned_bytes.saturating_add(size);
         if (self.clones.len() as u64) < self.clones_max
             && fstatvfs(file).is_ok_and(|disk| {
@@ -124,12 +131,13 @@ impl<'a> HeldChanges<'a> {
             self.cloned_bytes = bytes;
             return true;
         }
+
         self.is_cloned = false;
         false
     }
 
-    /// Copies the unread pieces of a file to `aside`, and makes them refer to that. Returns false
-    /// if they do not fit.
+    /// Copies the unread pieces of a file to `aside`, and changes their offsets to refer to
+    /// `aside`. Returns false if the pieces do not fit.
     pub(crate) fn try_set_aside(
         &mut self,
         file: &File,
@@ -145,6 +153,7 @@ impl<'a> HeldChanges<'a> {
         if self.aside_bytes + bytes > self.spool.bytes_max() {
             return Ok(false);
         }
+
         let mut buffer = vec![0; bytes.min(BUFFER_BYTES) as usize];
         for piece in pieces {
             let FilePiece::Unread { mut from, to } = *piece else { continue };
@@ -169,15 +178,15 @@ impl<'a> HeldChanges<'a> {
     }
 }
 
-/// The clone is made in the file's own folder: it must be on the same mount, and on btrfs it must
-/// inherit the same flags.
+/// Clones `file` into an unnamed file in `folder`, which is the file's own folder. The clone must
+/// be on the same mount, and on btrfs it must inherit the same flags.
 fn clone(folder: BorrowedFd<'_>, file: &File) -> io::Result<File> {
     let clone = nameless(folder)?;
     ioctl_ficlone(&clone, file)?;
     Ok(clone)
 }
 
-/// Makes a file that the services cannot see. The folder's timestamps do not change.
+/// Creates an unnamed file, which the services cannot see. The folder's timestamps do not change.
 fn nameless(folder: BorrowedFd<'_>) -> io::Result<File> {
     Ok(openat(
         folder,
@@ -188,7 +197,7 @@ fn nameless(folder: BorrowedFd<'_>) -> io::Result<File> {
     .into())
 }
 
-/// Lets this process open as many files as it may, and returns that number.
+/// Raises this process's limit of open files to the hard limit, and returns the resulting limit.
 fn raise_descriptors() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })

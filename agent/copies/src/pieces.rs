@@ -1,4 +1,5 @@
-//! Describes a file's content as a row of pieces, and finds out quickly which of them have changed.
+//! Describes a file's content as a sequence of pieces, and quickly finds the pieces that have
+//! changed.
 
 use crate::{format::Id, seal::random};
 use ring::{
@@ -45,6 +46,7 @@ impl FilePiece {
 pub(crate) struct Fingerprints(LessSafeKey);
 
 impl Fingerprints {
+    /// Picks the fastest cipher for this processor, with a random key.
     pub(crate) fn new() -> Fingerprints {
         // A Raspberry Pi 4 has no instructions for AES.
         #[cfg(target_arch = "aarch64")]
@@ -73,8 +75,9 @@ impl Fingerprints {
             .expect("a tag has 16 bytes");
     }
 
-    /// Describes the first `size` bytes of a file. The chunks of `old` that are still in their
-    /// places are kept. The rest is zeros or unread. Calls `tick` for each piece that it compares.
+    /// Compares the first `size` bytes of a file with its earlier pieces `old`, and returns the new
+    /// pieces. Chunks that are unchanged and at the same offset are kept. The rest of the file
+    /// becomes zeros or unread pieces. Calls `tick` for each chunk that is compared.
     pub(crate) fn compare(
         &self,
         file: &File,
@@ -84,6 +87,8 @@ impl Fingerprints {
     ) -> io::Result<Vec<FilePiece>> {
         let mut pieces = Vec::new();
         let mut buffer = Vec::new();
+
+        // `pieces` covers the file up to `described`. `end` is the end of the current old piece.
         let (mut described, mut end) = (0, 0);
         for (number, piece) in old.iter().enumerate() {
             let start = end;
@@ -95,6 +100,8 @@ impl Fingerprints {
             }
             let FilePiece::Chunk { id, length, fingerprint } = *piece else { continue };
             tick();
+
+            // Compare by fingerprint if the chunk has one, because SHA-256 is slower.
             let length = length as usize;
             buffer.resize(buffer.len().max(length.min(PART_BYTES)), 0);
             let is_same = match fingerprint {
@@ -110,18 +117,21 @@ impl Fingerprints {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 is_same => is_same?,
             };
+
             if is_same {
                 add_unread(file, described..start, &mut pieces)?;
                 pieces.push(*piece);
                 described = end;
             }
         }
+
         add_unread(file, described..size, &mut pieces)?;
         Ok(pieces)
     }
 }
 
-/// The id that these bytes of a file have as a chunk. `buffer` must hold one part of them.
+/// Computes the chunk id (SHA-256) of `length` bytes of a file, from offset `start`. `buffer` must
+/// have room for `PART_BYTES`, or for `length` bytes if that is less.
 pub(crate) fn digest_at(
     file: &File,
     start: u64,
@@ -133,6 +143,7 @@ pub(crate) fn digest_at(
     Ok(digest.into())
 }
 
+/// Reads a range of a file in parts of up to `PART_BYTES`, and passes each part to `visit`.
 fn each_part(
     file: &File,
     start: u64,
@@ -146,7 +157,7 @@ fn each_part(
     })
 }
 
-/// Describes a part of a file as zeros and unread data.
+/// Appends pieces for a range of a file: zeros for long holes, and unread pieces for the rest.
 fn add_unread(
     file: &File,
     Range { start: mut from, end }: Range<u64>,
@@ -159,7 +170,8 @@ fn add_unread(
             pieces.push(FilePiece::Zeros(zeros));
             from += zeros * ZEROS;
         }
-        // A short hole is read like data.
+
+        // Extend the unread piece up to the next long hole. A short hole is read like data.
         while to < end {
             let hole = next_hole(file, to, end)?;
             to = next_data(file, hole, end)?;
@@ -168,6 +180,7 @@ fn add_unread(
                 break;
             }
         }
+
         if from < to {
             pieces.push(FilePiece::Unread { from, to });
         }
@@ -188,6 +201,7 @@ fn next_data(file: &File, from: u64, end: u64) -> io::Result<u64> {
     }
 }
 
+/// Returns the offset of the first hole at or after `from`, or `end` if there is none.
 fn next_hole(file: &File, from: u64, end: u64) -> io::Result<u64> {
     match seek(file, SeekFrom::Hole(from)) {
         Ok(position) => Ok(position.clamp(from, end)),

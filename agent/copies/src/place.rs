@@ -24,8 +24,8 @@ pub trait RepositoryStorage {
     /// `NotFound` if there is no such file.
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
-    /// Like [`RepositoryStorage::get`], but passes the bytes to `sink` in parts. A place that can
-    /// should do so as they arrive, and not hold them all.
+    /// Like [`RepositoryStorage::get`], but passes the bytes to `sink` in parts. If possible, an
+    /// implementation should pass the bytes on as they arrive, without buffering them all.
     ///
     /// # Errors
     /// As `get`. `sink` may have got some parts by then.
@@ -53,12 +53,12 @@ pub trait RepositoryStorage {
     /// The place failed, or cannot be reached.
     fn delete(&mut self, name: &str) -> io::Result<()>;
 
-    /// For a progress bar: there is this much more work. A backup does not know its size
-    /// beforehand, and does not call this.
+    /// Announces `bytes` of additional work, for a progress bar. A backup does not call this,
+    /// because it does not know its size beforehand.
     fn will_process(&mut self, _bytes: u64) {}
 
-    /// This much more work is done. Like the other methods, it is not called while services are
-    /// paused.
+    /// Reports that `bytes` of additional work are done. Like the other methods, this method is not
+    /// called while services are paused.
     fn has_processed(&mut self, _bytes: u64) {}
 }
 
@@ -86,8 +86,8 @@ const READ_BYTES: usize = 32 << 10;
 pub struct FolderStorage(pub PathBuf);
 
 impl FolderStorage {
-    /// Deletes the files that a killed [`RepositoryStorage::put`] has left. No other one may be
-    /// under way.
+    /// Deletes the temporary files that a killed [`RepositoryStorage::put`] has left behind. No
+    /// `put` may be running during this call.
     ///
     /// # Errors
     /// The disk fails.
@@ -98,6 +98,7 @@ impl FolderStorage {
         left.try_for_each(|entry| fs::remove_file(entry.path()))
     }
 
+    /// Opens a file for reading `length` bytes from offset `from`. A length of 0 reads to the end.
     fn part(&self, name: &str, from: u64, length: u64) -> io::Result<io::Take<File>> {
         let mut file = File::open(self.path(name)?)?;
         file.seek(SeekFrom::Start(from))?;
@@ -122,6 +123,7 @@ impl RepositoryStorage for FolderStorage {
         let path = self.path(name)?;
         let folder = path.parent().expect("the path of a file has a folder");
         fs::create_dir_all(folder)?;
+
         // Write to a temporary name first, so that a crash cannot leave half a file under the real
         // name.
         let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&self.0)?;
@@ -132,6 +134,7 @@ impl RepositoryStorage for FolderStorage {
                 format!("got {written} of {length} bytes"),
             ));
         }
+
         file.flush()?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
@@ -169,10 +172,12 @@ impl RepositoryStorage for FolderStorage {
                 format!("`{folder}` is not a folder of a repository"),
             ));
         }
+
         let entries = match fs::read_dir(self.0.join(folder)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
+
         let mut files = Vec::new();
         for entry in entries {
             let entry = entry?;

@@ -1,8 +1,8 @@
 //! Deletes snapshots, and the data that no other snapshot needs.
 //!
-//! The order keeps the repository valid wherever the process is killed: a snapshot goes before its
-//! data, a new pack exists before an index file lists it, and no index file lists a pack when it
-//! goes. What is left over goes the next time.
+//! The order of the steps keeps the repository valid if the process is killed at any point. A
+//! snapshot is deleted before its data. A new pack exists before an index file lists it. A pack is
+//! deleted only when no index file lists it. The next pruning deletes any leftovers.
 
 use crate::{
     Error, RepositorySecret, RepositoryStorage,
@@ -15,30 +15,37 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// A pack is written anew if at least this part of it is unused. So at most a fifth of the
-/// repository is.
+/// A pack is rewritten if at least 1/`UNUSED_PART` of it is unused. So at most a fifth of the
+/// repository is unused.
 const UNUSED_PART: u64 = 5;
 
 /// The tag of the snapshots that thinning may delete. A node reports the id of each new snapshot, so
 /// without this tag a wrong id could have any older backup deleted.
 pub const THINNABLE_TAG: &str = "disco:thinnable";
 
-/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`.
-/// Each is an id, or its first digits.
+/// Selects the snapshots to delete: `up_to` and all older snapshots, unless they are `kept` or not
+/// newer than `held`. Each snapshot is given by its id, or by the first digits of its id.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpiredSnapshots<'a> {
-    /// `None`, or a snapshot that is gone: none goes.
+    /// The newest snapshot that expires. If this is `None` or no longer exists, no snapshot
+    /// expires.
     pub up_to: Option<&'a str>,
-    /// It must exist.
+    /// Protects this snapshot and all older snapshots from expiring, except `up_to` itself. The
+    /// snapshot must exist.
     pub held: Option<&'a str>,
-    /// They must exist, so that no data goes because a listing was incomplete.
+    /// Snapshots that are never deleted. They must exist, so that an incomplete listing cannot
+    /// cause their data to be deleted.
     pub kept: &'a [String],
-    /// These go whatever their times are, unless they are `kept` or lack [`THINNABLE_TAG`].
+    /// Snapshots that are deleted whatever their age, unless they are `kept` or lack
+    /// [`THINNABLE_TAG`].
     pub thinned: &'a [String],
 }
 
-/// Nothing else may use the repository meanwhile. `room` says how many bytes `place` can take now.
-/// Returns the bytes that it has freed.
+/// Deletes the `expired` snapshots and the data that no remaining snapshot needs. Returns the
+/// number of bytes freed.
+///
+/// Nothing else may use the repository meanwhile. `room` returns how many more bytes `place` can
+/// store now.
 ///
 /// # Errors
 /// An operation on `place` failed, or something that a remaining snapshot needs is damaged. No data
@@ -50,7 +57,9 @@ pub fn prune<P: RepositoryStorage>(
     room: impl Fn(&mut P) -> u64,
 ) -> Result<u64, Error> {
     let trees = forget(&mut Repository::open(place, secret)?, expired)?;
-    // The first pass writes no pack, so it makes room for the others.
+
+    // The first pass has no budget and writes no pack, so it frees space for the later passes. Each
+    // later pass may use half of the free space.
     let (mut freed, mut budget) = (0, 0);
     loop {
         let done = pass(place, secret, &trees, budget)?;
@@ -63,7 +72,7 @@ pub fn prune<P: RepositoryStorage>(
     }
 }
 
-/// Deletes the expired snapshots, and returns the trees of the others.
+/// Deletes the expired snapshots, and returns the root trees of the remaining snapshots.
 fn forget(
     repository: &mut Repository<'_>,
     expired: ExpiredSnapshots<'_>,
@@ -80,7 +89,7 @@ fn forget(
     let thinned: Vec<usize> = expired.thinned.iter().filter_map(|digits| find(digits)).collect();
 
     let mut trees = Vec::new();
-    // The oldest goes first, so that `up_to` is still there if this is interrupted.
+    // Delete the oldest first, so that `up_to` still exists if the loop is interrupted.
     for (at, (id, SnapshotFile { tree, tags, .. })) in snapshots.iter().enumerate() {
         let is_expired = Some(at) <= up_to && (Some(at) > held || Some(at) == up_to);
         let is_thinned = thinned.contains(&at) && tags.iter().any(|tag| tag == THINNABLE_TAG);
@@ -95,7 +104,7 @@ fn forget(
 
 struct PrunePass<'p> {
     repository: Repository<'p>,
-    /// For each position in the index, as what a snapshot needs that blob.
+    /// For each position in the index, the kind of blob that a snapshot needs there, if any.
     used: Vec<Option<BlobKind>>,
     /// How many index files list each pack.
     listings: BTreeMap<Id, usize>,
@@ -111,6 +120,8 @@ struct Done {
     has_more: bool,
 }
 
+/// Runs one pass of pruning: deletes the data that `trees` do not need, and rewrites partly used
+/// packs as far as `budget` allows.
 fn pass(
     place: &mut dyn RepositoryStorage,
     secret: &RepositorySecret,
@@ -123,12 +134,14 @@ fn pass(
     let used = vec![None; repository.index.len()];
     let mut pass =
         PrunePass { repository, used, listings: BTreeMap::new(), budget, done: Done::default() };
+
     trees.iter().try_for_each(|tree| pass.mark(tree, 0))?;
     pass.repository
         .index
         .listed_packs()
         .iter()
         .for_each(|pack| *pass.listings.entry(*pack).or_default() += 1);
+
     pass.delete_leftovers()?;
     for (id, _) in pass.repository.index_files.clone() {
         pass.rewrite(&id, secret)?;
@@ -137,6 +150,7 @@ fn pass(
 }
 
 impl PrunePass<'_> {
+    /// Marks a tree, its subtrees and all their chunks as used.
     fn mark(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX + 1 {
             return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
@@ -145,6 +159,7 @@ impl PrunePass<'_> {
         {
             return Ok(());
         }
+
         for node in self.repository.nodes(id)? {
             let node = node?;
             for chunk in node.content.iter().flatten() {
@@ -155,13 +170,14 @@ impl PrunePass<'_> {
         Ok(())
     }
 
-    /// Deletes the index files that others supersede, and then the packs that no index file lists.
+    /// Deletes the superseded index files, and then the packs that no index file lists.
     fn delete_leftovers(&mut self) -> Result<(), Error> {
         for (id, _) in self.repository.list("index")? {
             if self.repository.index_files.iter().all(|(loaded, _)| *loaded != id) {
                 delete(self.repository.place, &format!("index/{id}"))?;
             }
         }
+
         for (name, length) in packs_in(self.repository.place, &Vec::from_iter(0..=u8::MAX))? {
             if crate::check::id_of(&name).is_some_and(|id| !self.listings.contains_key(&id)) {
                 delete(self.repository.place, &name)?;
@@ -171,7 +187,8 @@ impl PrunePass<'_> {
         Ok(())
     }
 
-    /// The positions of the pack's blobs that readers find there, and that a snapshot needs.
+    /// Returns the index positions of the blobs that a snapshot needs from this pack. A duplicate
+    /// blob counts only for the pack in which readers look it up.
     fn used_in(&self, pack: &IndexPack) -> Result<Vec<usize>, Error> {
         let mut positions = Vec::new();
         for blob in &pack.blobs {
@@ -183,8 +200,9 @@ impl PrunePass<'_> {
         Ok(positions)
     }
 
-    /// Replaces an index file with one that lacks its unused packs, and has new ones for those that
-    /// are partly used.
+    /// Prunes the packs of one index file, and replaces that file. Unused packs are deleted. The
+    /// used blobs of packs with much unused data are first moved to new packs, if the budget
+    /// allows.
     fn rewrite(&mut self, id: &Id, secret: &RepositorySecret) -> Result<(), Error> {
         let name = format!("index/{id}");
         let file: IndexFile = self.repository.file(&name)?;
@@ -192,6 +210,8 @@ impl PrunePass<'_> {
         let mut kept = Vec::new();
         let mut dropped = Vec::new();
         let mut budget = self.budget;
+
+        // Decide for each pack whether it stays in the index.
         for pack in file.packs {
             let used = self.used_in(&pack)?;
             let bytes: u64 = pack.blobs.iter().map(|blob| u64::from(blob.length)).sum();
@@ -200,7 +220,9 @@ impl PrunePass<'_> {
                 .map(|at| Ok(u64::from(self.repository.locate(*at)?.1.length)))
                 .sum::<Result<u64, Error>>()?;
             let is_wasteful = bytes.saturating_sub(used_bytes) >= bytes / UNUSED_PART;
-            // A pack that two files list is moved once, with the last of them.
+
+            // A pack that several index files list is moved only once, with the last of these
+            // files.
             let is_last = self.listings[&pack.id] == 1;
             self.done.has_more |= is_wasteful && is_last && used_bytes > budget;
             if is_last
@@ -209,6 +231,7 @@ impl PrunePass<'_> {
                 kept.push(pack);
                 continue;
             }
+
             if is_last {
                 budget -= used_bytes;
                 self.move_out(&pack, &mut new)?;
@@ -219,6 +242,8 @@ impl PrunePass<'_> {
         if dropped.is_empty() {
             return Ok(());
         }
+
+        // Write the new index file first, then delete the old index file, and only then its packs.
         new.flush_with(self.repository.place, kept)?;
         self.done.freed -= new.new_bytes.cast_signed();
         delete(self.repository.place, &name)?;
@@ -229,20 +254,23 @@ impl PrunePass<'_> {
         Ok(())
     }
 
-    /// Makes sure that each needed blob of the pack exists elsewhere.
+    /// Makes sure that each needed blob of the pack exists elsewhere, by copying the blob to `new`
+    /// if necessary.
     fn move_out(&mut self, pack: &IndexPack, new: &mut Packs<'_>) -> Result<(), Error> {
         for blob in &pack.blobs {
             let position = self.repository.position(&blob.id)?;
             if self.used[position].is_none() {
                 continue;
             }
+
             if self.repository.locate(position)?.0 == pack.id {
                 let plain = self.repository.blob(position, blob.kind)?;
                 new.store_again(self.repository.place, blob.kind, blob.id, &plain)?;
-                // Its pack is about to go, so no later one may count on reading it.
+                // This pack is about to be deleted, so a later pack with the same blob must not try
+                // to read the blob from here.
                 self.used[position] = None;
             } else if self.repository.fits_in_memory(&[position]) {
-                // Readers find it in another pack, which must be sound.
+                // Readers use a duplicate in another pack. Verify that the duplicate is intact.
                 self.repository.blob(position, blob.kind)?;
             }
         }

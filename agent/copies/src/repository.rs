@@ -37,14 +37,14 @@ pub(crate) struct Repository<'a> {
     pub index: Index,
     /// The files from which the index was loaded, with their lengths.
     pub index_files: Vec<(Id, u64)>,
-    /// One for chunks and one for trees.
+    /// Read caches: the first for chunks, the second for trees.
     windows: [Window; 2],
     buffers: Buffers,
     /// Whether `buffers` have grown for a long blob.
     has_grown: bool,
 }
 
-/// What a request for a short blob fetches as well.
+/// Which neighbouring blobs a request for a short blob prefetches.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Nearby {
     Trees,
@@ -78,7 +78,8 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// For a restore, which must not fail because the file `config` is damaged.
+    /// Opens a repository without reading the file `config`. A restore uses this, because it must
+    /// not fail if only `config` is damaged.
     pub(crate) fn without_config(
         place: &'a mut dyn RepositoryStorage,
         secret: &RepositorySecret,
@@ -94,8 +95,8 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as
-    /// missing.
+    /// Loads the index from all index files that are not superseded. With `skips_damage`, damaged
+    /// index files are skipped, and their blobs count as missing.
     pub(crate) fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
         let mut files = self.list("index")?;
         let mut superseded = BTreeSet::new();
@@ -113,6 +114,7 @@ impl<'a> Repository<'a> {
             self.index.load(file.packs);
             self.index_files.push((id, length));
         }
+
         self.index.sort();
         Ok(())
     }
@@ -121,14 +123,17 @@ impl<'a> Repository<'a> {
     /// content.
     pub(crate) fn check_packs(&mut self) -> Result<(), Error> {
         let packs = self.index.packs();
-        // A node with an older release answers with an empty list. If the place has failed, the
-        // lists below fail too.
+        // Try to list all packs with one request. A node with an older release answers with an
+        // empty list. An error is ignored here: if the storage has failed, the listings below fail
+        // too.
         let mut listed = if (1..=LISTED_PACKS_MAX).contains(&packs.len()) {
             self.list("data").unwrap_or_default()
         } else {
             Vec::new()
         };
         let has_all = !listed.is_empty();
+
+        // Check the packs one subfolder (the first byte of the id) at a time.
         for packs in packs.chunk_by(|one, other| one.0.0[0] == other.0.0[0]) {
             if !has_all {
                 listed = self.list(&format!("data/{:02x}", packs[0].0.0[0]))?;
@@ -150,12 +155,12 @@ impl<'a> Repository<'a> {
         Ok(())
     }
 
-    /// The snapshots and their ids, the oldest first.
+    /// Reads all snapshots, with their ids, the oldest first.
     pub(crate) fn snapshots(&mut self) -> Result<Vec<(Id, SnapshotFile)>, Error> {
         self.snapshots_beginning_with("")
     }
 
-    /// Like [`Repository::snapshots`], but reads only those whose ids begin with `digits`.
+    /// Like [`Repository::snapshots`], but reads only the snapshots whose ids begin with `digits`.
     pub(crate) fn snapshots_beginning_with(
         &mut self,
         digits: &str,
@@ -170,6 +175,8 @@ impl<'a> Repository<'a> {
         Ok(snapshots)
     }
 
+    /// Reads the snapshot with this full id. Returns [`Error::Missing`] if there is no such
+    /// snapshot.
     pub(crate) fn snapshot(&mut self, id: &str) -> Result<SnapshotFile, Error> {
         let name = format!("snapshots/{id}");
         match crate::is_name(&name).then(|| self.place.get(&name, 0, 0)) {
@@ -181,7 +188,7 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// The files in a folder with their lengths, sorted by id.
+    /// Lists the ids and lengths of the files in a folder, sorted by id.
     pub(crate) fn list(&mut self, folder: &str) -> Result<Vec<(Id, u64)>, Error> {
         let files = self
             .place
@@ -198,7 +205,8 @@ impl<'a> Repository<'a> {
         Ok(files)
     }
 
-    /// Whether there is a key file. Only `restic` needs one, but it stops at a damaged one.
+    /// Whether the repository has a key file. Fails if any key file is damaged: only `restic` needs
+    /// the key files, but it stops at a damaged key file.
     pub(crate) fn has_key_file(&mut self) -> Result<bool, Error> {
         let keys = self.list("keys")?;
         for (id, _) in &keys {
@@ -216,6 +224,7 @@ impl<'a> Repository<'a> {
         self.parse(name, sealed)
     }
 
+    /// Verifies, decrypts and decompresses the content of the file `name`, and parses it as JSON.
     fn parse<T: DeserializeOwned>(&self, name: &str, mut sealed: Vec<u8>) -> Result<T, Error> {
         if sealed.len() as u64 > GET_BYTES_MAX {
             return Err(damaged(name, "it is too long"));
@@ -223,6 +232,7 @@ impl<'a> Repository<'a> {
         if name.split_once('/').is_some_and(|(_, digest)| hex::encode(sha256(&sealed)) != digest) {
             return Err(damaged(name, "its content does not match its name"));
         }
+
         let text = self
             .key
             .open(&mut sealed)
@@ -249,6 +259,8 @@ impl<'a> Repository<'a> {
                 Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)),
             );
         }
+
+        // A large tree stays compressed in memory, and is decompressed while it is parsed.
         let json = zstd::Decoder::with_buffer(Cursor::new(self.compressed(pack, &blob)?));
         TreeNodes::new(
             *id,
@@ -256,7 +268,7 @@ impl<'a> Repository<'a> {
         )
     }
 
-    /// Where a chunk or a tree is in the index.
+    /// Returns the position of a chunk or a tree in the index. A missing blob counts as damage.
     pub(crate) fn position(&self, id: &Id) -> Result<usize, Error> {
         self.index
             .position(id)
@@ -275,8 +287,8 @@ impl<'a> Repository<'a> {
         Ok(plain)
     }
 
-    /// Reads blobs that follow each other in a pack, and passes them to `sink` in parts. These are
-    /// verified only when this call has succeeded.
+    /// Reads the blobs in `row`, which are consecutive in `pack`, and passes their content to
+    /// `sink` in parts. The content is verified only once this call has succeeded.
     pub(crate) fn stream(
         &mut self,
         pack: Id,
@@ -286,11 +298,13 @@ impl<'a> Repository<'a> {
     ) -> Result<(), Error> {
         let (Some(first), Some(last)) = (row.first(), row.last()) else { return Ok(()) };
         let Repository { place, key, windows, buffers, has_grown, .. } = self;
+
         // Short blobs need a window, and long ones need large buffers. Keep only one of the two.
         let is_long = nearby == Nearby::Nothing || first.length as usize > SHORT_BYTES;
         if std::mem::replace(has_grown, is_long) && !is_long {
             *buffers = Buffers::default();
         }
+
         let mut unpacker = Unpacker::new(key, buffers, row.iter().copied(), first.start());
         let mut push = |bytes: &[u8]| unpacker.push(bytes, sink);
         let window = &mut windows[usize::from(nearby == Nearby::Trees)];
@@ -310,6 +324,7 @@ impl<'a> Repository<'a> {
         })
     }
 
+    /// Returns the pack and the location of the blob at this position of the index.
     pub(crate) fn locate(&self, position: usize) -> Result<(Id, Blob), Error> {
         self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))
     }
@@ -326,10 +341,12 @@ impl<'a> Repository<'a> {
             Nearby::Trees,
             &mut keep,
         )?;
+
         let opened = self.key.open(&mut text);
         let length = opened.ok_or_else(|| damaged(&name, "a blob in it was changed"))?.len();
         text.drain(..NONCE_BYTES);
         text.truncate(length);
+
         let id =
             unpacked_id(&text, blob.plain).map_err(|error| damaged(&name, &error.to_string()))?;
         if blob.is(&id.0) {
@@ -355,6 +372,9 @@ impl Window {
         let last_end = (self.pack == Some(pack)).then_some(self.from + self.bytes.len() as u64);
         if start < self.from || last_end.is_none_or(|last| last < end) {
             let name = pack_name(&pack);
+
+            // Stream the bytes without caching them if they are long, or if nothing is to be
+            // prefetched.
             if nearby == Nearby::Nothing || end - start > SHORT_BYTES as u64 {
                 *self = Window { pack: Some(pack), from: end, bytes: Vec::new() };
                 return (start..end).step_by(PART_BYTES as usize).try_for_each(|from| {
@@ -362,12 +382,15 @@ impl Window {
                     fetch(place, &name, from, length..=length, sink)
                 });
             }
+
+            // Refill the window. Chunks are prefetched only if they are being read in sequence.
             let is_next = last_end.is_some_and(|last| (start..=end).contains(&last));
             let (from, to) = match nearby {
                 Nearby::Trees => (start.saturating_sub(NEAR), end + NEAR),
                 Nearby::Chunks if is_next => (start, end + 4 * NEAR),
                 _ => (start, end),
             };
+
             (self.pack, self.from) = (None, from);
             self.bytes.clear();
             self.bytes.reserve_exact((to - from) as usize);
@@ -375,12 +398,14 @@ impl Window {
             fetch(place, &name, from, end - from..=to - from, &mut keep)?;
             self.pack = Some(pack);
         }
+
         sink(&self.bytes[(start - self.from) as usize..(end - self.from) as usize]);
         Ok(())
     }
 }
 
-/// Reads a part of a file with one request. Asks for the most of `lengths`, and needs the least.
+/// Streams a part of a file to `sink`, with one request. Asks for the upper bound of `lengths`, and
+/// fails if fewer bytes than the lower bound arrive.
 pub(crate) fn fetch(
     place: &mut dyn RepositoryStorage,
     name: &str,
@@ -398,6 +423,7 @@ pub(crate) fn fetch(
     if lengths.contains(&count) { Ok(()) } else { Err(damaged(name, "it is too short")) }
 }
 
+/// Computes the id of a compressed blob whose uncompressed length should be `length`.
 fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {
     // One more byte, so that a blob that is too long has another digest.
     let mut plain =

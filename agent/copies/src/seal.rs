@@ -42,6 +42,7 @@ impl RepositorySecret {
         hex::encode(&self.derive("password")[..16])
     }
 
+    /// Derives the key that encrypts and authenticates the repository's files.
     pub(crate) fn key(&self) -> Key {
         let encrypt = self.derive("encryption");
         let mac = self.derive("authentication");
@@ -93,6 +94,7 @@ impl RepositorySecret {
         serde_json::to_vec(&file).expect("all fields are text and numbers")
     }
 
+    /// Derives 32 bytes from the secret with HMAC-SHA256. Each `purpose` gives independent bytes.
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let tag = hmac::sign(
             &hmac::Key::new(hmac::HMAC_SHA256, &self.0),
@@ -135,7 +137,7 @@ impl Key {
         Key { encrypt: *encrypt, mac: half(k), mac_r: half(r) }
     }
 
-    /// Encrypts a text.
+    /// Encrypts `text`, and returns the nonce, the ciphertext and the authentication tag.
     pub(crate) fn seal(&self, text: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::with_capacity(NONCE_BYTES + text.len() + TAG_BYTES);
         sealed.resize(NONCE_BYTES, 0);
@@ -163,12 +165,15 @@ impl Key {
         self.cipher(nonce).decrypt_last(text, tag).then_some(text)
     }
 
+    /// Creates the cipher for the one message that has this nonce.
     pub(crate) fn cipher(&self, nonce: &[u8; NONCE_BYTES]) -> Cipher {
+        // Poly1305-AES: the one-time key is `r`, followed by the AES encryption of the nonce.
         let mut pad = (*nonce).into();
         Aes128::new(&self.mac.into()).encrypt_block(&mut pad);
         let mut key = [0; 32];
         key[..16].copy_from_slice(&self.mac_r);
         key[16..].copy_from_slice(&pad);
+
         Cipher {
             stream: ctr::Ctr128BE::new(&self.encrypt.into(), &(*nonce).into()),
             mac: Poly1305::new(&key.into()),
@@ -181,7 +186,7 @@ impl Key {
 pub(crate) struct Cipher {
     stream: ctr::Ctr128BE<Aes256>,
     mac: Poly1305,
-    /// The end of the ciphertext, which `mac` has not got yet.
+    /// The end of the ciphertext, which has not been passed to `mac` yet.
     rest: Vec<u8>,
 }
 
@@ -191,13 +196,14 @@ impl Cipher {
         self.authenticate(part);
     }
 
-    /// The result is not to be trusted before [`Cipher::decrypt_last`] has returned true.
+    /// Decrypts the next part in place. Do not trust the result before [`Cipher::decrypt_last`] has
+    /// returned true.
     pub(crate) fn decrypt(&mut self, part: &mut [u8]) {
         self.authenticate(part);
         self.stream.apply_keystream(part);
     }
 
-    /// Returns whether `tag` is that of the whole text.
+    /// Decrypts the last part in place, and returns whether `tag` authenticates the whole text.
     pub(crate) fn decrypt_last(mut self, part: &mut [u8], tag: &[u8; TAG_BYTES]) -> bool {
         self.decrypt(part);
         // Compare all bytes, so that the duration of the comparison does not reveal how many bytes
@@ -205,10 +211,12 @@ impl Cipher {
         self.tag().iter().zip(tag).fold(0, |all, (a, b)| all | (a ^ b)) == 0
     }
 
+    /// Returns the authentication tag of the ciphertext so far.
     pub(crate) fn tag(&self) -> [u8; TAG_BYTES] {
         self.mac.clone().compute_unpadded(&self.rest).into()
     }
 
+    /// Passes ciphertext to the MAC in multiples of 64 bytes, and keeps the remainder in `rest`.
     fn authenticate(&mut self, part: &[u8]) {
         // Poly1305 is fast only as long as it gets four blocks at a time.
         const STEP: usize = 64;
@@ -219,6 +227,7 @@ impl Cipher {
             self.mac.update_padded(&self.rest);
             self.rest.clear();
         }
+
         let (steps, rest) = part.split_at(part.len() / STEP * STEP);
         self.mac.update_padded(steps);
         self.rest.extend_from_slice(rest);

@@ -1,4 +1,4 @@
-//! Patterns of files that are not copied.
+//! Patterns of files that are not backed up.
 
 /// Whether any of the patterns matches `path`. The path is relative to the top of the volume and
 /// has no leading slash.

@@ -1,12 +1,12 @@
-//! Makes the temporary files of a backup. They have no names, so nothing remains of them after a
-//! crash.
+//! Creates the temporary files of a backup. The files are unnamed, so nothing remains of them after
+//! a crash.
 
 use crate::{CopyOptions, Error};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{fs::File, io, path::Path};
 
-/// With less room than this, the files are kept in memory: a volume on a full disk needs its backup
-/// more than ever.
+/// With less disk space than this, the files are kept in memory: a volume on a full disk needs its
+/// backup more than ever.
 const BYTES_MIN: u64 = 32 << 20;
 
 #[derive(Clone, Copy)]
@@ -24,6 +24,7 @@ impl Spool<'_> {
         Spool { folder: Path::new("memory"), room: 0 }
     }
 
+    /// Creates an unnamed temporary file, in memory if the disk has too little space.
     pub(crate) fn file(self) -> Result<File, Error> {
         let in_memory = || Ok(memfd_create("spool", MemfdFlags::CLOEXEC)?.into());
         if self.room < BYTES_MIN { in_memory() } else { tempfile::tempfile_in(self.folder) }
@@ -38,6 +39,7 @@ impl Spool<'_> {
         Error::File { action: "prepare data in", path: self.folder.to_owned(), source }
     }
 
+    /// Returns the error for changed data that exceeds `bytes_max`.
     pub(crate) fn overflow(self) -> Error {
         let cause = if self.room < BYTES_MIN { "is nearly full" } else { "must hold it" };
         let limit = format!(

@@ -19,7 +19,8 @@ const BYTES_MAX: u64 = u32::MAX as u64;
 /// The most chunks that fit into a tree. Each takes 64 digits, two quotes and a comma.
 pub(crate) const CHUNKS_MAX: u64 = BYTES_MAX / 67;
 
-/// The nodes of a tree, in the order of their names. Ends after the first error.
+/// An iterator over the nodes of a tree, in the order of their names. It stops after the first
+/// error.
 pub(crate) struct TreeNodes {
     id: Id,
     json: Box<dyn Read>,
@@ -38,6 +39,7 @@ impl TreeNodes {
         Ok(TreeNodes { id, json, buffer: Vec::new(), parsed: 0, is_over: false })
     }
 
+    /// Parses the next node, reading more JSON as needed. Returns `None` at the end of the tree.
     fn parse(&mut self) -> io::Result<Option<Node>> {
         loop {
             self.parsed += usize::from(self.buffer.get(self.parsed) == Some(&b','));
@@ -45,11 +47,12 @@ impl TreeNodes {
             if rest.starts_with(b"]") {
                 return Ok(None);
             }
+
             let mut nodes = serde_json::Deserializer::from_slice(rest).into_iter();
             let error = match nodes.next() {
                 Some(Ok(node)) => {
                     self.parsed += nodes.byte_offset();
-                    // The node of a large file has made the buffer grow.
+                    // Shrink the buffer if the node of a large file has made it grow.
                     if self.parsed > self.buffer.len() / 2 && self.buffer.len() > 4 * READ_BYTES {
                         self.buffer.drain(..std::mem::take(&mut self.parsed));
                         self.buffer.shrink_to_fit();
@@ -59,6 +62,7 @@ impl TreeNodes {
                 Some(Err(error)) => error.into(),
                 None => ErrorKind::UnexpectedEof.into(),
             };
+
             // The node may be incomplete. Double the buffer, so that the node of a huge file is
             // parsed only a few times.
             self.buffer.drain(..std::mem::take(&mut self.parsed));
@@ -93,6 +97,7 @@ pub(crate) enum BuiltTree {
     Compressed { id: Id, plain_length: u32, bytes: Vec<u8> },
 }
 
+/// Collects the JSON of a tree. Switches to compression once the text exceeds `PLAIN_BYTES_MAX`.
 struct Json {
     /// The text that is not compressed yet.
     plain: Vec<u8>,
@@ -137,6 +142,7 @@ impl Write for Json {
         if self.length > BYTES_MAX {
             return Err(too_long());
         }
+
         self.plain.extend_from_slice(bytes);
         if self.compressed.is_none() && self.plain.len() > PLAIN_BYTES_MAX {
             let mut encoder = zstd::Encoder::new(Vec::new(), 1)?;
@@ -144,6 +150,7 @@ impl Write for Json {
             encoder.window_log(15)?;
             self.compressed = Some((digest::Context::new(&digest::SHA256), encoder));
         }
+
         if let Some((digest, encoder)) = &mut self.compressed {
             digest.update(&self.plain);
             encoder.write_all(&self.plain)?;

@@ -1,7 +1,7 @@
 //! Decrypts, decompresses and verifies a blob while its bytes arrive, so that a long chunk is never
 //! in memory as a whole.
 //!
-//! The tag and the digest cover the whole blob. So whoever gets its first parts must not rely on
+//! The tag and the digest cover the whole blob. So the receiver of the first parts must not rely on
 //! them before [`Unpacker::finish`] has succeeded.
 
 use crate::{
@@ -21,7 +21,8 @@ const CHANGED: &str = "a blob in it was changed";
 /// Gets the parts of a blob or of a file, in their order.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]);
 
-/// What unpackers use in turn. New memory for each blob would cost a fault for each page.
+/// Buffers that successive unpackers reuse. New memory for each blob would cost a page fault for
+/// each page.
 #[derive(Default)]
 pub(crate) struct Buffers {
     sealed: Vec<u8>,
@@ -41,14 +42,15 @@ pub(crate) struct Unpacker<'a, I: Iterator<Item = Blob>> {
 }
 
 impl<'a, I: Iterator<Item = Blob>> Unpacker<'a, I> {
-    /// `blobs` are sorted by offset. The stream begins at `offset`, and may have other bytes
-    /// between them.
+    /// Creates an unpacker for `blobs`, which are sorted by offset. The stream begins at `offset`
+    /// in the pack, and may have other bytes between the blobs.
     pub(crate) fn new(key: &'a Key, buffers: &'a mut Buffers, blobs: I, offset: u64) -> Self {
         Unpacker { key, buffers, blobs: blobs.peekable(), current: None, offset, result: Ok(()) }
     }
 
-    /// Takes the next bytes of the pack. Of each blob, `sink` gets at most its length in the index.
-    /// It gets nothing more after an error.
+    /// Takes the next bytes of the pack, and passes the unpacked content to `sink`. For each blob,
+    /// `sink` gets at most the length that the index states. After an error, `sink` gets nothing
+    /// more.
     pub(crate) fn push(&mut self, bytes: &[u8], sink: Sink<'_>) {
         let from = self.offset;
         self.offset += bytes.len() as u64;
@@ -59,6 +61,8 @@ impl<'a, I: Iterator<Item = Blob>> Unpacker<'a, I> {
                 self.current.take().unwrap_or_else(|| OpenBlob::new(*blob, self.buffers));
             let skipped = blob.start().saturating_sub(from) as usize;
             self.result = open.push(self.key, self.buffers, &bytes[skipped..], sink);
+
+            // If the blob continues after these bytes, keep it open for the next call.
             if blob.end() > self.offset {
                 self.current = Some(open);
                 return;
@@ -68,7 +72,8 @@ impl<'a, I: Iterator<Item = Blob>> Unpacker<'a, I> {
         }
     }
 
-    /// The error says what is wrong with the pack.
+    /// Checks that all blobs have arrived and are intact. The error says what is wrong with the
+    /// pack.
     pub(crate) fn finish(mut self) -> Result<(), &'static str> {
         self.result.and(self.blobs.next().map_or(Ok(()), |_| Err("it is too short")))
     }
@@ -97,7 +102,8 @@ impl OpenBlob {
         }
     }
 
-    /// Ignores the bytes behind the end of the blob.
+    /// Buffers stored bytes of the blob, and unpacks them whenever a step is complete. Ignores the
+    /// bytes after the end of the blob.
     fn push(
         &mut self,
         key: &Key,
@@ -119,12 +125,14 @@ impl OpenBlob {
         Ok(())
     }
 
+    /// Checks that the blob is complete and matches its digest.
     fn finish(self) -> Result<(), &'static str> {
         let digest = self.digest.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
         let is_sound = self.sealed_left == 0 && self.plain_left == 0 && self.blob.is(&digest);
         is_sound.then_some(()).ok_or("a blob in it does not match its digest")
     }
 
+    /// Decrypts and decompresses the bytes in `buffers.sealed`, and passes the result to `sink`.
     fn step(
         &mut self,
         key: &Key,
@@ -132,6 +140,8 @@ impl OpenBlob {
         sink: Sink<'_>,
     ) -> Result<(), &'static str> {
         let Buffers { sealed, plain, decoder } = buffers;
+
+        // Decrypt. The first step begins with the nonce, and the last step ends with the tag.
         let (mut cipher, mut text) = match self.cipher.take() {
             Some(cipher) => (cipher, &mut sealed[..]),
             None => {
@@ -147,6 +157,8 @@ impl OpenBlob {
             (text, tag) = text.split_last_chunk_mut().ok_or(CHANGED)?;
             cipher.decrypt_last(text, tag).then_some(()).ok_or(CHANGED)?;
         }
+
+        // Decompress, unless the blob is stored uncompressed.
         if self.blob.plain == 0 {
             return self.pass_on(text, sink);
         }
@@ -163,6 +175,8 @@ impl OpenBlob {
         }
     }
 
+    /// Adds unpacked bytes to the digest, and passes them to `sink`. Fails if the blob is longer
+    /// than the index states.
     fn pass_on(&mut self, plain: &[u8], sink: Sink<'_>) -> Result<(), &'static str> {
         self.plain_left = self.plain_left.checked_sub(plain.len() as u64).ok_or(CHANGED)?;
         if !plain.is_empty() {

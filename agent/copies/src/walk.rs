@@ -47,7 +47,7 @@ pub(crate) struct Walk<'r, 'p> {
     /// after the first write, further writes do not update them until the page has been flushed to
     /// disk.
     pub since: Time,
-    /// Whether this is the first pass, for which the earlier one is the previous backup.
+    /// Whether this is the first pass. The previous backup then serves as the earlier pass.
     pub is_first: bool,
     /// `None` if the services are running.
     pub pause: Option<&'r mut Pause<'p>>,
@@ -64,6 +64,7 @@ pub(crate) struct SourceFolder<'a> {
 }
 
 impl Walk<'_, '_> {
+    /// Walks the folder `top`, and adds everything in it to the new draft.
     pub(crate) fn run(mut self) -> Result<(), Error> {
         let name = self.top.name.as_bytes();
         let folder = self.top.folder.as_fd();
@@ -71,6 +72,8 @@ impl Walk<'_, '_> {
         self.folder(folder, 0, name.to_vec(), old)
     }
 
+    /// Adds a folder and its content to the new draft. `old` is the folder's entry in the earlier
+    /// draft.
     fn folder(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -85,6 +88,7 @@ impl Walk<'_, '_> {
             );
             return Err(Error::TooMuch { what, limit: DEPTH_MAX.to_string() });
         }
+
         let mut entry = DraftEntry::new(
             depth,
             name,
@@ -92,14 +96,16 @@ impl Walk<'_, '_> {
         );
         entry.attributes = attributes(folder).map_err(|error| self.failed(error))?;
         self.new.add(&entry)?;
-        // An unchanged folder has the same names as before. But the previous backup may have
-        // skipped other names than this one does.
+
+        // An unchanged folder has the same names as before, so it need not be listed. That does not
+        // hold in the first pass, because the previous backup may have skipped different names.
         if !self.is_first && old.is_some_and(|old| self.is_unchanged(&old.about, &entry.about)) {
             while let Some(mut old) = self.old.next(depth + 1)? {
                 self.visit(folder, depth + 1, std::mem::take(&mut old.name), Some(old))?;
             }
             return Ok(());
         }
+
         let (letters, names) = names(folder).map_err(|error| self.failed(error))?;
         for name in names.into_iter().map(|name| &letters[name]) {
             let old = self.old.find(depth + 1, name)?;
@@ -108,6 +114,8 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
+    /// Adds the entry `name` of `folder` to the new draft, unless the entry is excluded from the
+    /// backup or no longer exists.
     fn visit(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -118,9 +126,11 @@ impl Walk<'_, '_> {
         if let Some(pause) = &mut self.pause {
             pause.tick();
         }
+
         let length = self.path.len();
         self.path.extend((length > 0).then_some(b'/'));
         self.path.extend(&name);
+
         let is_wanted = self.only.is_none_or(|only| only.as_bytes() == self.path);
         if is_wanted && !is_skipped(self.skip, &self.path) {
             match statat(folder, &*name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -131,11 +141,13 @@ impl Walk<'_, '_> {
                 Err(error) => return Err(self.failed(error)),
             }
         }
+
         self.path.truncate(length);
         Ok(())
     }
 
-    /// Adds an entry to the draft, unless it was deleted or replaced meanwhile.
+    /// Adds an entry to the draft, and reads its content if that has changed. Skips an entry that
+    /// was deleted or replaced meanwhile.
     fn entry(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -162,6 +174,7 @@ impl Walk<'_, '_> {
                 else {
                     return Ok(());
                 };
+
                 // Record the file's timestamps before reading its content. If the file changes
                 // during the read, the next pass sees different timestamps and reads the file
                 // again.
@@ -182,7 +195,8 @@ impl Walk<'_, '_> {
         self.new.add(&entry)
     }
 
-    /// Stores the content of a changed file. In the pause, only holds it for later.
+    /// Stores the content of a changed file, and returns its pieces. During the pause, only
+    /// captures the content, so that it can be stored later.
     fn content(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -192,17 +206,21 @@ impl Walk<'_, '_> {
     ) -> Result<Vec<FilePiece>, Error> {
         let Walk { repository, packs, chunker, held, top, path, .. } = self;
         let failed = |source| top.failed(path, source);
-        // After a restore, every file is new to the previous backup. Only a file that was changed
-        // in place looks like a database.
+
+        // Choose the chunk length. Only a file that was changed in place looks like a database.
+        // After a restore, every file is new to the previous backup, and must not count as changed.
         let is_changed = self.is_first
             && self.since > Time::default()
             && old.as_ref().is_some_and(|old| old.about.inode == entry.about.inode);
         let old = old.map(|old| old.pieces);
         entry.average = Chunker::average(file, old.as_deref(), is_changed, repository.index.len())
             .map_err(failed)?;
+
         // The first pass cuts the whole file again. If chunks kept their places for ever, they
         // would be split into ever shorter ones.
         let old = if self.is_first { Vec::new() } else { old.unwrap_or_default() };
+
+        // While the services run, store and upload the changed chunks at once.
         let Some(pause) = &mut self.pause else {
             let pieces = chunker
                 .fingerprints
@@ -215,6 +233,8 @@ impl Walk<'_, '_> {
             };
             return chunker.read(file, entry.average, &pieces, &mut store, &failed);
         };
+
+        // During the pause, prefer to clone the file. Failing that, set its changed parts aside.
         entry.is_cloned = held.try_clone(folder, file, entry.about.size);
         if entry.is_cloned {
             return Ok(old);
@@ -226,8 +246,9 @@ impl Walk<'_, '_> {
         if held.try_set_aside(file, &mut pieces, pause, &failed)? {
             return Ok(pieces);
         }
-        // This is slower, but needs less room: it compresses, and it finds data that has only
-        // moved.
+
+        // If the changed parts do not fit, pack them now. This is slower, but needs less space: it
+        // compresses, and it finds data that has only moved.
         let mut add = |chunk: &mut Chunk<'_>| {
             pause.tick();
             packs.add(&mut repository.index, chunk)
@@ -235,6 +256,8 @@ impl Walk<'_, '_> {
         chunker.read(file, entry.average, &pieces, &mut add, &failed)
     }
 
+    /// Whether a file has the same inode, size and times as in the earlier pass, and last changed
+    /// before that pass began.
     fn is_unchanged(&self, old: &FileMetadata, new: &FileMetadata) -> bool {
         let marks =
             |about: &FileMetadata| (about.kind, about.inode, about.size, about.mtime, about.ctime);
@@ -253,7 +276,8 @@ impl SourceFolder<'_> {
     }
 }
 
-/// The names in a folder: all their bytes in a row, and where each name is, sorted by name.
+/// Lists the names in a folder. Returns all names concatenated, and the range of each name, sorted
+/// by name.
 fn names(folder: BorrowedFd<'_>) -> Result<(Vec<u8>, Vec<Range<usize>>), Errno> {
     let mut letters = Vec::new();
     let mut names = Vec::new();
@@ -273,6 +297,7 @@ fn names(folder: BorrowedFd<'_>) -> Result<(Vec<u8>, Vec<Range<usize>>), Errno> 
         Ok(()) | Err(Errno::NOENT) => {}
         Err(error) => return Err(error),
     }
+
     names.sort_unstable_by_key(|name| &letters[name.clone()]);
     // A name that is deleted and created again during the listing can appear twice.
     names.dedup_by_key(|name| &letters[name.clone()]);
@@ -318,7 +343,8 @@ fn describe(stat: &Stat) -> FileMetadata {
     }
 }
 
-/// The extended attributes of a file or folder, among them access control lists and capabilities.
+/// Reads the extended attributes of a file or folder, including access control lists and
+/// capabilities.
 fn attributes(file: BorrowedFd<'_>) -> Result<Vec<Attribute>, Errno> {
     let mut names = [0; 1024];
     let names = match flistxattr(file, &mut names[..]) {
@@ -332,6 +358,7 @@ fn attributes(file: BorrowedFd<'_>) -> Result<Vec<Attribute>, Errno> {
         }
         Err(error) => return Err(error),
     };
+
     let mut attributes = Vec::new();
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
@@ -349,6 +376,7 @@ fn attributes(file: BorrowedFd<'_>) -> Result<Vec<Attribute>, Errno> {
             Err(error) => return Err(error),
         }
     }
+
     attributes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     Ok(attributes)
 }

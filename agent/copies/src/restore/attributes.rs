@@ -16,7 +16,8 @@ use std::io;
 /// The mode of a file until it is complete.
 pub(super) const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
 
-/// `None`: nothing has this name.
+/// Returns the status of `name` in `folder` without following links, or `None` if it does not
+/// exist.
 pub(super) fn look(folder: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Stat>> {
     match statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => Ok(None),
@@ -38,8 +39,8 @@ pub(super) fn open(folder: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> io::Re
     Ok(openat(folder, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, PRIVATE)?)
 }
 
-/// Opens a folder so that its content can be changed, also without root. Creates it if it is
-/// missing.
+/// Opens the subfolder `name` of `around`, and creates it if it is missing. Gives the owner full
+/// access if necessary, so that the content can be changed without root.
 pub(super) fn enter(around: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> {
     match look(around, name)? {
         None => mkdirat(around, name, Mode::RWXU)?,
@@ -51,7 +52,7 @@ pub(super) fn enter(around: BorrowedFd<'_>, name: &[u8]) -> io::Result<OwnedFd> 
     open(around, name, OFlags::RDONLY | OFlags::DIRECTORY)
 }
 
-/// Whether the mode and the times are still those that [`finish`] has set.
+/// Whether the mode and the times still have the values that [`finish`] sets for `node`.
 #[allow(clippy::unnecessary_cast, reason = "the types differ between processors")]
 pub(super) fn is_untouched(stat: &Stat, node: &Node) -> bool {
     stat.st_mode & 0o7777 == unix_mode(node.mode)
@@ -59,12 +60,13 @@ pub(super) fn is_untouched(stat: &Stat, node: &Node) -> bool {
         && Time::new(stat.st_atime as i64, stat.st_atime_nsec as i64) == node.atime
 }
 
-/// Call this when the content is complete. Returns false if this process may not set the owner or
-/// an extended attribute.
+/// Sets the owner, extended attributes, mode and times of a file whose content is complete. Returns
+/// false if this process may not set the owner or an extended attribute.
 pub(super) fn finish(file: BorrowedFd<'_>, node: &Node) -> io::Result<bool> {
     // Changing the owner clears capabilities and some bits of the mode, so it comes first.
     let is_owned =
         allowed(fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid))))?;
+
     remove_other_attributes(file, node)?;
     let mut is_complete = is_owned;
     for attribute in &node.extended_attributes {
@@ -72,6 +74,7 @@ pub(super) fn finish(file: BorrowedFd<'_>, node: &Node) -> io::Result<bool> {
         is_complete &=
             allowed(fsetxattr(file, attribute.name.as_str(), value, XattrFlags::empty()))?;
     }
+
     // Without the right owner, the set-user-id and set-group-id bits would let a program run with
     // another user's rights.
     fchmod(
@@ -95,13 +98,15 @@ pub(super) fn finish_link(folder: BorrowedFd<'_>, name: &[u8], node: &Node) -> i
     Ok(is_owned)
 }
 
-/// Even a new file can have attributes: it inherits the default access control list of its folder.
+/// Removes the extended attributes that `node` does not have. Even a new file can have attributes:
+/// it inherits the default access control list of its folder.
 fn remove_other_attributes(file: BorrowedFd<'_>, node: &Node) -> io::Result<()> {
     let mut names = match flistxattr_query(file) {
         Ok(0) | Err(Errno::OPNOTSUPP) => return Ok(()),
         length => vec![0_u8; length?],
     };
     let length = flistxattr(file, &mut names[..])?;
+
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         match node
             .extended_attributes
@@ -111,7 +116,7 @@ fn remove_other_attributes(file: BorrowedFd<'_>, node: &Node) -> io::Result<()> 
         {
             // XFS lists an access control list under two names.
             None | Some(Err(Errno::NODATA)) => {}
-            // SELinux does not let its label go.
+            // SELinux does not allow its label to be removed.
             Some(removed) => drop(allowed(removed)?),
         }
     }

@@ -15,7 +15,7 @@ use std::{
     path::Path,
 };
 
-/// As in Linux.
+/// The maximum number of symbolic links that are followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
 
 /// Which files to read.
@@ -34,7 +34,8 @@ pub struct Selection<'a> {
 /// A file, folder or link in a snapshot.
 #[derive(Clone, Debug)]
 pub struct StoredFile {
-    /// Empty for the selected one. Others have their path below it, beginning with `/`.
+    /// Empty for the selected file or folder. Otherwise the path below the selected folder,
+    /// beginning with `/`.
     pub path: Vec<u8>,
     /// What it is.
     pub kind: StoredKind,
@@ -67,8 +68,8 @@ pub enum StoredKind {
 
 type Visitor<'a> = &'a mut dyn FnMut(StoredFile, &mut dyn Read) -> io::Result<()>;
 
-/// Visits the selected file or folder and all below it, a folder before its content. Only what
-/// `visit` reads is fetched.
+/// Calls `visit` for the selected file or folder and for everything below it, each folder before
+/// its content. Only the file content that `visit` reads is fetched.
 ///
 /// # Errors
 /// [`Error::File`]: the snapshot lacks the path, or `visit` has failed. Others as for a restore.
@@ -88,24 +89,28 @@ pub fn browse(
     };
     let id = id.ok_or_else(|| Error::Missing(format!("snapshot {snapshot}")))?;
     let tree = repository.snapshot(&id)?.tree;
+
     repository.load_index(true)?;
     let mut browser = Browser { repository, has_all_packs: false, first_names: HashMap::new() };
     browser.position(&tree)?;
     let root = top(&mut browser.repository, &tree, folder)?
         .ok_or_else(|| Error::Missing(format!("folder `{folder}` in snapshot {id}")))?;
+
     let node = browser.find(root, path, follows_link)?;
     browser.walk(&node, Vec::new(), path, visit)
 }
 
 struct Browser<'a> {
     repository: Repository<'a>,
-    /// The packs that no index file lists were looked for.
+    /// Whether the index has been completed with the packs that no index file lists.
     has_all_packs: bool,
-    /// Of the files with several names, by device and inode.
+    /// The first visited path of each file with several hard links, by device and inode.
     first_names: HashMap<(u64, u64), Vec<u8>>,
 }
 
 impl Browser<'_> {
+    /// Returns the position of a blob in the index. The first time that a blob is missing,
+    /// completes the index from the packs' headers.
     fn position(&mut self, id: &Id) -> Result<usize, Error> {
         // Perhaps only an index file is lost.
         if self.repository.position(id).is_err() && !self.has_all_packs {
@@ -115,16 +120,20 @@ impl Browser<'_> {
         self.repository.position(id)
     }
 
+    /// Reads the entries of a folder.
     fn content_of(&mut self, folder: &Node) -> Result<TreeNodes, Error> {
         let tree = folder.subtree.ok_or_else(|| damaged("a folder", "it has no list of files"))?;
         self.position(&tree)?;
         self.repository.nodes(&tree)
     }
 
-    /// Resolves a path as the kernel would, if `root` were the root.
+    /// Resolves a path to its node as the kernel would, if `root` were the root folder.
     fn find(&mut self, root: Node, path: &[u8], follows_link: bool) -> Result<Node, Error> {
         let parts = |path: &[u8]| Vec::from_iter(path.rsplit(|byte| *byte == b'/').map(Vec::from));
         let fails = |kind: ErrorKind, why: &str| failed(path, io::Error::new(kind, why));
+
+        // `left` is a stack of the components still to resolve. `above` holds the ancestors of
+        // `here`.
         let (mut left, mut above, mut here, mut links) = (parts(path), Vec::new(), root, 0);
         while let Some(part) = left.pop() {
             if here.kind != NodeKind::Dir {
@@ -136,6 +145,7 @@ impl Browser<'_> {
             if matches!(&*part, b"" | b"." | b"..") {
                 continue;
             }
+
             let is_it = |node: &Node| unquote(&node.name).is_some_and(|name| name == part);
             let found = self.content_of(&here)?.find(|node| node.as_ref().map_or(true, is_it));
             let node =
@@ -144,6 +154,8 @@ impl Browser<'_> {
                 above.push(std::mem::replace(&mut here, node));
                 continue;
             }
+
+            // Follow the link: its target's components are resolved next.
             links += 1;
             if links > LINKS_MAX {
                 return Err(fails(ErrorKind::InvalidInput, "its links lead in a circle"));
@@ -156,7 +168,8 @@ impl Browser<'_> {
         Ok(here)
     }
 
-    /// `selected`: the path that `path` is below.
+    /// Calls `visit` for `node`, and recursively for the content of a folder. `path` is the node's
+    /// path below the selected path `selected`.
     fn walk(
         &mut self,
         node: &Node,
@@ -178,6 +191,7 @@ impl Browser<'_> {
             NodeKind::Fifo => StoredKind::Fifo,
             NodeKind::Other => return Ok(()),
         };
+
         let attributes = node.extended_attributes.iter().cloned().map(|attribute| {
             (attribute.name.into_bytes(), attribute.value.map_or_else(Vec::new, |value| value.0))
         });
@@ -193,6 +207,7 @@ impl Browser<'_> {
         let chunks = node.content.as_deref().unwrap_or_default().iter();
         visit(file, &mut Content { browser: self, chunks, chunk: Cursor::default() })
             .map_err(|error| failed(&[selected, &path].concat(), error))?;
+
         if node.kind == NodeKind::Dir {
             for inner in self.content_of(node)? {
                 let inner = inner?;

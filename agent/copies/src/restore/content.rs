@@ -18,11 +18,14 @@ use std::{collections::HashSet, fs::File, io, num::NonZeroU64, ops::Range, os::u
 pub(super) const BLOCK: u64 = 4096;
 /// How much of a file is written before the disk is set to work on it.
 const FLUSH_BYTES: u64 = 8 << 20;
-/// One request fetches about this much of a longer file, if its chunks are stored in a row.
+/// One request fetches about this much of a longer file, if its chunks are stored consecutively.
 const ROW_BYTES: u64 = 1 << 20;
 static ZEROS: [u8; BLOCK as usize] = [0; BLOCK as usize];
 
-/// `zeros`: the chunks that are known to have only zeros. Sparse files repeat them many times.
+/// Brings `file` to the size and content of `entry`, fetching only the chunks that the file lacks.
+///
+/// `zeros` collects the chunks that are known to contain only zeros. Sparse files repeat these
+/// chunks many times.
 pub(super) fn write(
     repository: &mut Repository<'_>,
     zeros: &mut HashSet<Id>,
@@ -32,11 +35,13 @@ pub(super) fn write(
 ) -> Result<(), Error> {
     let before = file.metadata().map_err(failed)?.len();
     let size = entry.node.size;
+
     // The length comes first, because XFS allocates blocks ahead of a growing file, also where its
     // holes will be.
     if before != size {
         file.set_len(size).map_err(failed)?;
     }
+
     let mut flushed = 0;
     let mut chunks = entry
         .placed()
@@ -45,17 +50,22 @@ pub(super) fn write(
     while let Some((offset, chunk)) = chunks.next() {
         let mut end = offset + chunk.length;
         let has_old = offset < before && has_data(file, offset, chunk.length);
-        // An interrupted call may have written it.
+
+        // Check whether the file already has the chunk: an interrupted restore may have written it,
+        // and a hole equals a chunk of zeros.
         let is_there = if has_old {
             let mut buffer = vec![0; PART_BYTES.min(chunk.length as usize)];
             digest_at(file, offset, chunk.length as usize, &mut buffer).map_err(failed)? == chunk.id
         } else {
             zeros.contains(&chunk.id)
         };
+
         if !is_there {
             let (pack, first) = locate(repository, chunk)?;
             let mut row = vec![first];
-            // The neighbours of a short file are other files. Those of a long one are known.
+            // For a long file, fetch the following chunks with the same request while they are
+            // consecutive in the pack. For a short file, prefetch the neighbouring chunks instead,
+            // which belong to other files.
             let is_known = size > ROW_BYTES && offset >= before;
             while is_known
                 && let Some((_, next)) = chunks.peek()
@@ -68,6 +78,7 @@ pub(super) fn write(
                 end += next.length;
                 chunks.next();
             }
+
             let nearby = if is_known { Nearby::Nothing } else { Nearby::Chunks };
             let mut writer = Writer {
                 file,
@@ -77,8 +88,8 @@ pub(super) fn write(
                 result: Ok(()),
             };
             let fetched = repository.stream(pack, &row, nearby, &mut |part| writer.push(part));
-            // The chunks are not marked, so no later call relies on these bytes. Nor shall a
-            // person.
+            // After an error, erase the unverified bytes, so that no person relies on them. A later
+            // restore would not, because the chunks are not marked.
             fetched.inspect_err(|_| drop(punch(file, offset, end - offset)))?;
             writer.result.map_err(failed)?;
             if writer.is_zero {
@@ -86,12 +97,14 @@ pub(super) fn write(
             }
         }
         repository.place.has_processed(end - offset);
+
         if has_old {
             [offset, end]
                 .into_iter()
                 .try_for_each(|edge| free_edge(file, edge, size))
                 .map_err(failed)?;
         }
+
         if end - flushed >= FLUSH_BYTES || end == size && size >= FLUSH_BYTES / 16 {
             // This starts to write the pages to the disk and does not wait, so that little is left
             // for the sync at the end.
@@ -99,9 +112,11 @@ pub(super) fn write(
             flushed = end;
         }
     }
+
     if size < before { free_edge(file, size, size).map_err(failed) } else { Ok(()) }
 }
 
+/// Returns the pack and the location of a chunk. Fails if the index has another length for it.
 fn locate(repository: &Repository<'_>, chunk: &Chunk) -> Result<(Id, Blob), Error> {
     let (pack, blob) = repository.locate(repository.position(&chunk.id)?)?;
     if blob.plain_length() != chunk.length {
@@ -114,7 +129,7 @@ fn locate(repository: &Repository<'_>, chunk: &Chunk) -> Result<(Id, Blob), Erro
 struct Writer<'a> {
     file: &'a File,
     offset: u64,
-    /// The file's size, unless the place of the chunks is a hole.
+    /// The file's size, or `None` if the range that is being written is a hole.
     old_size: Option<u64>,
     /// All parts so far have only zeros.
     is_zero: bool,
@@ -122,6 +137,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Writes the next part. After an error, writes nothing more, and keeps the error in `result`.
     fn push(&mut self, part: &[u8]) {
         if self.result.is_ok() {
             self.result = self.write(part);
@@ -130,6 +146,7 @@ impl Writer<'_> {
         self.offset += part.len() as u64;
     }
 
+    /// Writes `new` at the current offset, changing only the blocks that differ.
     fn write(&self, new: &[u8]) -> io::Result<()> {
         let Writer { file, offset, .. } = *self;
         let Some(size) = self.old_size else { return replace(file, offset, None, new) };
@@ -138,12 +155,13 @@ impl Writer<'_> {
     }
 }
 
+/// Whether a range of the file may contain data, and is not just a hole.
 fn has_data(file: &File, offset: u64, length: u64) -> bool {
     seek(file, SeekFrom::Data(offset))
         .map_or_else(|error| error != Errno::NXIO, |data| data < offset + length)
 }
 
-/// `None`: all of it is a hole.
+/// Reads a range of the file. Returns `None` if the whole range is a hole.
 fn read(file: &File, offset: u64, length: u64) -> io::Result<Option<Vec<u8>>> {
     if !has_data(file, offset, length) {
         return Ok(None);
@@ -159,13 +177,16 @@ enum Step {
     Write,
 }
 
-/// Changes the blocks that differ. `old`: as from [`read`].
+/// Writes `new` at `offset`, but skips the blocks that equal `old`, and turns blocks of zeros into
+/// holes. `old` is the current content of the range, as [`read`] returns it.
 fn replace(file: &File, offset: u64, old: Option<&[u8]>, new: &[u8]) -> io::Result<()> {
     let step = |block: Range<usize>| match &new[block.clone()] {
         new if new == old.map_or(&ZEROS[..new.len()], |old| &old[block]) => Step::Keep,
         new if is_zero(new) => Step::Clear,
         _ => Step::Write,
     };
+
+    // Handle each run of blocks that need the same step with one system call.
     let mut steps = blocks(offset, new.len()).map(|block| (step(block.clone()), block)).peekable();
     while let Some((step, mut run)) = steps.next() {
         while let Some((_, next)) = steps.next_if(|(next, _)| *next == step) {
@@ -179,7 +200,8 @@ fn replace(file: &File, offset: u64, old: Option<&[u8]>, new: &[u8]) -> io::Resu
     Ok(())
 }
 
-/// A block in which a chunk ends is cleared in parts, which does not free it.
+/// Turns the block that contains offset `edge` into a hole if the block has only zeros. A block in
+/// which a chunk ends is cleared in parts, which does not free the block.
 fn free_edge(file: &File, edge: u64, size: u64) -> io::Result<()> {
     let start = edge / BLOCK * BLOCK;
     if start != edge
@@ -198,7 +220,8 @@ fn punch(file: &File, offset: u64, length: u64) -> io::Result<bool> {
     }
 }
 
-/// Divides a chunk where the blocks of its file end.
+/// Splits `length` bytes at file offset `offset` along the file's block boundaries. The returned
+/// ranges are relative to `offset`.
 pub(super) fn blocks(offset: u64, length: usize) -> impl Iterator<Item = Range<usize>> {
     let block = BLOCK as usize;
     let lead = (offset % BLOCK) as usize;

@@ -1,4 +1,4 @@
-//! Creates or changes the files, links and folders that the list does not mark.
+//! Creates or updates the files, links and folders that the list does not mark as present.
 
 use super::{
     attributes::{PRIVATE, enter, finish, finish_link, is_untouched, kind, look, open},
@@ -23,6 +23,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// Restores the entries of `list` into the folder `top`. With `lost`, files whose data is damaged
+/// are reported to that callback and left out.
 pub(super) fn write(
     repository: &mut Repository<'_>,
     top: BorrowedFd<'_>,
@@ -49,8 +51,8 @@ struct Files<'a, 'p, 'l> {
     top: BorrowedFd<'a>,
     list: Reader,
     lost: &'a mut Option<UnreadableCallback<'l>>,
-    /// The inodes with several names that a file of the list has taken. Their other names may now
-    /// be files of their own.
+    /// The inodes with several hard links that have been reused for a file of the list. The other
+    /// links to such an inode may be separate files in the snapshot.
     claimed: HashSet<u64>,
     zeros: HashSet<Id>,
     restored: RestoreSummary,
@@ -75,6 +77,7 @@ impl Files<'_, '_, '_> {
                 self.restored.bytes += entry.node.size;
             }
         }
+
         if !(about.is_there && fstat(folder).is_ok_and(|stat| is_untouched(&stat, &about.node))) {
             self.restored.without_owner +=
                 u64::from(!finish(folder, &about.node).map_err(failed(path))?);
@@ -82,7 +85,7 @@ impl Files<'_, '_, '_> {
         Ok(())
     }
 
-    /// Restores anything but a folder.
+    /// Restores a file, a hard link, a symbolic link or a pipe.
     fn entry(&mut self, folder: BorrowedFd<'_>, entry: &Entry, path: &Path) -> Result<(), Error> {
         let name = &*entry.name.0;
         let node = &entry.node;
@@ -96,6 +99,9 @@ impl Files<'_, '_, '_> {
                 Err(damaged("a file", "it was lost under another name"))
             };
         }
+
+        // Reuse an existing file of the right kind, unless another entry has claimed its inode.
+        // Delete anything else that is in the way.
         let usable = found.filter(|stat| {
             kind(stat) == node.kind && (stat.st_nlink == 1 || self.claimed.insert(stat.st_ino))
         });
@@ -108,6 +114,7 @@ impl Files<'_, '_, '_> {
             _ => Ok(()),
         }
         .map_err(failed)?;
+
         let is_complete = if node.kind == NodeKind::File {
             // Even root may not open another user's file with `CREATE` in a sticky folder
             // (fs.protected_regular).
@@ -124,7 +131,8 @@ impl Files<'_, '_, '_> {
     }
 }
 
-/// Creates a symbolic link or a pipe. Returns what [`finish`] does.
+/// Creates a symbolic link or a named pipe, with its attributes. Returns false if this process may
+/// not set the owner or an extended attribute.
 fn special(folder: BorrowedFd<'_>, Entry { name, node, .. }: &Entry) -> io::Result<bool> {
     if node.kind == NodeKind::Symlink {
         symlinkat(

@@ -1,8 +1,8 @@
 //! Finds out whether a snapshot fits on the disk, before anything is written.
 //!
 //! A snapshot does not say where the holes of its files are. A chunk takes at most its length, and
-//! at least about what it takes compressed. Chunks are fetched and measured only as long as the
-//! room lies between these two sums.
+//! at least about its compressed length. Chunks are fetched and measured only as long as the
+//! available space lies between these two sums.
 
 use super::{
     content::{BLOCK, blocks, is_zero},
@@ -21,7 +21,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// An upper bound for the bytes that the unmarked parts of an entry take.
+/// Returns an upper bound for the disk space that the missing (unmarked) parts of an entry need.
 pub(super) fn unmarked(entry: &Entry) -> u64 {
     let folder = if entry.node.kind == NodeKind::Dir && !entry.is_there { BLOCK } else { 0 };
     folder + spans(entry, false).map(|(_, _, span)| span).sum::<u64>()
@@ -37,6 +37,8 @@ pub(super) fn check(
     let used = used(data);
     let available = room.saturating_add(used);
     let (mut least, mut most) = bounds(repository, list, data)?;
+
+    // Narrow the bounds by measuring chunks, until it is certain whether the snapshot fits.
     let mut entries = list.read()?;
     let mut zeros = HashSet::new();
     while (least..most).contains(&available)
@@ -54,10 +56,11 @@ pub(super) fn check(
             (least, most) = (least - assumed + taken.min(span), most - span + taken.min(span));
         }
     }
+
     if least > available { Err(Error::NoRoom { needed: least - used, room }) } else { Ok(()) }
 }
 
-/// The least and the most bytes that the whole snapshot takes.
+/// Returns a lower and an upper bound for the disk space that the whole snapshot takes.
 fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64, u64), Error> {
     let mut entries = list.read()?;
     let mut path = PathBuf::new();
@@ -66,6 +69,9 @@ fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64,
     entries.top()?;
     while let Some(entry) = entries.next_if(|_| true)? {
         path = path.iter().take(entry.depth - 1).chain([entry.name()]).collect();
+
+        // Count the space that is known: a new folder's block, or the chunks that are already on
+        // disk.
         let certain = match spans(&entry, true).map(|(_, _, span)| span).sum::<u64>() {
             0 if entry.node.kind == NodeKind::Dir && !entry.is_there => BLOCK,
             0 => 0,
@@ -76,6 +82,7 @@ fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64,
                 marked.min((about.blocks() * 512).saturating_sub(replaced))
             }),
         };
+
         least += certain
             + spans(&entry, false).map(|(_, id, span)| at_least(repository, id, span)).sum::<u64>();
         most += certain + spans(&entry, false).map(|(_, _, span)| span).sum::<u64>();
@@ -83,8 +90,9 @@ fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64,
     Ok((least, most))
 }
 
-/// The marked or the unmarked chunks: the offset and id of each, and the bytes of the blocks that
-/// begin in it.
+/// Yields the chunks of an entry that are present (`is_there`) or missing. Each item has the
+/// chunk's offset, its id, and its span: the total size of the blocks that begin in the chunk. A
+/// further hard link to a file yields nothing.
 fn spans(entry: &Entry, is_there: bool) -> impl Iterator<Item = (u64, &Id, u64)> {
     let chunks = entry
         .placed()
@@ -98,6 +106,7 @@ fn spans(entry: &Entry, is_there: bool) -> impl Iterator<Item = (u64, &Id, u64)>
     })
 }
 
+/// Estimates the least disk space that a chunk with this span takes, from its compressed length.
 fn at_least(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
     match stored(repository, id) {
         Ok(blob) if blob.plain == 0 || span <= BLOCK => span,
@@ -106,19 +115,21 @@ fn at_least(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
     }
 }
 
+/// Fetches a chunk, and returns the disk space that its non-zero blocks take at file offset
+/// `offset`.
 fn measure(repository: &mut Repository<'_>, id: &Id, offset: u64) -> Result<u64, Error> {
     match repository.position(id).and_then(|position| repository.blob(position, BlobKind::Data)) {
         Ok(bytes) => Ok(blocks(offset, bytes.len())
             .filter(|block| !is_zero(&bytes[block.clone()]))
             .count() as u64
             * BLOCK),
-        // It is reported when its file is written.
+        // The damage is reported when the chunk's file is written.
         Err(Error::Damaged { .. }) => Ok(0),
         Err(error) => Err(error),
     }
 }
 
-/// What the index says about a chunk.
+/// Looks up a chunk in the index.
 pub(super) fn stored(repository: &Repository<'_>, id: &Id) -> Result<Blob, Error> {
     repository.locate(repository.position(id)?).map(|(_, blob)| blob)
 }

@@ -8,7 +8,8 @@ use crate::{
     repository::{Repository, read_error},
 };
 
-/// Adds the packs that the index does not list. Leaves out those whose header is damaged.
+/// Adds the packs that the index does not list, by reading their headers. Skips a pack whose header
+/// is damaged.
 pub(super) fn complete_index(repository: &mut Repository<'_>) -> Result<(), Error> {
     let listed = repository.index.packs();
     for (name, length) in packs_in(repository.place, &Vec::from_iter(0..=u8::MAX))? {
@@ -27,23 +28,26 @@ pub(super) fn complete_index(repository: &mut Repository<'_>) -> Result<(), Erro
     Ok(())
 }
 
+/// Reads the list of blobs at the end of the pack `name`. Returns `None` if the list is damaged.
 fn header(
     repository: &mut Repository<'_>,
     name: &str,
     length: u64,
 ) -> Result<Option<Vec<IndexBlob>>, Error> {
+    // The last four bytes of a pack give the length of its header.
     let end = length.saturating_sub(4);
     let last = repository.place.get(name, end, 4).map_err(read_error(name))?;
     let bytes = last.first_chunk().map_or(0, |bytes| u64::from(u32::from_le_bytes(*bytes)));
     if !(1..=end.min(GET_BYTES_MAX)).contains(&bytes) {
         return Ok(None);
     }
+
     let mut sealed = repository.place.get(name, end - bytes, bytes).map_err(read_error(name))?;
     Ok(repository.key.open(&mut sealed).and_then(|header| parse(header)))
 }
 
-/// Each blob has a byte (1: a tree, 2: compressed), its stored length, its plain length if it is
-/// compressed, and its id.
+/// Parses a decrypted pack header. Each blob has a byte of flags (1: a tree, 2: compressed), its
+/// stored length, its plain length if it is compressed, and its id.
 fn parse(mut header: &[u8]) -> Option<Vec<IndexBlob>> {
     let mut blobs = Vec::new();
     let mut offset = 0_u32;
@@ -64,6 +68,7 @@ fn parse(mut header: &[u8]) -> Option<Vec<IndexBlob>> {
     Some(blobs)
 }
 
+/// Removes the first `N` bytes from `bytes`, and returns them.
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
 }

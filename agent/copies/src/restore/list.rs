@@ -17,8 +17,8 @@ use std::{
     path::Path,
 };
 
-/// The names of a list: while it is written, while the folder is being changed, and when the folder
-/// has all of it.
+/// The file names of a list: while the list is written, while the folder is being changed, and when
+/// the folder matches the list.
 const DRAFT: &str = "draft";
 const WANTED: &str = "wanted";
 const REACHED: &str = "reached";
@@ -33,12 +33,13 @@ pub(super) struct Entry {
     /// 0 for the top folder.
     pub depth: usize,
     pub name: Base64,
-    /// Its `content` is in `chunks`.
+    /// The entry's metadata. The node's `content` has been moved to `chunks`.
     pub node: Node,
     pub chunks: Vec<Chunk>,
     /// If this is a hard link: the path at which the file was first seen.
     pub first: Option<Base64>,
-    /// It is on the disk, with its content and attributes. A folder has the right names in it.
+    /// The entry is "marked": it is already on the disk, with its content and attributes. For a
+    /// folder, this means that the folder contains the right names.
     pub is_there: bool,
 }
 
@@ -46,7 +47,7 @@ pub(super) struct Entry {
 pub(super) struct Chunk {
     pub id: Id,
     pub length: u64,
-    /// The file on the disk has it at this offset.
+    /// The file on the disk already has this chunk at the right offset.
     pub is_there: bool,
 }
 
@@ -55,13 +56,14 @@ impl Entry {
         OsStr::from_bytes(&self.name.0)
     }
 
-    /// The chunks, each with its offset.
+    /// Yields the chunks, each with its offset in the file.
     pub(super) fn placed(&self) -> impl Iterator<Item = (u64, &Chunk)> {
         self.chunks
             .iter()
             .scan(0, |end, chunk| Some((std::mem::replace(end, *end + chunk.length), chunk)))
     }
 
+    /// Marks the entry and all its chunks as present on the disk, or as missing.
     pub(super) fn mark(&mut self, is_there: bool) {
         self.is_there = is_there;
         self.chunks.iter_mut().for_each(|chunk| chunk.is_there = is_there);
@@ -72,21 +74,22 @@ impl Entry {
 pub(super) struct Lists<'a>(pub &'a Path);
 
 impl Lists<'_> {
-    /// The snapshot, if the last work on the folder was finished.
+    /// Returns the id of the restored snapshot, if the last restore into the folder has finished.
     pub(super) fn reached(&self) -> Option<String> {
         let (file, true) = self.last()? else { return None };
         Reader::new(file, true).ok().map(|reader| reader.snapshot)
     }
 
-    /// What the folder is known to have. Without a sound list, its files are compared with their
-    /// digests.
+    /// Opens the list of the last restore, which says what the folder is known to contain. Returns
+    /// `None` if there is no intact list. The folder's files are then compared with their digests.
     pub(super) fn earlier(&self) -> Option<Reader> {
         let (file, is_reached) = self.last()?;
-        // The checksum is at the end.
+        // Decode the whole list once to verify it, because the checksum is at the end.
         zstd::stream::copy_decode(&file, io::sink()).ok()?;
         Reader::new(file, is_reached).ok()
     }
 
+    /// Opens the list of the last restore. The flag says whether that restore has finished.
     fn last(&self) -> Option<(File, bool)> {
         match File::open(self.0.join(WANTED)) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -96,6 +99,7 @@ impl Lists<'_> {
         }
     }
 
+    /// Starts a new list for `snapshot`. The list takes effect only with `adopt`.
     pub(super) fn begin(&self, snapshot: &str) -> Result<Writer, Error> {
         let file = File::options()
             .read(true)
@@ -110,12 +114,13 @@ impl Lists<'_> {
         Ok(Writer(BufWriter::new(encoder)))
     }
 
-    /// Puts the new list in force. Call this or `forget` before the folder is changed: after a
-    /// crash, the old list would describe files that are no longer there.
+    /// Makes the new list the current list. Call this or `forget` before the folder is changed:
+    /// after a crash, the old list would describe files that are no longer there.
     pub(super) fn adopt(&self) -> Result<(), Error> {
         self.durably(fs::rename(self.0.join(DRAFT), self.0.join(WANTED)))
     }
 
+    /// Deletes the lists of earlier restores, so that no later restore relies on them.
     pub(super) fn forget(&self) -> Result<(), Error> {
         // In this order, because `REACHED` is out of date as long as `WANTED` exists.
         [REACHED, WANTED].into_iter().try_for_each(|name| {
@@ -126,11 +131,13 @@ impl Lists<'_> {
         })
     }
 
-    /// Call this when all of the folder is on the disk.
+    /// Records that the restore has finished. Call this when the whole folder is on the disk.
     pub(super) fn finish(&self) -> Result<(), Error> {
         self.durably(fs::rename(self.0.join(WANTED), self.0.join(REACHED)))
     }
 
+    /// Syncs the folder of the lists if `change` has succeeded, so that the change survives a
+    /// crash.
     fn durably(&self, change: io::Result<()>) -> Result<(), Error> {
         change.and_then(|()| File::open(self.0)?.sync_all()).map_err(failed)
     }
@@ -186,19 +193,20 @@ impl Reader {
         Ok(Reader { lines, snapshot, is_reached, next: None })
     }
 
-    /// The first entry.
+    /// Reads the first entry, which describes the top folder.
     pub(super) fn top(&mut self) -> Result<Entry, Error> {
         self.next_at(0)?.ok_or_else(|| failed(ErrorKind::UnexpectedEof.into()))
     }
 
-    /// The next entry of the current folder, whose entries have this depth. Skips what is left of
-    /// its subfolders.
+    /// Returns the next entry of the current folder, whose entries have this depth. Skips what is
+    /// left of its subfolders.
     pub(super) fn next_at(&mut self, depth: usize) -> Result<Option<Entry>, Error> {
         while self.next_if(|entry| entry.depth > depth)?.is_some() {}
         self.next_if(|entry| entry.depth == depth)
     }
 
-    /// Like `next_at`, but skips to this name.
+    /// Skips to the entry of the current folder that has this name, and returns the entry if it
+    /// exists. The caller must ask for names in sorted order.
     pub(super) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<Entry>, Error> {
         while self
             .next_if(|entry| entry.depth > depth || entry.depth == depth && *entry.name.0 < *name)?
@@ -207,6 +215,8 @@ impl Reader {
         self.next_if(|entry| entry.depth == depth && entry.name.0 == name)
     }
 
+    /// Returns the next entry if `is_wanted` accepts it. Otherwise keeps the entry for the next
+    /// call.
     pub(super) fn next_if(
         &mut self,
         is_wanted: impl Fn(&Entry) -> bool,
@@ -217,11 +227,13 @@ impl Reader {
         Ok(self.next.take_if(|entry| is_wanted(entry)))
     }
 
+    /// Parses the next line. Returns `None` at the end of the list.
     fn entry(&mut self) -> io::Result<Option<Entry>> {
         let mut line = Vec::new();
         if self.lines.by_ref().take(LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
+
         let mut entry: Entry = if line.ends_with(b"\n") {
             serde_json::from_slice(&line)?
         } else {
@@ -230,6 +242,7 @@ impl Reader {
             self.lines.skip_until(b'\n')?;
             entry
         };
+
         if self.is_reached {
             entry.mark(true);
         }

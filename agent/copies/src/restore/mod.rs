@@ -1,10 +1,10 @@
 //! Brings a folder to the state of a snapshot. The folder may be empty, or hold what an earlier
 //! call has written, finished or not.
 //!
-//! First, `plan` lists what the folder must contain, and marks what it has already. `room` checks
-//! that the rest fits. When the `list` is on the disk, `prune` deletes what it does not name, and
-//! `files` writes what is not marked. Marked things are never changed, so the marks hold after a
-//! crash at any point.
+//! First, `plan` lists what the folder must contain, and marks what the folder already has.
+//! `free_space` checks that the rest fits. When the `list` is on the disk, `prune` deletes what the
+//! list does not name, and `files` writes what is not marked. Marked files and chunks are never
+//! changed, so the marks are still true after a crash at any point.
 //!
 //! Files are opened relative to their folder, and symbolic links are never followed. So nothing
 //! outside of the folder can change, even if the backup contains malicious names or links.
@@ -49,18 +49,18 @@ pub struct UnfinishedRestore<'a> {
 }
 
 impl UnfinishedRestore<'_> {
-    /// The id of the snapshot that the folder has, whole and on the disk. The time does not depend
-    /// on the data.
+    /// Returns the id of the snapshot that the folder contains, if the restore is complete and on
+    /// the disk. The duration of this call does not depend on the amount of data.
     pub fn snapshot(&self) -> Option<String> {
         let reached = Lists(self.notes).reached();
         if self.data.exists() { reached } else { None }
     }
 
-    /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not at
-    /// their place yet. The snapshot may be older than the last one, or from another repository.
-    /// `snapshot`: an id, or `latest` for the newest one.
+    /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not in
+    /// place yet. The snapshot may be older than the last restored snapshot, or from another
+    /// repository. `snapshot` is an id, or `latest` for the newest snapshot.
     ///
-    /// It needs only the snapshot and the packs to be sound.
+    /// Only the snapshot and the packs need to be intact.
     ///
     /// With `lost`, files and folders whose data is damaged are left out, and `lost` gets the
     /// relative path of each. No file is restored in part.
@@ -80,6 +80,9 @@ impl UnfinishedRestore<'_> {
         let snapshot = id_of(&mut repository, snapshot)?;
         let tree = repository.snapshot(&snapshot)?.tree;
         repository.load_index(true)?;
+
+        // First try with the index files alone. After damage, or with `lost`, also read the packs'
+        // headers.
         if lost.is_none() {
             match self.attempt(&mut repository, &tree, (&snapshot, folder), None) {
                 // Perhaps only an index file is lost.
@@ -91,6 +94,7 @@ impl UnfinishedRestore<'_> {
         self.attempt(&mut repository, &tree, (&snapshot, folder), lost)
     }
 
+    /// Restores `folder` of the snapshot whose root is `tree`, with the index as it is loaded now.
     fn attempt(
         &self,
         repository: &mut Repository<'_>,
@@ -102,6 +106,7 @@ impl UnfinishedRestore<'_> {
         let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
         let top = top(repository, tree, folder)?.ok_or_else(missing)?;
 
+        // List what the folder must contain, and check that the missing part fits on the disk.
         let lists = Lists(self.notes);
         let is_new = !self.data.try_exists().map_err(failed)?;
         let earlier = if is_new { None } else { lists.earlier() };
@@ -111,10 +116,12 @@ impl UnfinishedRestore<'_> {
         if unmarked > self.room {
             free_space::check(repository, &list, self.data, self.room)?;
         }
+
         // A list that lacks damaged files does not describe the snapshot, so no later call may
         // build on it.
         if lost.is_some() { lists.forget() } else { lists.adopt() }?;
 
+        // Delete the old files, then write the missing files.
         let top = attributes::enter(CWD, self.data.as_os_str().as_bytes()).map_err(failed)?;
         if !is_new {
             prune::prune(top.as_fd(), list.read()?)?;
@@ -147,12 +154,14 @@ pub fn restore(
     if fs::read_dir(into).is_ok_and(|mut files| files.next().is_some()) {
         return Err(failed(ErrorKind::DirectoryNotEmpty.into()));
     }
+
     let beside =
         into.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let temporary =
         || tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed);
     let data = temporary()?;
     let notes = temporary()?;
+
     let disk = statvfs(beside).map_err(|error| failed(error.into()))?;
     let unfinished = UnfinishedRestore {
         data: data.path(),
@@ -160,6 +169,7 @@ pub fn restore(
         room: disk.f_bavail.saturating_mul(disk.f_frsize),
     };
     let restored = unfinished.catch_up(place, secret, (snapshot, folder), None)?;
+
     // The rename fails if `into` is not empty.
     fs::rename(data.path(), into).map_err(failed)?;
     // The temporary folder was renamed, so there is nothing to delete.
@@ -173,11 +183,13 @@ pub fn restore(
 pub enum SnapshotOwner {
     /// The snapshot has the ids that containers see.
     OfContainer(u32),
-    /// It has those of its machine, as with restic and up to log kind 9. They differ from the
-    /// containers' only on a node without root.
+    /// The snapshot has the ids of its machine, as with restic and up to log kind 9. These ids
+    /// differ from the containers' ids only on a node without root.
     OfMachine(u32),
 }
 
+/// Returns the user who owns `folder` in a snapshot. `snapshot` is an id, or `latest`.
+///
 /// # Errors
 /// The snapshot or the list of its folders cannot be read.
 pub fn snapshot_owner(
@@ -189,6 +201,7 @@ pub fn snapshot_owner(
     let id = id_of(&mut repository, snapshot)?;
     let file = repository.snapshot(&id)?;
     repository.load_index(true)?;
+
     let node = match top(&mut repository, &file.tree, folder) {
         // Perhaps only an index file is lost.
         Err(Error::Damaged { .. }) => {
@@ -197,6 +210,7 @@ pub fn snapshot_owner(
         }
         node => node?,
     };
+
     let uid =
         node.ok_or_else(|| Error::Missing(format!("folder `{folder}` in snapshot {id}")))?.uid;
     Ok(if file.has_container_ids {
@@ -206,7 +220,7 @@ pub fn snapshot_owner(
     })
 }
 
-/// See [`CopyOptions::tags`](crate::CopyOptions::tags).
+/// Returns the tags of a snapshot, see [`CopyOptions::tags`](crate::CopyOptions::tags).
 ///
 /// # Errors
 /// An operation on `place` failed, or the snapshot is damaged.
@@ -220,12 +234,13 @@ pub fn snapshot_tags(
     Ok(repository.snapshot(&id)?.tags)
 }
 
+/// Resolves `latest` to the id of the newest snapshot. Returns any other text unchanged.
 fn id_of(repository: &mut Repository<'_>, snapshot: &str) -> Result<String, Error> {
     if snapshot == "latest" { Ok(latest(repository)?.to_string()) } else { Ok(snapshot.to_owned()) }
 }
 
-/// The newest snapshot. A damaged one is passed over if another names it as its parent. Otherwise
-/// it may be the newest, and the caller must learn that.
+/// Finds the newest snapshot. A damaged snapshot is ignored if another snapshot names it as its
+/// parent. Any other damaged snapshot is an error, because it may be the newest.
 fn latest(repository: &mut Repository<'_>) -> Result<Id, Error> {
     let mut newest = None;
     let mut parents = Vec::new();
@@ -240,12 +255,14 @@ fn latest(repository: &mut Repository<'_>) -> Result<Id, Error> {
             Err(error) => return Err(error),
         }
     }
+
     match damaged.into_iter().find(|(id, _)| !parents.contains(id)) {
         Some((_, error)) => Err(error),
         None => newest.map(|(_, id)| id).ok_or_else(|| Error::Missing("snapshot".into())),
     }
 }
 
+/// Finds the top-level folder `name` in the root tree of a snapshot.
 fn top(repository: &mut Repository<'_>, tree: &Id, name: &str) -> Result<Option<Node>, Error> {
     repository
         .nodes(tree)?

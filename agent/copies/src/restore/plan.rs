@@ -1,5 +1,5 @@
-//! Lists the files of a snapshot, and marks what the earlier list has too. It does not look at the
-//! folder itself.
+//! Lists the files of a snapshot, and marks the files and chunks that the list of the earlier
+//! restore has too. Does not look at the folder itself.
 
 use super::{
     free_space,
@@ -22,7 +22,8 @@ use std::{
 /// Gets the path of each file or folder that cannot be read.
 pub(super) type UnreadableCallback<'a> = &'a mut dyn FnMut(&Path) -> io::Result<()>;
 
-/// Returns the list, and an upper bound for the bytes that its unmarked parts take on a disk.
+/// Writes the list of everything in the snapshot's folder `top`. Returns the list, and an upper
+/// bound for the disk space that its unmarked parts need.
 pub(super) fn plan(
     repository: &mut Repository<'_>,
     top: Node,
@@ -44,7 +45,8 @@ pub(super) fn plan(
     Ok((plan.list.finish()?, plan.unmarked))
 }
 
-/// Passes damage on to `lost`, if there is one. Returns whether it did.
+/// Reports `path` to the callback `lost` if `result` is damage and a callback is given. Returns
+/// whether it reported the path. Any other error is returned.
 pub(super) fn is_lost(
     result: Result<(), Error>,
     lost: &mut Option<UnreadableCallback<'_>>,
@@ -63,7 +65,7 @@ struct Plan<'a, 'p, 'l> {
     earlier: Option<Reader>,
     list: Writer,
     lost: &'a mut Option<UnreadableCallback<'l>>,
-    /// Of the current file, from the top folder.
+    /// The path of the current file, relative to the top folder.
     path: PathBuf,
     /// The first path of each file with several names, by its inode and device in the snapshot.
     firsts: BTreeMap<(u64, u64), Box<[u8]>>,
@@ -71,7 +73,8 @@ struct Plan<'a, 'p, 'l> {
 }
 
 impl Plan<'_, '_, '_> {
-    /// `old`: what the earlier list has at this path.
+    /// Adds a node to the list, and for a folder also its content. `old` is the entry that the
+    /// earlier list has at this path.
     fn node(
         &mut self,
         depth: usize,
@@ -93,12 +96,14 @@ impl Plan<'_, '_, '_> {
                 &format!("{} has {length} bytes instead of {}", self.path.display(), node.size),
             ));
         }
+
         let mut entry =
             Entry { depth, name: Base64(name), node, chunks, first: None, is_there: false };
         let old = old.filter(|old| old.node.kind == entry.node.kind && old.first.is_none());
         if let Some(old) = &old {
             take_marks(&mut entry, old);
         }
+
         match entry.node.kind {
             NodeKind::Dir if old.is_some_and(|old| old.node.subtree == entry.node.subtree) => {
                 self.unchanged(entry)
@@ -118,6 +123,7 @@ impl Plan<'_, '_, '_> {
         })
     }
 
+    /// Adds a folder to the list, followed by the nodes of its tree.
     fn folder(&mut self, entry: Entry) -> Result<(), Error> {
         let tree =
             entry.node.subtree.ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
@@ -126,6 +132,7 @@ impl Plan<'_, '_, '_> {
             return Err(wrong("its folders are too deep"));
         }
         let nodes = self.repository.nodes(&tree)?;
+
         let depth = entry.depth + 1;
         let mut last = Vec::new();
         self.push(entry)?;
@@ -146,8 +153,8 @@ impl Plan<'_, '_, '_> {
         Ok(())
     }
 
-    /// Takes all that is below this entry from the earlier list, so that its trees are not fetched
-    /// again.
+    /// Adds an unchanged entry to the list, and copies everything below it from the earlier list,
+    /// so that its trees are not fetched again.
     fn unchanged(&mut self, entry: Entry) -> Result<(), Error> {
         let depth = entry.depth + 1;
         self.push(entry)?;
@@ -161,7 +168,9 @@ impl Plan<'_, '_, '_> {
         Ok(())
     }
 
+    /// Appends one entry to the list, and counts the disk space and the work that the entry needs.
     fn push(&mut self, mut entry: Entry) -> Result<(), Error> {
+        // The first path of a file gets the content. Later paths become hard links to the first.
         let was_hard_link = entry.first.take().is_some();
         if entry.node.kind == NodeKind::File && entry.node.links > 1 {
             let path = self.path.as_os_str().as_bytes();
@@ -171,11 +180,13 @@ impl Plan<'_, '_, '_> {
                 .or_insert_with(|| path.into());
             entry.first = (**first != *path).then(|| Base64(first.to_vec()));
         }
+
         // The chunks of a hard link count as missing, because its content changes whenever the
         // file is written under its first name.
         if was_hard_link || entry.first.is_some() {
             entry.mark(false);
         }
+
         self.unmarked += free_space::unmarked(&entry);
         if entry.first.is_none() {
             self.repository.place.will_process(
@@ -186,6 +197,8 @@ impl Plan<'_, '_, '_> {
     }
 }
 
+/// Marks the chunks of `new` that `old` has on the disk at the same offset. Marks the entry itself
+/// if `old` is marked, all chunks are present, and the attributes are equal.
 fn take_marks(new: &mut Entry, old: &Entry) {
     let mut olds = old.placed().peekable();
     let mut offset = 0;
@@ -196,11 +209,13 @@ fn take_marks(new: &mut Entry, old: &Entry) {
             .is_some_and(|(at, old)| *at == offset && old.id == chunk.id && old.is_there);
         offset += chunk.length;
     }
+
     new.is_there = old.is_there
         && restored_parts(&new.node) == restored_parts(&old.node)
         && new.chunks.iter().all(|chunk| chunk.is_there);
 }
 
+/// Returns the fields of a node that decide what a restore writes, for comparing two nodes.
 fn restored_parts(node: &Node) -> impl PartialEq {
     let Node {
         mode,

@@ -1,5 +1,5 @@
-//! Deletes what the list does not name, or names as another kind of file. This comes before all
-//! writing, which may need the room.
+//! Deletes the files that the list does not name, or names as another kind of file. This comes
+//! before all writing, which may need the disk space.
 
 use super::{
     attributes::{enter, kind, look},
@@ -22,6 +22,8 @@ pub(super) fn prune(top: BorrowedFd<'_>, mut list: Reader) -> Result<(), Error> 
     folder(top, &about, &mut list, Path::new("."))
 }
 
+/// Deletes the unlisted files in the folder `open` and in its subfolders. `about` is the folder's
+/// entry in the list.
 fn folder(
     open: BorrowedFd<'_>,
     about: &Entry,
@@ -33,8 +35,9 @@ fn folder(
     }
     let failed =
         |source| Error::File { action: "delete old files in", path: path.to_owned(), source };
-    // A hash with a random key stands for each name. Among a million names, an old file is
-    // overlooked with a chance of 1 in 10^13.
+
+    // Collect the names to keep. Each name is stored as a hash with a random key. Among a million
+    // names, an old file is overlooked with a chance of 1 in 10^13.
     let hasher = RandomState::new();
     let mut names = Vec::new();
     while let Some(entry) = list.next_at(about.depth + 1)? {
@@ -54,10 +57,12 @@ fn folder(
         }
         names.push(hasher.hash_one(name));
     }
+
     names.sort_unstable();
     retain(open, &|name| names.binary_search(&hasher.hash_one(name)).is_ok()).map_err(failed)
 }
 
+/// Deletes each entry of `folder` for whose name `stays` returns false.
 fn retain(folder: BorrowedFd<'_>, stays: &dyn Fn(&[u8]) -> bool) -> io::Result<()> {
     for entry in Dir::read_from(folder)? {
         let entry = entry?;
@@ -69,7 +74,7 @@ fn retain(folder: BorrowedFd<'_>, stays: &dyn Fn(&[u8]) -> bool) -> io::Result<(
     Ok(())
 }
 
-/// Deletes whatever has this name.
+/// Deletes a file, or a folder with all its content. Succeeds if `name` does not exist.
 pub(super) fn remove(folder: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     match unlinkat(folder, name, AtFlags::empty()) {
         Err(Errno::NOENT) => Ok(()),
