@@ -33,7 +33,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// How many tombstones are kept. Those with the lowest ordinals are removed first.
+/// How many tombstones are kept. The tombstones with the lowest ordinals are removed first.
 const TOMBSTONES_KEPT: usize = disco_model::base::limits::NODES_MAX;
 /// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes
 /// are kept.
@@ -81,7 +81,7 @@ pub(crate) struct InstanceFolder {
     _lock: File,
 }
 
-/// `i-<ordinal>`.
+/// Returns the id of the instance with this ordinal: `i-<ordinal>`.
 pub(crate) fn id_of(ordinal: u32) -> String {
     format!("i-{ordinal}")
 }
@@ -105,6 +105,7 @@ impl InstanceFolders {
             .create(&self.path)
             .map_err(file("create", &self.path))?;
         let _lock = lock(&self.path)?;
+
         let instance_file = &contents.instance_file;
         let id = id_of(instance_file.ordinal);
         if let Some(operation) = self.tombstone(&id)? {
@@ -112,6 +113,7 @@ impl InstanceFolders {
             // terminated. So refuse the launch.
             return Err(ProviderError::Terminated { operation });
         }
+
         let path = self.path.join(&id);
         if let Some(found) = read_about(&path)? {
             return if found.operation == instance_file.operation {
@@ -120,6 +122,8 @@ impl InstanceFolders {
                 Err(ProviderError::Taken { id, operation: found.operation })
             };
         }
+
+        // Build the folder under a temporary name.
         let unfinished = self.path.join(format!(".{id}.new"));
         remove_all(&unfinished)?;
         fs::DirBuilder::new()
@@ -139,11 +143,13 @@ impl InstanceFolders {
         copy_program(contents.program, &program).map_err(file("copy", contents.program))?;
         let data = unfinished.join("data");
         fs::DirBuilder::new().mode(0o700).create(&data).map_err(file("create", &data))?;
+
+        // The rename makes the complete folder appear atomically.
         fs::rename(&unfinished, &path).map_err(file("rename to", &path))?;
         sync(&self.path)
     }
 
-    /// All instances, ordered by ordinal. Takes no lock.
+    /// Lists all instances, ordered by ordinal. Takes no lock.
     pub(crate) fn list(&self) -> Result<Vec<(String, InstanceFile)>, ProviderError> {
         let mut found = Vec::new();
         for ordinal in self.ordinals("")? {
@@ -175,19 +181,21 @@ impl InstanceFolders {
         self.path.join(id)
     }
 
-    /// Whether the folder was moved since the instance started. A copy of the folder was not: the
-    /// processes belong to the original.
+    /// Whether the folder was moved since the instance started, so that its former path no longer
+    /// exists. A copy of the folder does not count as moved: the processes belong to the original.
     pub(crate) fn is_moved(&self, id: &str) -> bool {
         fs::read(self.path_of(id).join(STARTED_IN)).is_ok_and(|former| {
             matches!(Path::new(OsStr::from_bytes(&former)).join(STARTED_IN).try_exists(), Ok(false))
         })
     }
 
-    /// Waits for the folder's lock. `None`: there is no such instance (any more).
+    /// Opens and locks an instance's folder, and waits for the lock if necessary. Returns `None` if
+    /// the instance does not exist.
     pub(crate) fn open(&self, id: &str) -> Result<Option<InstanceFolder>, ProviderError> {
         if ordinal_of(id).is_none() {
             return Err(ProviderError::BadName { id: id.into() });
         }
+
         let path = self.path.join(id);
         loop {
             let locked = match lock(&path) {
@@ -197,6 +205,7 @@ impl InstanceFolders {
                 }
                 Err(e) => return Err(e),
             };
+
             let held_inode = locked.metadata().map_err(file("look at", &path))?.ino();
             match fs::metadata(&path) {
                 // While we waited, the folder was removed, and perhaps created again: try again.
@@ -237,10 +246,13 @@ impl InstanceFolders {
         process::replace(&path, folder.instance_file.operation.as_bytes(), 0o644)
             .map_err(file("write", &path))?;
         sync(&self.path)?;
+
+        // Delete the oldest tombstones if there are too many.
         let buried = self.ordinals(".terminated")?;
         for ordinal in buried.iter().take(buried.len().saturating_sub(TOMBSTONES_KEPT)) {
             let path = self.path.join(format!("{}.terminated", id_of(*ordinal)));
-            // Several instances may end at once.
+            // Several instances may be terminated at once, so another call may have deleted the
+            // file.
             if let Err(error) = fs::remove_file(&path)
                 && error.kind() != ErrorKind::NotFound
             {
@@ -284,7 +296,8 @@ impl InstanceFolder {
         self.path.join("pid")
     }
 
-    /// Call it when no process of the instance knows another path any more.
+    /// Records the folder's current path in the file `started-in`. Call this only when no process
+    /// of the instance still uses another path.
     pub(crate) fn note_path(&self) -> Result<(), ProviderError> {
         let note = self.path.join(STARTED_IN);
         let path = self.path.as_os_str().as_bytes();
@@ -302,6 +315,7 @@ impl InstanceFolder {
         if log.metadata().map_err(file("look at", &path))?.len() <= LOG_BYTES_MAX {
             return Ok(log);
         }
+
         newest_half(&path)
             .and_then(|partial| process::replace(&path, &partial, 0o644))
             .and_then(|()| open())
@@ -309,7 +323,7 @@ impl InstanceFolder {
     }
 }
 
-/// The newest `LOG_BYTES_MAX / 2` bytes of a log, from the start of a line.
+/// Reads the newest `LOG_BYTES_MAX / 2` bytes of a log, and drops the partial line at their start.
 fn newest_half(path: &Path) -> io::Result<Vec<u8>> {
     let mut log = File::open(path)?;
     log.seek(SeekFrom::End(-((LOG_BYTES_MAX / 2) as i64)))?;
@@ -320,7 +334,7 @@ fn newest_half(path: &Path) -> io::Result<Vec<u8>> {
     Ok(partial)
 }
 
-/// `None`: there is no such folder.
+/// Reads the `instance.json` of an instance's folder. Returns `None` if it does not exist.
 fn read_about(folder: &Path) -> Result<Option<InstanceFile>, ProviderError> {
     let path = folder.join("instance.json");
     match fs::read(&path) {
@@ -332,6 +346,7 @@ fn read_about(folder: &Path) -> Result<Option<InstanceFile>, ProviderError> {
     }
 }
 
+/// Waits for an exclusive lock on a folder. The lock is held until the returned file is dropped.
 fn lock(folder: &Path) -> Result<File, ProviderError> {
     let handle = File::open(folder).map_err(file("open", folder))?;
     handle.lock().map_err(file("lock", folder))?;
@@ -371,6 +386,7 @@ fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
+
     target.set_permissions(source.metadata()?.permissions())?;
     target.sync_all()
 }

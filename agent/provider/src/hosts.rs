@@ -1,6 +1,6 @@
 //! The `hosts` provider: machines that exist already. Only `disco` uses this provider, because
-//! nodes are installed over SSH and cannot log in to each other. The provider cannot launch, start
-//! or end machines. It only knows where they are, and whether a node answers there.
+//! nodes are installed over SSH and cannot log in to each other. The provider cannot launch, start,
+//! stop or terminate machines. It only knows where they are, and whether a node answers there.
 
 use super::{Capabilities, Drift, FirstLaunch, LaunchedInstance, Provider, ProviderError};
 use disco_model::{
@@ -67,13 +67,14 @@ impl Provider for HostsProvider {
         unsupported("create machines")
     }
 
-    /// A machine whose node does not listen counts as stopped.
+    /// Probes all hosts in parallel. A machine whose node does not listen counts as stopped.
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
         let states: Vec<InstanceState> = thread::scope(|scope| {
             let probes: Vec<_> =
                 self.hosts.iter().map(|host| scope.spawn(|| probe(&host.address))).collect();
             probes.into_iter().map(|probe| probe.join().unwrap_or(InstanceState::Stopped)).collect()
         });
+
         let seen = self.hosts.iter().zip(states).map(|(host, state)| InstanceObservation {
             id: host.id.clone(),
             operation: None,
@@ -97,7 +98,7 @@ impl Provider for HostsProvider {
     }
 
     fn terminate(&self, id: &str) -> Result<(), ProviderError> {
-        // A machine that is not listed counts as ended.
+        // A machine that is not listed counts as terminated.
         if self.host(id).is_err() { Ok(()) } else { unsupported("end machines") }
     }
 
@@ -110,6 +111,8 @@ impl Provider for HostsProvider {
     }
 }
 
+/// Returns `Running` if one of the first four IP addresses of `address` accepts a TCP connection,
+/// and `Stopped` otherwise.
 fn probe(address: &str) -> InstanceState {
     let addresses = address.to_socket_addrs().into_iter().flatten();
     let answers =

@@ -4,10 +4,10 @@
 //! Every provider follows these rules, so that the leader can repeat a call without its effect
 //! happening twice. Each launch has a unique id, called its operation, and creates at most one
 //! instance. After that instance is terminated, a repeated launch with the same operation fails. A
-//! script's cloud may promise less: then a late or simultaneous repetition makes another machine,
-//! which the leader ends. Starting, stopping or terminating an instance that is already in that
-//! state succeeds. `tests/providers` checks each provider. [`Capabilities`] says what a provider
-//! cannot do at all.
+//! script's cloud may promise less: then a late or simultaneous repetition creates another machine,
+//! which the leader terminates. Starting, stopping or terminating an instance that is already in
+//! that state succeeds. `tests/providers` checks each provider. [`Capabilities`] says what a
+//! provider cannot do at all.
 
 #![warn(unreachable_pub)]
 
@@ -35,8 +35,8 @@ use disco_model::{
 };
 use std::{collections::BTreeMap, io, path::PathBuf};
 
-/// Creates, starts and ends the instances of one cluster. All calls block: they start processes or
-/// wait for an answer.
+/// Creates, starts, stops and terminates the instances of one cluster. All calls block: they start
+/// processes or wait for an answer.
 pub trait Provider: Send + Sync {
     /// `local`, `aws`, `script` or `hosts`.
     fn kind(&self) -> &'static str;
@@ -50,16 +50,16 @@ pub trait Provider: Send + Sync {
     /// As [`Provider::launch`].
     fn launch_first(&self, first: &FirstLaunch) -> Result<LaunchedInstance, ProviderError>;
 
-    /// Creates and starts an instance, once per operation. A repeated call continues where the last
-    /// one stopped, or has nothing left to do.
+    /// Creates and starts an instance, once per operation. A repeated call continues where the
+    /// previous call stopped, or has nothing left to do.
     ///
     /// # Errors
     /// The operation's instance was terminated, another launch has this ordinal, or the provider
     /// fails.
     fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError>;
 
-    /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for
-    /// a while.
+    /// Lists all instances of this cluster, running or not, sorted by ordinal. A new instance may
+    /// be missing for a while.
     ///
     /// # Errors
     /// The provider does not answer.
@@ -71,8 +71,8 @@ pub trait Provider: Send + Sync {
         false
     }
 
-    /// Whether an instance that is not listed is known to have ended. Some clouds leave no trace of
-    /// it in their lists.
+    /// Whether an instance that is not listed is known to be terminated. Some clouds drop
+    /// terminated instances from their lists without a trace.
     fn is_gone(&self, _id: &str) -> bool {
         false
     }
@@ -83,16 +83,16 @@ pub trait Provider: Send + Sync {
     /// There is no such instance, it was terminated, or it does not start.
     fn start(&self, id: &str) -> Result<(), ProviderError>;
 
-    /// Ends an instance's processes. Its disk stays as it is.
+    /// Stops an instance's processes. Its disk stays as it is.
     ///
     /// # Errors
     /// There is no such instance, or it does not stop.
     fn stop(&self, id: &str) -> Result<(), ProviderError>;
 
-    /// Ends an instance for good. An instance that does not exist counts as ended.
+    /// Terminates an instance permanently. An instance that does not exist counts as terminated.
     ///
     /// # Errors
-    /// The instance does not end.
+    /// The instance cannot be terminated.
     fn terminate(&self, id: &str) -> Result<(), ProviderError>;
 
     /// Moves the cluster's public address to the first of these instances, unless one of them
@@ -123,11 +123,11 @@ pub trait Provider: Send + Sync {
 /// [`ProviderError::Unsupported`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
-    /// It can create machines, and end them for good.
+    /// The provider can create and terminate machines.
     pub launches: bool,
-    /// It can stop a machine and start it again.
+    /// The provider can stop a machine and start it again.
     pub stops: bool,
-    /// It has an address that can be moved from one machine to another.
+    /// The provider has an address that can be moved from one machine to another.
     pub attaches: bool,
 }
 
@@ -164,7 +164,7 @@ pub fn first_operation(cluster: ClusterId) -> OperationId {
     OperationId { cluster, epoch: 0, index: 0 }
 }
 
-/// Carries out a call from the leader's plan.
+/// Carries out a call from the leader's plan. An error becomes [`ProviderResult::Failed`].
 pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult {
     let done = |result: Result<(), ProviderError>| result.map(|()| ProviderResult::Done);
     let outcome = match call {
@@ -172,12 +172,16 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult
             ProviderResult::Launched { operation: l.operation, id: l.id, address: l.address }
         }),
         ProviderCall::Describe { silent } => provider.describe().map(|mut seen| {
+            // Report the instance of a silent node as stopped if its daemon hangs.
             let hangs = |seen: &&mut InstanceObservation| {
                 seen.state == InstanceState::Running
                     && silent.contains(&seen.id)
                     && provider.hangs(&seen.id)
             };
             seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
+
+            // Report the instance of a silent node as terminated if it is unlisted and known to be
+            // gone.
             let gone = silent
                 .iter()
                 .filter(|id| !seen.iter().any(|seen| seen.id == **id) && provider.is_gone(id));
@@ -191,6 +195,7 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult
                 zone: None,
             };
             let ended: Vec<_> = gone.map(ended).collect();
+
             ProviderResult::Described([seen, ended].concat())
         }),
         ProviderCall::Start { id } => done(provider.start(id)),
@@ -201,6 +206,7 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> ProviderResult
         }
         ProviderCall::Disk(call) => provider.disk(call).map(ProviderResult::Disk),
     };
+
     outcome.unwrap_or_else(|e| ProviderResult::Failed {
         final_: e.is_final(),
         why: e.remedy().unwrap_or_else(|| with_causes(&e)),
@@ -277,7 +283,7 @@ impl ProviderError {
     }
 }
 
-/// For `map_err`: the operation that failed, and on which path.
+/// Returns a closure for `map_err` that wraps an I/O error with the failed operation and its path.
 fn file(
     operation: &'static str,
     path: impl Into<PathBuf>,

@@ -44,8 +44,8 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// How many addresses share their first three octets.
 const PER_NET: u32 = 250;
 
-/// Creates, starts and ends the instances of one project folder. All calls block: they start
-/// processes and wait for them.
+/// Creates, starts, stops and terminates the instances of one project folder. All calls block: they
+/// start processes and wait for them.
 #[derive(Debug, Clone)]
 pub struct LocalProvider {
     root: PathBuf,
@@ -53,7 +53,7 @@ pub struct LocalProvider {
     cluster: ClusterId,
     cluster_name: String,
     program: PathBuf,
-    /// The `discod` that ends the tasks of an instance.
+    /// The `discod` that is run to stop the tasks of an instance.
     newest: PathBuf,
     /// In a daemon: the inode of `root` at its start.
     root_inode: Option<u64>,
@@ -70,7 +70,8 @@ pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
 }
 
 impl LocalProvider {
-    /// `root` is the project's `.disco` folder. New instances get a copy of `program`, a `discod`.
+    /// Creates the provider. `root` is the project's `.disco` folder. New instances get a copy of
+    /// `program`, a `discod`.
     pub fn new(
         root: PathBuf,
         cluster: ClusterId,
@@ -93,19 +94,22 @@ impl LocalProvider {
         }
     }
 
-    /// For a provider inside `discod`, which may run a newer program than the one that it gives to
-    /// new instances.
+    /// Adapts the provider for use inside `discod`, which may run a newer program than it gives to
+    /// new instances. Also remembers the inode of `root`, to notice if the folder is moved.
     pub fn in_daemon(self) -> LocalProvider {
         LocalProvider { newest: "/proc/self/exe".into(), root_inode: inode(&self.root), ..self }
     }
 
-    /// The instances whose processes know a path of `root` that no longer exists.
+    /// Lists the instances that were started under an earlier path of `root`, which no longer
+    /// exists.
     pub fn moved_instances(root: &Path) -> Vec<String> {
         let instances = InstanceFolders::in_project(root);
         let all = instances.list().unwrap_or_default().into_iter();
         all.map(|(id, _)| id).filter(|id| instances.is_moved(id)).collect()
     }
 
+    /// Creates the folder of an instance, unless it exists, and starts the instance. `config` has
+    /// the settings that make the node found or join a cluster; the other settings are added here.
     fn launch_as(
         &self,
         operation: OperationId,
@@ -149,17 +153,19 @@ impl LocalProvider {
         Ok(LaunchedInstance { operation, id, address })
     }
 
+    /// Reads the record of the instance's daemon process. Returns `None` if there is no record.
     fn process_of(&self, folder: &InstanceFolder) -> Result<Option<ProcessRecord>, ProviderError> {
         ProcessRecord::read(&folder.pid()).map_err(file("read", folder.pid()))
     }
 
-    /// Ends the instance's process and its tasks, because stopping a real machine would also end
+    /// Stops the instance's daemon and its tasks, because stopping a real machine would also stop
     /// both.
     fn end(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let own = process.as_ref().filter(|process| process.is_ours());
-        // End the daemon first, so that it cannot start a task while we end the tasks. If we are
-        // that daemon, we end ourselves last.
+
+        // Stop the daemon first, so that it cannot start a task while we stop the tasks. If we are
+        // that daemon, we stop ourselves last.
         if let (Some(process), None) = (&process, own) {
             process.end(STOP_TIMEOUT).map_err(|source| ProviderError::End {
                 id: folder.id.clone(),
@@ -167,10 +173,12 @@ impl LocalProvider {
                 source,
             })?;
         }
+
         let tasks = folder.tasks();
         if tasks.exists() {
             self.ask_runner(folder, "--end", &tasks).map_err(file("end the tasks of", tasks))?;
         }
+
         match own {
             Some(process) => process.ask_to_end().map_err(|source| ProviderError::End {
                 id: folder.id.clone(),
@@ -195,8 +203,8 @@ impl LocalProvider {
     /// Runs `discod runner FLAG PATH`. Only the runner knows the records of tasks and what they
     /// hold on the machine.
     fn ask_runner(&self, folder: &InstanceFolder, flag: &str, path: &Path) -> io::Result<()> {
-        // The instance's own copy may be older than its records, because an upgrade does not
-        // replace that file.
+        // Prefer the newest program. The instance's own `discod` may be older than its records,
+        // because an upgrade does not replace that file.
         let program = if self.newest.is_file() { self.newest.clone() } else { folder.program() };
         let mut command = Command::new(program);
         command
@@ -205,6 +213,7 @@ impl LocalProvider {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
+
         let ended = probe::spawn_new(&mut command)?.wait_with_output()?;
         if ended.status.success() {
             return Ok(());
@@ -246,10 +255,12 @@ impl Provider for LocalProvider {
     }
 
     fn describe(&self) -> Result<Vec<InstanceObservation>, ProviderError> {
-        // The leader must not take the instances of a moved folder for terminated.
+        // Fail if the project folder was moved. Otherwise the leader would conclude that the
+        // instances are terminated.
         if self.root_inode.is_some() && self.root_inode != inode(&self.root) {
             return Err(file("find", &self.root)(io::ErrorKind::NotFound.into()));
         }
+
         let mut seen = Vec::new();
         for (id, instance_file) in self
             .instances
@@ -292,9 +303,13 @@ impl Provider for LocalProvider {
         if let Some(operation) = self.instances.tombstone(id)? {
             return Err(ProviderError::Terminated { operation });
         }
+
+        // If the folder was moved, stop the processes that still use its old path.
         if self.instances.is_moved(id) {
             self.end(&folder)?;
         }
+
+        // If the daemon is running already, keep it, unless it hangs.
         if let Some(process) = self.process_of(&folder)?
             && let Some(running) =
                 process.hold().map_err(file("look for the process of", folder.pid()))?
@@ -315,6 +330,7 @@ impl Provider for LocalProvider {
                 source,
             })?;
         }
+
         folder.note_path()?;
         let log = folder.log()?;
         spawn(&folder, log)
@@ -359,12 +375,13 @@ fn inode(path: &Path) -> Option<u64> {
 /// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its
 /// settings without waiting for a request (RFC 9113, 3.4), so we need not send a request.
 fn hangs(socket: &Path) -> bool {
-    // If nothing listens, the daemon is still starting, or already ending.
+    // If nothing listens, the daemon is still starting, or already shutting down.
     let Ok(path) = SocketPath::of(socket) else { return false };
     block_on(async {
         let Ok(mut stream) = Async::<UnixStream>::connect(path.as_path()).await else {
             return false;
         };
+
         let answers = async {
             let _ = stream.read(&mut [0]).await;
             false
@@ -388,6 +405,7 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     {
         command.env_remove(name);
     }
+
     // glibc caches the stacks of finished threads and small freed blocks, which costs up to 1 MB on
     // a node with many tasks. This variable turns the caches off, and the node's other processes
     // inherit it. Release builds use musl, which has no such caches.
@@ -397,9 +415,12 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
             "glibc.pthread.stack_cache_size=0:glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0",
         );
     }
+
     command.args(["--detach", "--await-record", "--config"]).arg(folder.config()).current_dir("/");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
     let mut starter = probe::spawn_new(&mut command)?;
+
+    // Read the daemon's pid from the starting process.
     let go = starter.stdin.take();
     let said = starter.stdout.take();
     let mut line = String::new();
@@ -408,6 +429,7 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
     let read = BufReader::new(said.expect("the stream is a pipe").take(32)).read_line(&mut line);
     let status = starter.wait()?;
     read?;
+
     let failed = |what: String| io::Error::other(format!("{what}; see its discod.log"));
     if !status.success() {
         return Err(failed(format!("it ended with {status}")));
@@ -416,6 +438,8 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
         line.trim().parse().map_err(|_| failed(format!("it printed {line:?}, not a pid")))?;
     let process =
         ProcessRecord::of(pid)?.ok_or_else(|| failed(format!("process {pid} ended at once")))?;
+
+    // Record the process, and only then let it continue.
     process.write(&folder.pid())?;
     go.expect("the stream is a pipe").write_all(b"\n")
 }

@@ -26,15 +26,15 @@ use std::{
 /// The launch parameter with the JSON that the script's `check` and `set_up` have returned.
 pub const SETTINGS: &str = "settings";
 
-/// Calls a function of the script with these arguments, and blocks. `None`: the script does not
-/// export it.
+/// Calls a function of the script with these arguments, and blocks. Returns `None` if the script
+/// does not export the function.
 pub type ScriptCaller =
     Box<dyn Fn(&str, Vec<Value>) -> Result<Option<Value>, FunctionError> + Send + Sync>;
 
 /// The error of whatever runs the script, which this crate does not know.
 pub type FunctionError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Creates, starts and ends the machines of one cluster. All calls block.
+/// Creates, starts, stops and terminates the machines of one cluster. All calls block.
 pub struct ScriptProvider {
     functions: ScriptCaller,
     cluster: ClusterId,
@@ -42,7 +42,7 @@ pub struct ScriptProvider {
     own_address: Option<String>,
 }
 
-/// `[provider]` of a node's configuration.
+/// Builds the section `[provider]` of a node's configuration.
 pub fn section() -> toml::Table {
     toml::Table::from_iter([("kind".to_owned(), "script".into())])
 }
@@ -56,12 +56,14 @@ impl ScriptProvider {
         ScriptProvider { functions, cluster, own_address }
     }
 
+    /// Calls a function that the script need not export. Returns `None` if the function is missing.
     fn optional(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, ProviderError> {
         (self.functions)(function, args)
             .map_err(|error| ProviderError::Answer { what: error.to_string() })
     }
 
-    /// `what`: what the provider cannot do without this function.
+    /// Calls a function of the script. If the function is missing, fails with `Unsupported`, where
+    /// `what` says what the provider cannot do without the function.
     fn call(
         &self,
         function: &str,
@@ -71,6 +73,8 @@ impl ScriptProvider {
         self.optional(function, args)?.ok_or(ProviderError::Unsupported { kind: self.kind(), what })
     }
 
+    /// Returns the live machine that `operation` has already launched, or else calls the script's
+    /// `launch`.
     fn find_or_launch(
         &self,
         operation: OperationId,
@@ -83,11 +87,13 @@ impl ScriptProvider {
         if let Some(seen) = self.describe()?.into_iter().find(is_it) {
             return Ok(LaunchedInstance { operation, id: seen.id, address: seen.address });
         }
+
         let text = parameters.get(SETTINGS).cloned().unwrap_or_default();
         let settings: Value = serde_json::from_str(&text)
             .map_err(|_| ProviderError::Parameter { name: SETTINGS, value: text })?;
         let launch = json!({ "operation": operation.to_string(), "user_data": user_data()?, "settings": settings });
         let answer = self.call("launch", vec![launch], "launch machines")?;
+
         if let Some(why) = answer["refused"].as_str() {
             return Err(ProviderError::Refused { why: why.to_owned() });
         }
@@ -116,8 +122,9 @@ impl ScriptProvider {
         }
     }
 
-    /// Shell code that sets the variables of the user data. The cluster knows the instance of a
-    /// node from its launch.
+    /// Builds the shell code with which the user data sets `address`, `instance` and `zone`. The
+    /// address comes from the script's `address_command`, or else from the route to the first seed.
+    /// `instance` and `zone` stay empty: the cluster knows a node's instance from its launch.
     fn identify(&self, request: &LaunchRequest) -> Result<String, ProviderError> {
         let command = match self.optional("address_command", Vec::new())? {
             Some(Value::String(command)) => command,
@@ -132,6 +139,7 @@ impl ScriptProvider {
                 format!("ip -o route get {} | sed -n 's/.* src \\([^ ]*\\).*/\\1/p'", seed.ip())
             }
         };
+
         Ok(format!(
             "own_address() (\n{command}\n)\nuntil address=$(own_address) && [ -n \"$address\" ]; \
              do say 'no address yet'; sleep 2; done\ncase $address in *:*) address=[$address] ;; \
@@ -145,7 +153,8 @@ impl Provider for ScriptProvider {
         "script"
     }
 
-    /// `stops` holds only for a script with `stop` and `start`.
+    /// `stops` is always true here, but stopping works only if the script exports `stop` and
+    /// `start`.
     fn capabilities(&self) -> Capabilities {
         Capabilities { launches: true, stops: true, attaches: false }
     }
@@ -170,14 +179,17 @@ impl Provider for ScriptProvider {
             .map(machine)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|why| wrong("list", why))?;
-        // `disco destroy` ends whatever is listed, so a script with a wrong filter must not put
-        // another cluster in danger.
+
+        // Keep only this cluster's machines. `disco destroy` terminates whatever is listed, so a
+        // script with a wrong filter must not put another cluster in danger.
         seen.retain(|seen| {
             seen.operation.is_some_and(|operation| operation.cluster == self.cluster)
         });
         seen.sort_by_key(|seen| (seen.operation, seen.id.clone()));
         // Pages overlap if a machine is added between two requests.
         seen.dedup_by(|a, b| a.id == b.id);
+
+        // A list without the leader's own machine cannot be trusted.
         match self.own_address.as_ref().filter(|own| !seen.iter().any(|seen| seen.address == **own))
         {
             Some(own) => Err(wrong(
@@ -214,12 +226,14 @@ impl Provider for ScriptProvider {
     }
 
     fn terminate(&self, id: &str) -> Result<(), ProviderError> {
-        // With the token of another project every machine seems to have ended. The list shows
-        // whether the token is the right one.
+        // With the token of another project, every machine seems to be terminated. Listing the
+        // machines fails if the token is wrong.
         if self.own_address.is_some() {
             self.describe()?;
         }
-        // Not `Unsupported`: after a final error, the leader takes the machine for ended.
+
+        // Do not return `Unsupported`: after a final error, the leader considers the machine
+        // terminated.
         let missing = || ProviderError::Answer {
             what: "the provider's script has no function `terminate`".into(),
         };
@@ -235,13 +249,14 @@ impl Provider for ScriptProvider {
     }
 }
 
+/// Builds the error for an invalid result of one of the script's functions.
 fn wrong(function: &str, why: String) -> ProviderError {
     ProviderError::Answer {
         what: format!("the result of {function}() in the provider's script is wrong: {why}"),
     }
 }
 
-/// Reads a machine as a script describes it.
+/// Parses and validates a machine as the script describes it.
 fn machine(value: &Value) -> Result<InstanceObservation, String> {
     let is_id = |id: &&str| {
         (1..=NAME_BYTES_MAX).contains(&id.len())
@@ -252,10 +267,12 @@ fn machine(value: &Value) -> Result<InstanceObservation, String> {
         .filter(is_id)
         .ok_or("a machine needs an `id`, a string of 1 to 64 of A-Z a-z 0-9 . _ -")?;
     let needs = |what: &str| format!("machine {id} needs {what}");
+
     let operation = value["operation"]
         .as_str()
         .and_then(|text| text.parse().ok())
         .ok_or_else(|| needs("the `operation` of its launch"))?;
+
     let states = [
         InstanceState::Pending,
         InstanceState::Running,
@@ -264,6 +281,7 @@ fn machine(value: &Value) -> Result<InstanceObservation, String> {
         InstanceState::Terminated,
     ];
     let state = states.into_iter().find(|state| value["state"] == state.as_str());
+
     let address = |field: &str| match &value[field] {
         Value::Null => Ok(String::new()),
         given => {
@@ -272,6 +290,7 @@ fn machine(value: &Value) -> Result<InstanceObservation, String> {
                 .ok_or_else(|| needs(&format!("an IP address as `{field}`, or none")))
         }
     };
+
     Ok(InstanceObservation {
         id: id.to_owned(),
         operation: Some(operation),

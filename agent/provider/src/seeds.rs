@@ -19,9 +19,9 @@ use std::{
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Like `addresses`, but with all IP addresses of each name: the first one that accepts a
-/// connection may be no manager. A name without an address stays, so that the attempt to connect
-/// says why.
+/// Resolves seeds to at most `SEEDS_MAX` addresses: reads the lists, and looks up the host names.
+/// Returns all IP addresses of each name, because the first address that accepts a connection may
+/// not be a manager. A name without an address is kept, so that the attempt to connect reports why.
 pub async fn resolve(seeds: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for address in addresses(seeds).await {
@@ -39,8 +39,8 @@ pub async fn resolve(seeds: &[String]) -> Vec<String> {
     all
 }
 
-/// Whether any seed can be looked up, if only to learn that it does not exist. Otherwise a cluster
-/// may hide behind them.
+/// Whether the lookup of any seed gives a definite answer, even the answer that the name or list
+/// does not exist. If no lookup does, a cluster may exist behind the seeds unnoticed.
 pub async fn any_answers(seeds: &[String]) -> bool {
     let answers = |seed: &String| match is_list(seed) {
         true => fetch(seed, None).is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),
@@ -53,6 +53,7 @@ pub async fn any_answers(seeds: &[String]) -> bool {
     helpers::unblock(move || seeds.iter().any(answers)).await
 }
 
+/// Appends the addresses that `all` does not have yet, up to a total of `SEEDS_MAX`.
 fn add(all: &mut Vec<String>, more: Vec<String>) {
     for address in more {
         if !all.contains(&address) && all.len() < SEEDS_MAX {
@@ -61,7 +62,8 @@ fn add(all: &mut Vec<String>, more: Vec<String>) {
     }
 }
 
-/// The first `SEEDS_MAX` addresses, in order and without duplicates.
+/// Replaces each list among the seeds with its content. Returns the first `SEEDS_MAX` addresses, in
+/// order and without duplicates.
 async fn addresses(seeds: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for seed in seeds {
@@ -77,12 +79,14 @@ async fn addresses(seeds: &[String]) -> Vec<String> {
     all
 }
 
+/// Fetches and parses the list of seeds at `url`.
 async fn read(url: &str) -> io::Result<Vec<String>> {
     let place = url.to_owned();
     let text = helpers::unblock(move || fetch(&place, None)).await?;
     parse(&text.ok_or_else(|| io::Error::other("there is no such list"))?).map_err(io::Error::other)
 }
 
+/// Parses a list of seeds into `host:port` addresses. Ignores comments and empty lines.
 fn parse(text: &str) -> Result<Vec<String>, String> {
     let lines = text
         .lines()
@@ -98,8 +102,8 @@ fn parse(text: &str) -> Result<Vec<String>, String> {
         .collect()
 }
 
-/// `authorities`: a file that replaces those that are installed on the machine.
-/// `None`: there is no such list.
+/// Reads the text of a list from a `file` or `https` URL. Returns `None` if the server answers 404.
+/// `authorities` is a file of CA certificates that replaces the machine's installed certificates.
 fn fetch(url: &str, authorities: Option<&Path>) -> io::Result<Option<String>> {
     let mut text = String::new();
     let most = SEED_LIST_BYTES_MAX as u64 + 1;
@@ -120,6 +124,7 @@ fn fetch(url: &str, authorities: Option<&Path>) -> io::Result<Option<String>> {
         }
         answer.body_mut().as_reader().take(most).read_to_string(&mut text)?;
     }
+
     if text.len() > SEED_LIST_BYTES_MAX {
         return Err(io::Error::other(format!("it is longer than {SEED_LIST_BYTES_MAX} bytes")));
     }

@@ -111,9 +111,10 @@ WantedBy=multi-user.target
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like
 /// `ProtectSystem` or `NoNewPrivileges`. When systemd restarts the runner, the tasks keep running
-/// (`KillMode`). At a shutdown, the runner stops them while the network is still there (`After`),
-/// and each has the time that it has declared (`TimeoutStopSec`). The unit must not name their
-/// scope: systemd would keep a scope that has ended, and refuse the next one.
+/// (`KillMode`). At a shutdown, the runner stops the tasks while the network is still there
+/// (`After`), and each task gets the grace period that it has declared (`TimeoutStopSec`). The unit
+/// must not name the tasks' scope: systemd would keep a scope that has stopped, and refuse the next
+/// scope.
 ///
 /// `ExecStartPre` adds routing rules that prevent the services' Unix users from reaching the
 /// cloud's metadata service, which hands out the machine's credentials. The unit starts even if
@@ -219,14 +220,16 @@ if [ -n "$changed" ]; then systemctl --no-block restart disco-runner.service; el
 if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else systemctl --no-block start disco.service; fi
 "#;
 
-/// Wraps the user's script (the option `setup`) for root's shell, so that it succeeds only once on
-/// a machine. Its output goes to a file, because a process that it leaves behind would keep an SSH
-/// session open.
+/// Wraps the user's script (the option `setup`) for root's shell, so that the script is not run
+/// again on a machine once it has succeeded. The output goes to a file, because a process that the
+/// script leaves behind would keep an SSH session open.
 pub fn once(script: &str) -> String {
+    // Choose a here-document delimiter that does not occur in the script.
     let end = (0..=script.len())
         .map(|number| format!("END_OF_SETUP_{number}"))
         .find(|end| !script.contains(end))
         .unwrap_or_default();
+
     format!(
         r#"if [ ! -e /etc/disco/setup.done ]; then
 mkdir -p -m 750 /etc/disco /var/log
@@ -243,10 +246,11 @@ fi
     )
 }
 
-/// Changes the labels in the text of a configuration. `None` removes one.
+/// Sets labels in the text of a configuration, and returns the new text. A value of `None` removes
+/// the label.
 ///
 /// # Errors
-/// The text is no TOML.
+/// The text is not TOML.
 pub fn labelled<'a>(
     text: &str,
     labels: impl Iterator<Item = (&'a str, Option<&'a str>)>,
@@ -273,6 +277,7 @@ pub fn renewal(program: &Digest) -> String {
     RENEWAL.replace("@SHA256@", program.as_str())
 }
 
+/// What the script of [`renewal`] prints if root has no copy of the program.
 pub const MISSING: &str = "missing";
 
 const RENEWAL: &str = r#"set -eu
@@ -363,7 +368,7 @@ pub struct NodeConfig<'a> {
 }
 
 impl NodeConfig<'_> {
-    /// `disco.toml`.
+    /// Renders the configuration as the text of `disco.toml`.
     pub fn text(&self) -> String {
         let mut table = toml::Table::new();
         let cluster = self.cluster.to_string();
@@ -376,6 +381,7 @@ impl NodeConfig<'_> {
         ] {
             table.insert(key.into(), value.into());
         }
+
         if !self.instance.is_empty() {
             table.insert("instance".into(), self.instance.into());
         }
@@ -384,6 +390,7 @@ impl NodeConfig<'_> {
         if is_loopback(self.address) {
             table.insert("listen".into(), self.address.into());
         }
+
         match &self.beginning {
             JoinMethod::Originate => {
                 table.insert("originate".into(), true.into());
@@ -418,6 +425,7 @@ pub fn moved(text: &str, address: &str, seeds: &[String]) -> Result<String, toml
             table.insert("listen".into(), address.into());
         }
     }
+
     if !seeds.is_empty() {
         table.insert("seeds".into(), seeds.to_vec().into());
     }

@@ -34,12 +34,12 @@ impl AwsProvider {
         }
     }
 
-    /// The disks of all volumes of the cluster, without the root disks of its machines.
+    /// Lists the disks of all volumes of the cluster, without the root disks of its machines.
     fn all_disks(&self) -> Result<Vec<Volume>, ProviderError> {
         self.disks(Filter::new("tag-key", [tags::VOLUME]))
     }
 
-    /// The cluster's disks that match the filter and are not being deleted.
+    /// Lists the cluster's disks that match the filter and are not being deleted.
     pub(super) fn disks(&self, filter: Filter) -> Result<Vec<Volume>, ProviderError> {
         let found = self
             .client
@@ -51,6 +51,7 @@ impl AwsProvider {
             .collect())
     }
 
+    /// Creates the disk for the volume with this `number`, unless the disk exists already.
     fn create_disk(
         &self,
         number: u64,
@@ -75,6 +76,8 @@ impl AwsProvider {
         Ok(DiskAnswer::Changed(DiskChange::Created(disk.id)))
     }
 
+    /// Takes the next step towards attaching a disk as `at` describes. If the disk is attached
+    /// elsewhere, reports that attachment instead.
     fn attach_disk(&self, id: &str, at: &DiskAttachment) -> Result<DiskAnswer, ProviderError> {
         let Some(disk) = self.disks(Filter::new("volume-id", [id]))?.pop() else {
             return Ok(DiskAnswer::Waits(format!(
@@ -82,6 +85,7 @@ impl AwsProvider {
                  backup"
             )));
         };
+
         Ok(match (place_of(&disk), state_of(&disk)) {
             (Some(place), _) if place != *at => DiskAnswer::Changed(DiskChange::Found(place)),
             (_, state) if disk.state == FAILED => waits(&disk, state),
@@ -96,6 +100,8 @@ impl AwsProvider {
         })
     }
 
+    /// Takes the next step towards detaching a disk from `at`. Unless the node has closed the disk
+    /// (`is_closed`), waits until the machine is stopped or terminated.
     fn detach_disk(
         &self,
         id: &str,
@@ -106,13 +112,16 @@ impl AwsProvider {
         let Some((place, disk)) = disk.and_then(|disk| Some((place_of(&disk)?, disk))) else {
             return Ok(DiskAnswer::Changed(DiskChange::Detached));
         };
+
         if place != *at {
             return Ok(DiskAnswer::Changed(DiskChange::Found(place)));
         }
         if state_of(&disk) == "detaching" {
             return Ok(waits(&disk, "detaching"));
         }
-        // A machine that is still stopping or shutting down may write.
+
+        // Do not detach a disk that may still be written to. A machine that is still stopping or
+        // shutting down may write.
         if !is_closed
             && !matches!(
                 self.instance_of_cluster(&at.machine)?.state,
@@ -124,12 +133,15 @@ impl AwsProvider {
                 at.machine
             )));
         }
+
         self.client
             .detach_volume(id, &at.machine, &at.device)
             .map_err(|e| aws_error(DETACH_DISK, e))?;
         Ok(waits(&disk, if state_of(&disk) == "busy" { "busy" } else { "detaching" }))
     }
 
+    /// Deletes the disk of the volume with this `number`. If the disk is still attached, reports
+    /// the attachment instead.
     fn delete_disk(&self, number: u64) -> Result<DiskAnswer, ProviderError> {
         for disk in self.disks(Filter::tag(tags::VOLUME, number.to_string()))? {
             if let Some(place) = place_of(&disk) {
@@ -141,6 +153,7 @@ impl AwsProvider {
     }
 }
 
+/// Returns the machine and device to which the disk is attached, if any.
 fn place_of(disk: &Volume) -> Option<DiskAttachment> {
     disk.attachment.as_ref().map(|found| DiskAttachment {
         machine: found.instance.clone(),
@@ -153,6 +166,7 @@ fn state_of(disk: &Volume) -> &str {
     disk.attachment.as_ref().map_or(&disk.state, |attachment| &attachment.state)
 }
 
+/// Builds the answer that the step is not done yet, because EC2 reports the disk in this `state`.
 fn waits(disk: &Volume, state: &str) -> DiskAnswer {
     let state = if disk.state == FAILED {
         "error, so its data is lost: `disco volume restore` puts a backup on a new disk"

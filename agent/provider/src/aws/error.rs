@@ -10,7 +10,7 @@ pub(crate) const ATTACH_DISK: &str = "attach a disk";
 pub(crate) const DETACH_DISK: &str = "detach a disk";
 pub(crate) const DELETE_DISK: &str = "delete a disk";
 
-/// For `map_err`: `what` is the operation that failed.
+/// Wraps an AWS error as an error that may be retried. `what` is the operation that failed.
 pub(crate) fn aws_error(what: impl Into<String>, source: Error) -> ProviderError {
     ProviderError::Cloud { what: what.into(), is_final: false, source: Box::new(source) }
 }
@@ -40,6 +40,7 @@ pub(crate) fn launch_error(source: Error) -> ProviderError {
         );
         (asks_wrongly && !is_about_profile(&source)) || code.is_capacity()
     });
+
     ProviderError::Cloud {
         what: LAUNCH.into(),
         is_final: is_final && !source.is_ambiguous(),
@@ -47,8 +48,8 @@ pub(crate) fn launch_error(source: Error) -> ProviderError {
     }
 }
 
-/// A new instance profile takes some seconds to propagate within AWS. EC2 has no code of its own
-/// for an unknown profile.
+/// Whether the error is about the instance profile. A new profile takes some seconds to propagate
+/// within AWS. The message is checked, because EC2 has no error code for an unknown profile.
 fn is_about_profile(error: &Error) -> bool {
     error.to_string().contains("Instance Profile")
 }
@@ -67,13 +68,13 @@ pub fn is_launch(what: &str) -> bool {
     what == LAUNCH
 }
 
-/// Whether this is the error of a call in `disks.rs`.
+/// Whether the failed operation `what` is one of the calls in `disks.rs`.
 pub(crate) fn is_about_disks(what: &str) -> bool {
     [LIST_DISKS, CREATE_DISK, ATTACH_DISK, DETACH_DISK, DELETE_DISK].contains(&what)
 }
 
-/// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this
-/// error.
+/// Explains why a launch was refused, and what the user can do about it. Returns `None` if no
+/// advice is known for this error.
 pub fn remedy(error: &Error) -> Option<String> {
     use ErrorCode::{
         InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded,
@@ -103,6 +104,7 @@ pub fn remedy(error: &Error) -> Option<String> {
         ),
         _ => return None,
     };
+
     Some(format!("{why} ({}): {remedy}", code.as_str()))
 }
 
@@ -115,7 +117,7 @@ pub fn is_denied(error: &ProviderError) -> bool {
     matches!(error, ProviderError::Cloud { source, .. } if source.code().is_some_and(ErrorCode::is_denied))
 }
 
-/// A client whose credentials come from the environment, a profile, or the machine's role.
+/// Creates a client whose credentials come from the environment, a profile, or the machine's role.
 pub(super) fn client(config: &AwsConfig) -> Result<Client, Error> {
     let mut builder = Client::builder(&config.region);
     if let Some(endpoint) = &config.endpoint {

@@ -28,10 +28,12 @@ pub(super) fn request(
     let needed = |name: &'static str| {
         value_of(name).ok_or(ProviderError::Parameter { name, value: String::new() })
     };
+
     let token = value_of(parameter::LAUNCH_ATTEMPT)
         .map_or(operation.to_string(), |attempt| format!("{operation}-{attempt}"));
     let mut request =
         RunInstances::new(needed(parameter::IMAGE)?, needed(parameter::INSTANCE_TYPE)?, token);
+
     let size_gib = match value_of(parameter::DISK) {
         Some(text) => Some(
             text.parse()
@@ -44,6 +46,7 @@ pub(super) fn request(
         size_gib,
         kind: DISK_KIND.into(),
     });
+
     request.key_name = value_of(parameter::KEY_NAME);
     request.security_groups = value_of(parameter::GROUP).into_iter().collect();
     request.subnet = value_of(parameter::SUBNET);
@@ -59,7 +62,7 @@ pub(super) fn request(
 
 /// Sends the request. The network interface gets the cluster's tag, because a node may move the
 /// public address only to resources with that tag. A role that the user or an earlier `disco` has
-/// written may not allow tagging it; the machine is then launched without that tag.
+/// written may not allow tagging the interface. The launch is then repeated without that tag.
 pub(super) fn run(
     client: &Client,
     mut request: RunInstances,

@@ -67,7 +67,8 @@ pub mod parameter {
     pub const PROGRAM_SHA256_X86_64: &str = "discod.x86_64";
 }
 
-/// Creates, starts and ends the instances of one cluster in one region. All calls block.
+/// Creates, starts, stops and terminates the instances of one cluster in one region. All calls
+/// block.
 #[derive(Debug, Clone)]
 pub struct AwsProvider {
     client: Client,
@@ -90,7 +91,8 @@ pub struct AwsConfig {
 }
 
 impl AwsProvider {
-    /// Sends no request to EC2 yet; only finds out where the credentials come from.
+    /// Creates the provider. Sends no request to EC2 yet; only finds out where the credentials come
+    /// from.
     ///
     /// # Errors
     /// The region or the endpoint is invalid.
@@ -109,8 +111,8 @@ impl AwsProvider {
         })
     }
 
-    /// From now on [`Provider::describe`] reports how much memory instances have. This costs one
-    /// more call per instance type.
+    /// Returns a provider whose [`Provider::describe`] also reports how much memory instances have.
+    /// This costs one more call per instance type.
     pub fn with_memory_sizes(self) -> AwsProvider {
         AwsProvider { memory_by_type: Some(Arc::default()), ..self }
     }
@@ -138,8 +140,8 @@ impl AwsProvider {
         Filter::tag(tags::CLUSTER, self.cluster.to_string())
     }
 
-    /// The instance that an operation launched, if EC2 shows it. Prefers a live instance to one
-    /// that has ended.
+    /// Finds the instance that an operation launched, if EC2 shows it. Prefers a live instance to a
+    /// terminated instance.
     fn find(&self, operation: OperationId) -> Result<Option<Instance>, ProviderError> {
         let filters = [self.cluster_filter(), Filter::tag(tags::OPERATION, operation.to_string())];
         let found = self
@@ -149,6 +151,7 @@ impl AwsProvider {
         Ok(found.into_iter().min_by_key(|instance| instance.state.is_gone()))
     }
 
+    /// Returns the instance that `operation` has already launched, or else launches the instance.
     fn find_or_launch(
         &self,
         operation: OperationId,
@@ -159,6 +162,7 @@ impl AwsProvider {
         if let Some(found) = self.find(operation)? {
             return launched(operation, &found);
         }
+
         let request =
             launch::request(operation, ordinal, &self.cluster_name, parameters, user_data)?;
         match launch::run(&self.client, request, site::cpu_credits(parameters)) {
@@ -182,8 +186,8 @@ impl AwsProvider {
         }
     }
 
-    /// Returns EC2's reason for terminating one of our instances. Returns `None` if the instance
-    /// has not ended or EC2 does not list it.
+    /// Returns EC2's reason for terminating one of our instances. Returns `None` if the instance is
+    /// not terminated or EC2 does not list it.
     pub fn why_ended(&self, id: &str) -> Result<Option<String>, ProviderError> {
         match self.instance_of_cluster(id) {
             Ok(found) if found.state.is_gone() => {
@@ -202,16 +206,20 @@ impl AwsProvider {
         if let Some(bytes) = known.get(kind) {
             return Some(*bytes);
         }
+
         let found = self.client.describe_instance_types(&[kind.to_owned()]).ok()?;
         let bytes = found.first()?.memory_mib << 20;
         known.insert(kind.to_owned(), bytes);
         Some(bytes)
     }
 
+    /// Looks up an instance by id. Fails with `Unknown` if the instance does not exist or belongs
+    /// to another cluster.
     fn instance_of_cluster(&self, id: &str) -> Result<Instance, ProviderError> {
         if !id.starts_with("i-") {
             return Err(ProviderError::BadName { id: id.into() });
         }
+
         let found = match self.client.describe_instances(&[id.to_owned()], &[]) {
             Ok(found) => found,
             Err(error) if error::is_unknown_instance(&error) => {
@@ -221,6 +229,7 @@ impl AwsProvider {
         };
         let instance =
             found.into_iter().next().ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
+
         // A machine that does not belong to this cluster counts as unknown.
         match tags::cluster_of(&instance.tags) {
             Some(cluster) if cluster == self.cluster => Ok(instance),
@@ -229,6 +238,7 @@ impl AwsProvider {
     }
 }
 
+/// Converts an EC2 instance to the result of a launch. Fails if the instance is terminated.
 fn launched(
     operation: OperationId,
     instance: &Instance,
@@ -243,6 +253,7 @@ fn launched(
     })
 }
 
+/// Formats an IP address with the nodes' port. Returns an empty string if there is no address.
 fn address(ip: Option<std::net::Ipv4Addr>) -> String {
     ip.map(|ip| format!("{ip}:{PORT}")).unwrap_or_default()
 }
@@ -303,6 +314,7 @@ impl Provider for AwsProvider {
                 (ordinal, seen)
             })
             .collect();
+
         seen.sort_by(|(a, x), (b, y)| (a, &x.id).cmp(&(b, &y.id)));
         Ok(seen.into_iter().map(|(_, seen)| seen).collect())
     }
@@ -342,7 +354,7 @@ impl Provider for AwsProvider {
                     ended.map(drop).map_err(|e| aws_error(format!("terminate instance `{id}`"), e))
                 }
             },
-            // The instance has ended, and EC2 does not list it any more.
+            // The instance is terminated, and EC2 does not list it any more.
             Err(ProviderError::Unknown { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -358,10 +370,12 @@ impl Provider for AwsProvider {
             what: format!("the cluster's public address {allocation} does not exist any more"),
         };
         let found = found.ok_or_else(gone)?;
+
         let address = address(Some(found.public));
         if let Some(id) = found.instance.filter(|id| ids.contains(id)) {
             return Ok(AddressLocation { id, address });
         }
+
         let id = ids.first().ok_or_else(|| ProviderError::Answer {
             what: "no instance can take the public address".into(),
         })?;

@@ -41,8 +41,9 @@ pub fn ordinal_of(tags: &Tags) -> Option<u32> {
     tags.get(ORDINAL)?.parse().ok()
 }
 
-/// Replaces characters that a tag cannot have. EC2 accepts letters, digits, spaces and
-/// `+ - = . _ : / @` (Tag your Amazon EC2 resources, "Tag restrictions").
+/// Makes a name valid as a tag value: replaces other characters with `-`, and keeps at most 200
+/// characters. EC2 accepts letters, digits, spaces and `+ - = . _ : / @` (Tag your Amazon EC2
+/// resources, "Tag restrictions").
 pub fn shown(name: &str) -> String {
     name.chars()
         .map(|c| if c.is_alphanumeric() || " +-=._:/@".contains(c) { c } else { '-' })

@@ -33,7 +33,7 @@ address=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-dat
 instance=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/instance-id")
 zone=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/placement/availability-zone")"#;
 
-/// The script for one launch. Equal requests give equal scripts.
+/// Builds the user data script for one launch. Equal requests give equal scripts.
 ///
 /// # Errors
 /// A parameter is missing or invalid, or the script is larger than EC2 accepts.
@@ -48,8 +48,9 @@ pub fn user_data(cluster: ClusterId, request: &LaunchRequest) -> Result<String, 
     )
 }
 
-/// Like [`user_data`], with this section `[provider]`. `identify` is shell code that sets the
-/// variables.
+/// Builds the user data script for any cloud, like [`user_data`]. `provider` becomes the section
+/// `[provider]` of the node's configuration. `identify` is shell code that sets the variables
+/// `address`, `instance` and `zone`.
 pub(crate) fn of_any_cloud(
     cluster: ClusterId,
     request: &LaunchRequest,
@@ -58,6 +59,8 @@ pub(crate) fn of_any_cloud(
 ) -> Result<String, ProviderError> {
     let value_of =
         |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
+
+    // Validate the values that go into the shell script unquoted.
     let seeds: Vec<String> =
         value_of(SEEDS).split(',').filter(|seed| !seed.is_empty()).map(str::to_owned).collect();
     if seeds.is_empty() || !seeds.iter().all(|seed| is_plain(seed)) {
@@ -72,6 +75,8 @@ pub(crate) fn of_any_cloud(
         .token
         .parse()
         .map_err(|_| ProviderError::Answer { what: "the launch has no join token".into() })?;
+
+    // Fill in the template.
     let config = NodeConfig {
         name: &format!("n{}", request.ordinal),
         instance: INSTANCE,
@@ -97,6 +102,7 @@ pub(crate) fn of_any_cloud(
             "@ONCE@",
             &request.parameters.get(SETUP).map(|script| unit::once(script)).unwrap_or_default(),
         );
+
     if script.len() > USER_DATA_BYTES_MAX {
         return Err(ProviderError::Answer {
             what: format!(
@@ -108,7 +114,7 @@ pub(crate) fn of_any_cloud(
     Ok(script)
 }
 
-/// `[provider]` of a node's configuration.
+/// Builds the section `[provider]` of a node's configuration.
 pub fn section(region: &str, endpoint: &str) -> toml::Table {
     let pairs = [("kind", "aws"), ("region", region), ("endpoint", endpoint)];
     pairs

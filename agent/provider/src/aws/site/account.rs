@@ -1,5 +1,5 @@
-//! Asks AWS whether the account may buy a cluster, without buying anything: permissions by dry run,
-//! and quotas.
+//! Asks AWS whether the account can create a cluster, without buying anything. Checks permissions
+//! with dry runs, and reads quotas.
 
 use super::super::{AwsProvider, error::aws_error, launch, parameter, tags};
 use crate::{ProviderError, first_operation};
@@ -50,13 +50,14 @@ impl Quota {
 }
 
 impl AwsProvider {
-    /// The same provider, but a call begins no new attempt after this time.
+    /// Returns the same provider with a time limit for each call, after which the call is not
+    /// retried.
     pub fn with_time_limit(&self, limit: Duration) -> AwsProvider {
         AwsProvider { client: self.client.with_time_limit(limit), ..self.clone() }
     }
 
-    /// Tries the calls that create the cluster and those that end its costs. `vpc`: as for
-    /// `ensure_group`.
+    /// Dry-runs the calls that create the cluster and the calls that delete its billed resources.
+    /// Returns the calls that AWS would refuse. `vpc` is as for `ensure_group`.
     pub fn dry_runs(
         &self,
         parameters: &BTreeMap<String, String>,
@@ -75,16 +76,18 @@ impl AwsProvider {
                 }),
             );
         };
-        // For an id that does not exist, only a missing permission says something.
+        // A dry run with an id that does not exist is informative only if a permission is missing.
         let denied = |error: Option<Error>| {
             error.filter(|error| error.code().is_some_and(|code| code.is_denied()))
         };
+
         note(
             "ec2:CreateSecurityGroup",
             true,
             dry.create_security_group(&self.name(), "Dry run", vpc, &self.own_tags()).err(),
         );
-        // The group, the key pair and the role may not exist yet.
+
+        // Try a launch without the group, the key pair and the role, which may not exist yet.
         let mut parameters = parameters.clone();
         parameters.retain(|name, _| {
             ![parameter::GROUP, parameter::KEY_NAME, parameter::INSTANCE_PROFILE, SPOT]
@@ -104,6 +107,7 @@ impl AwsProvider {
                 launch::run(&dry, request, super::cpu_credits(&parameters)).err(),
             );
         }
+
         note(
             "ec2:TerminateInstances",
             false,
@@ -118,20 +122,26 @@ impl AwsProvider {
             );
             note("ec2:ReleaseAddress", false, denied(dry.release_address(NO_ADDRESS).err()));
         }
-        // IAM has no dry run. But `disco` makes the role before it buys anything.
+
+        // IAM has no dry run, so only try to read the role. `disco` creates the role before it buys
+        // anything.
         if with_role {
             note("iam:GetRole", true, self.client.role(&self.name()).err());
         }
+
         refusals
     }
 
-    /// The quotas from which machines of this type may take their vCPUs: a spot cluster goes on
-    /// with on-demand machines. Empty for a type outside of the standard families, each of which
-    /// has a quota of its own.
+    /// Returns the vCPU quotas that machines of the instance type `kind` can use. With `spot`,
+    /// returns both the on-demand and the spot quota, because a spot cluster falls back to
+    /// on-demand machines. Returns nothing for a type outside of the standard families, because
+    /// each such family has a quota of its own.
     pub fn cpu_quotas(&self, kind: &str, spot: bool) -> Result<Vec<Quota>, ProviderError> {
         if !is_standard(kind) {
             return Ok(Vec::new());
         }
+
+        // Find the machines outside this cluster that count against the same quotas.
         let wrong = |error| aws_error("read the quota of vCPUs", error);
         let mut others = self
             .client
@@ -140,6 +150,8 @@ impl AwsProvider {
         others.retain(|other| {
             is_standard(&other.instance_type) && tags::cluster_of(&other.tags) != Some(self.cluster)
         });
+
+        // Look up how many vCPUs each instance type has.
         let kinds: BTreeSet<String> = others
             .iter()
             .map(|other| other.instance_type.clone())
@@ -149,6 +161,7 @@ impl AwsProvider {
         let cpus = |kind: &str| {
             kinds.iter().find(|known| known.name == kind).map_or(0, |known| u64::from(known.cpus))
         };
+
         let quota = |&(code, is_spot): &(&'static str, bool)| {
             let counted = others.iter().filter(|other| other.is_spot == is_spot);
             let used = counted.map(|other: &Instance| cpus(&other.instance_type)).sum();
@@ -166,7 +179,7 @@ impl AwsProvider {
             .collect()
     }
 
-    /// The quota of addresses that can move between machines.
+    /// Returns the quota of Elastic IP addresses, which can move between machines.
     pub fn address_quota(&self) -> Result<Quota, ProviderError> {
         let wrong = |error| aws_error("read the quota of public addresses", error);
         let all = self.client.describe_addresses(&[]).map_err(wrong)?;
@@ -182,7 +195,7 @@ impl AwsProvider {
         })
     }
 
-    /// The zones of the default network in which EC2 offers this type.
+    /// Lists the zones of the default network in which EC2 offers the instance type `kind`.
     pub fn zones_for(&self, kind: &str) -> Result<Vec<String>, ProviderError> {
         let wrong = |error| aws_error("list the zones", error);
         let subnets = self
@@ -196,8 +209,8 @@ impl AwsProvider {
     }
 }
 
-/// The family is the letters before the generation: `t` and `im` are standard families, `trn` and
-/// `inf` are not.
+/// Whether an instance type is in one of EC2's standard families. The family is the letters before
+/// the generation: `t` and `im` are standard families, `trn` and `inf` are not.
 fn is_standard(kind: &str) -> bool {
     let family = kind.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
     ["a", "c", "d", "h", "i", "im", "is", "m", "r", "t", "z"].contains(&family)

@@ -18,8 +18,8 @@ const PREFIX: &str = "disco-bucket-";
 const FOR_RESTORE: &str = "disco-old-copies";
 
 impl AwsProvider {
-    /// The bucket with this name in the cluster's region. All accounts share the names, so the
-    /// default has the cluster's whole id.
+    /// Describes the bucket with this name in the cluster's region, or the default bucket. Bucket
+    /// names are shared by all accounts, so the default name contains the cluster's whole id.
     pub fn bucket(&self, name: Option<&str>) -> Bucket {
         let path = name.map_or_else(
             || format!("{}{}", self.name().to_lowercase(), &self.cluster.to_string()[8..]),
@@ -34,7 +34,7 @@ impl AwsProvider {
         }
     }
 
-    /// Whether the bucket keeps old versions; `None`: it does not exist.
+    /// Whether the bucket keeps old versions. Returns `None` if the bucket does not exist.
     ///
     /// # Errors
     /// A request to AWS failed, for example because the bucket is in another account or region.
@@ -45,12 +45,13 @@ impl AwsProvider {
         }
     }
 
-    /// Makes a private bucket that keeps old versions for a while. Versions come last: a bucket
-    /// that keeps them is complete.
+    /// Creates a private bucket that keeps old versions for a while. Versioning is enabled last, so
+    /// a bucket with versioning is known to be complete.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
     pub fn make_bucket(&self, name: &str) -> Result<(), ProviderError> {
+        // Retry each step while S3 does not know the new bucket yet, or is still busy with it.
         let is_early = |error: &Error| {
             error.is_not_found() || error.code() == Some(&ErrorCode::OperationAborted)
         };
@@ -60,6 +61,7 @@ impl AwsProvider {
             Err(error) if !error.is_duplicate() => Err(aws_error(what, error)),
             _ => Ok(()),
         };
+
         step("create the bucket", &|| self.client.create_bucket(name))?;
         step("make the bucket private", &|| self.client.block_public_access(name))?;
         step("let old versions expire", &|| {
@@ -101,6 +103,8 @@ impl AwsProvider {
         Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)).map(str::to_owned).collect())
     }
 
+    /// Writes the policy named `policy` to the nodes' role. The policy allows `actions` on the
+    /// objects in `folders`, and listing their buckets.
     fn permit_folders(
         &self,
         policy: &str,
@@ -116,6 +120,7 @@ impl AwsProvider {
                 what: format!("{odd:?} is not a folder in a bucket"),
             });
         }
+
         let arn = |path: &str| format!("arn:{}:s3:::{path}", self.client.partition());
         let buckets: BTreeSet<String> =
             folders.iter().filter_map(|folder| folder.split('/').next()).map(arn).collect();
@@ -130,6 +135,7 @@ impl AwsProvider {
                 { "Effect": "Allow", "Action": actions, "Resource": objects },
             ],
         });
+
         let put = until_known(|| {
             self.client.put_role_policy(&self.name(), policy, &document.to_string())
         });

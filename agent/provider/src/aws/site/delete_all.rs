@@ -1,7 +1,7 @@
 //! Deletes everything that a cluster has in AWS.
 //!
 //! AWS may leave a new resource out of a list, or answer its deletion with "not found". So the
-//! caller repeats these functions until they have had nothing to tell several times in a row.
+//! caller repeats these functions until they have reported nothing several times in a row.
 
 use super::super::{
     AwsProvider,
@@ -13,12 +13,13 @@ use sigv4_ec2::{ErrorCode, Filter, Instance, Peer, Rule};
 
 impl AwsProvider {
     /// Whether AWS shows any resource of this cluster: its security group, an address, or a
-    /// machine, even one that has ended. With another account's credentials, or in another region,
-    /// AWS shows nothing.
+    /// machine, even a terminated machine. With another account's credentials, or in another
+    /// region, AWS shows nothing.
     pub fn sees_anything(&self) -> Result<bool, ProviderError> {
         if self.group()?.is_some() || !self.addresses()?.is_empty() {
             return Ok(true);
         }
+
         let listed = self
             .client
             .describe_instances(&[], &[self.cluster_filter()])
@@ -26,12 +27,13 @@ impl AwsProvider {
         Ok(!listed.is_empty())
     }
 
-    /// The machines and addresses of the cluster, which cost money, as words for the user.
+    /// Lists the cluster's machines and addresses, which cost money, as text for the user.
     pub fn billed(&self) -> Result<Vec<String>, ProviderError> {
         let listed = self
             .client
             .describe_instances(&[], &[self.cluster_filter()])
             .map_err(|e| aws_error("list the instances", e))?;
+
         let machines = listed
             .iter()
             .filter(|instance| !instance.state.is_gone())
@@ -45,9 +47,9 @@ impl AwsProvider {
             .collect())
     }
 
-    /// Ends the machines and releases the addresses, and calls `tell` for each. A failure of one
-    /// does not keep the others. Returns true if all machines have ended and all addresses are
-    /// released.
+    /// Terminates the machines and releases the addresses, and calls `tell` for each. If a machine
+    /// cannot be terminated, the other machines and the addresses are still deleted. Returns true
+    /// if all machines are terminated and all addresses are released.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
@@ -57,11 +59,14 @@ impl AwsProvider {
         Ok(machines? & addresses?)
     }
 
+    /// Terminates all machines of the cluster. Returns true only if EC2 already listed all of them
+    /// as terminated.
     fn end_machines(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
         let listed = self
             .client
             .describe_instances(&[], &[self.cluster_filter()])
             .map_err(|e| aws_error("list the instances", e))?;
+
         let mut outcome = Ok(());
         for instance in listed.iter().filter(|instance| !instance.state.is_gone()) {
             outcome = outcome.and(
@@ -69,11 +74,14 @@ impl AwsProvider {
                     .map(|()| tell(format!("terminating instance {}", instance.id))),
             );
         }
+
         outcome.map(|()| {
             listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated)
         })
     }
 
+    /// Detaches and releases the cluster's public addresses. Returns false if an address is still
+    /// in use.
     fn release_addresses(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
         let mut all_gone = true;
         for address in self.addresses()? {
@@ -117,10 +125,10 @@ impl AwsProvider {
         Ok(())
     }
 
-    /// Deletes all disks with the cluster's tag, after the machines have ended. That includes disks
-    /// that came with a launch and have outlived their machine. Returns false if EC2 has not freed
-    /// all of them yet. `may_exist`: the nodes may have been allowed to create the disks of volumes
-    /// at some time.
+    /// Deletes all disks with the cluster's tag, after the machines are terminated. That includes
+    /// disks that came with a launch and have outlived their machine. Returns false if EC2 has not
+    /// detached all disks yet. `may_exist` means that the nodes may have been allowed to create the
+    /// disks of volumes at some time.
     ///
     /// # Errors
     /// A request to AWS failed, or a machine outside the cluster has a disk.
@@ -139,6 +147,7 @@ impl AwsProvider {
             }
             disks => disks?,
         };
+
         let mut all_gone = true;
         for disk in disks {
             match &disk.attachment {
@@ -166,9 +175,10 @@ impl AwsProvider {
         Ok(all_gone)
     }
 
-    /// Removes the role and the instance profile that we created. Even if the user has configured
-    /// another role, we may have created ours earlier, so look for it. If the credentials lack the
-    /// permission to look, they cannot have created a role either, so ignore that error.
+    /// Removes the role and the instance profile that we created, and returns whether either
+    /// existed. Even if the user has configured another role (`names_role`), we may have created
+    /// ours earlier, so look for it. If the credentials lack the permission to look, they cannot
+    /// have created a role either, so ignore that error.
     fn remove_own_profile(&self, names_role: bool) -> Result<bool, ProviderError> {
         match self.remove_profile() {
             Err(error) if names_role && error::is_denied(&error) => Ok(false),
@@ -186,6 +196,7 @@ impl AwsProvider {
             .client
             .describe_security_groups(&[], &[self.cluster_filter()])
             .map_err(|e| aws_error("look for the security group", e))?;
+
         let mut all_gone = true;
         for group in groups {
             match self.client.delete_security_group(&group.id) {
@@ -221,6 +232,8 @@ impl AwsProvider {
             .into_iter()
             .partition(|group| tags::cluster_of(&group.tags) == Some(self.cluster));
         let is_own = |id: &String| own.iter().any(|group| group.id == *id);
+
+        // Find the instances outside the cluster that are in one of our groups.
         let instances = self
             .client
             .describe_instances(&[], &[])
@@ -231,8 +244,11 @@ impl AwsProvider {
         let strangers = instances
             .iter()
             .filter(|found| uses(found) && tags::cluster_of(&found.tags) != Some(self.cluster));
+
+        // Find the other groups with a rule that refers to one of our groups.
         let names = |rule: &Rule| matches!(&rule.peer, Peer::Group(id) if is_own(id));
         let naming = others.iter().filter(|group| group.ingress.iter().any(names));
+
         Ok(strangers
             .map(|found| format!("instance {}", found.id))
             .chain(naming.map(|group| format!("security group {}", group.id)))

@@ -13,15 +13,15 @@ use crate::ProviderError;
 
 const PREFIX: &str = "disco-disks-";
 
-/// The upper limits for an IAM condition: the IOPS and MiB/s that are included in the price of a
-/// gp3 volume. More speed costs extra (EBS User Guide, "General Purpose SSD (gp3) volumes").
+/// Returns the upper limits for an IAM condition: the IOPS and MiB/s that are included in the price
+/// of a gp3 volume. More speed costs extra (EBS User Guide, "General Purpose SSD (gp3) volumes").
 pub(super) fn included_speed() -> serde_json::Value {
     serde_json::json!({ "ec2:VolumeIops": "3000", "ec2:VolumeThroughput": "125" })
 }
 
 impl AwsProvider {
-    /// The size in GiB of the largest disk that the nodes' role may create. 0: the role has no
-    /// permissions for disks, or does not exist.
+    /// Returns the size in GiB of the largest disk that the nodes' role may create. Returns 0 if
+    /// the role has no permissions for disks, or does not exist.
     ///
     /// # Errors
     /// A request to AWS failed.
@@ -37,14 +37,16 @@ impl AwsProvider {
     pub fn set_disk_limit(&self, gib: u32) -> Result<(), ProviderError> {
         let role = self.name();
         let wrong = |error| aws_error("set the permissions of the nodes' role", error);
+
         // Add the new policy first, so that existing disks can move at any moment.
         if gib > 0 {
             self.client
                 .put_role_policy(&role, &format!("{PREFIX}{gib}"), &self.disk_policy(gib))
                 .map_err(wrong)?;
         }
-        // IAM may not know a new policy yet, and then it deletes nothing. So repeat until the list
-        // agrees.
+
+        // Delete the policies with other limits. IAM may not know a new policy yet, and then it
+        // deletes nothing. So repeat until the list shows only the wanted limit.
         let delete_others = || {
             let limits = self.disk_limits()?;
             let mut others = limits.iter().filter(|other| **other != gib);
@@ -56,7 +58,8 @@ impl AwsProvider {
         until_listed(delete_others, |limits| limits.iter().eq((gib > 0).then_some(&gib))).map(drop)
     }
 
-    /// The limit of each policy for disks. An interrupted change leaves two of them.
+    /// Returns the size limit of each of the role's disk policies. An interrupted change leaves two
+    /// policies.
     fn disk_limits(&self) -> Result<Vec<u32>, ProviderError> {
         let names = match self.client.role_policies(&self.name()) {
             Err(error) if error.is_not_found() => Vec::new(),
@@ -66,8 +69,8 @@ impl AwsProvider {
         Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect())
     }
 
-    /// A node may create only empty gp3 disks with the cluster's tags, in the cluster's region. IAM
-    /// cannot limit their number.
+    /// Builds the IAM policy for disks of up to `gib` GiB. A node may create only empty gp3 disks
+    /// with the cluster's tags, in the cluster's region. IAM cannot limit the number of disks.
     fn disk_policy(&self, gib: u32) -> String {
         let partition = self.client.partition();
         let region = self.client.region();
@@ -76,6 +79,7 @@ impl AwsProvider {
             ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
         let [requested, existing] =
             ["Request", "Resource"].map(|of| move |tag: &str| format!("aws:{of}Tag/{tag}"));
+
         let policy = serde_json::json!({
             "Version": "2012-10-17",
             "Statement": [

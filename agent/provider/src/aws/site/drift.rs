@@ -58,6 +58,8 @@ pub fn repair(
     Ok(repaired)
 }
 
+/// Compares the security group, the public address and the instances with what `parameters` say.
+/// Returns each difference, with its repair.
 fn changes(
     provider: &AwsProvider,
     parameters: &BTreeMap<String, String>,
@@ -67,6 +69,8 @@ fn changes(
     let mut add = |what: String, detail: String, repair| {
         found.push(Change { drift: Drift { what, detail }, repair })
     };
+
+    // The security group must exist, let the nodes reach each other, and have no unexpected rule.
     let group = provider.group()?;
     match &group {
         None => add(
@@ -84,6 +88,7 @@ fn changes(
                     Repair::OpenBetweenNodes(group.id.clone()),
                 );
             }
+
             // Three kinds of rule are accepted. The first kind opens ports other than SSH to
             // specific addresses. The second kind opens the nodes' port to any address. The third
             // kind opens a single port to all addresses, as services need. `change_ports` manages
@@ -104,6 +109,8 @@ fn changes(
             }
         }
     }
+
+    // The public address must exist and point to an instance.
     let address = value_of(ADDRESS);
     if !address.is_empty() {
         match provider.addresses()?.iter().find(|found| found.allocation == address) {
@@ -122,6 +129,8 @@ fn changes(
             Some(_) => {}
         }
     }
+
+    // Each instance must be in the security group, require IMDSv2, and have its Name tag.
     let living = provider
         .client
         .describe_instances(&[], &[provider.cluster_filter()])
@@ -146,5 +155,6 @@ fn changes(
             add(what(), "has lost its Name tag".into(), Repair::Tag(instance.id.clone(), name));
         }
     }
+
     Ok(found)
 }

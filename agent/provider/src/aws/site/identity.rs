@@ -22,6 +22,7 @@ impl AwsProvider {
         let key = PublicKey::parse(public)
             .map_err(|error| ProviderError::Answer { what: error.to_string() })?;
         let name = self.name();
+
         if let Some(known) = self.key_pair()? {
             if key.has_fingerprint(&known.fingerprint) {
                 return Ok(name);
@@ -33,6 +34,7 @@ impl AwsProvider {
             );
             return Err(ProviderError::Answer { what });
         }
+
         match self.client.import_key_pair(&name, &key, &self.own_tags()) {
             Err(error) if error.is_duplicate() => {
                 match until_listed(|| self.key_pair(), Option::is_some)? {
@@ -65,14 +67,17 @@ impl AwsProvider {
     ) -> Result<String, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("create the nodes' role", error);
+
         if self.client.role(&name).map_err(wrong)?.is_none() {
             match self.client.create_role(&name, &self.own_tags()) {
                 Err(error) if error.is_duplicate() => {}
                 made => drop(made.map_err(wrong)?),
             }
         }
+
         until_known(|| self.client.put_role_policy(&name, POLICY, &self.policy(launch)))
             .map_err(wrong)?;
+
         let profile = match self.client.instance_profile(&name).map_err(wrong)? {
             Some(profile) => profile,
             None => self.make_profile(&name).map_err(wrong)?,
@@ -80,6 +85,7 @@ impl AwsProvider {
         if !profile.roles.contains(&name) {
             until_known(|| self.add_role(&name)).map_err(wrong)?;
         }
+
         Ok(name)
     }
 
@@ -118,16 +124,18 @@ impl AwsProvider {
         }
     }
 
-    /// Returns whether there was anything to remove.
+    /// Deletes the cluster's instance profile and role. Returns whether either existed.
     pub(super) fn remove_profile(&self) -> Result<bool, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("remove the nodes' role", error);
         let profile = self.client.instance_profile(&name).map_err(wrong)?;
         let role = self.client.role(&name).map_err(wrong)?;
-        // IAM may not know a new role yet, or may still see a policy that is gone.
+
+        // Retry while IAM does not know a new role yet, or still sees a policy that was deleted.
         let is_early = |done: &Result<(), Error>| {
             done.as_ref().is_err_and(|error| error.is_not_found() || is_conflict(error))
         };
+
         if let Some(profile) = &profile {
             let remove = || {
                 let mut roles = profile.roles.iter();
@@ -138,6 +146,7 @@ impl AwsProvider {
             };
             repeat(remove, is_early).map_err(wrong)?;
         }
+
         if role.is_some() {
             match repeat(|| self.remove_role(&name), is_early) {
                 Err(Error::Api {
@@ -154,17 +163,21 @@ impl AwsProvider {
                 removed => removed.map_err(wrong)?,
             }
         }
+
         Ok(profile.is_some() || role.is_some())
     }
 
-    /// People and their tools attach managed policies to the role. They are looked for only after a
-    /// conflict, because the user's policy for an earlier release does not allow that.
+    /// Deletes a role and its inline policies. If that ends in a conflict, also detaches the
+    /// managed policies that people or their tools have attached. These policies are listed only
+    /// after a conflict, because the user's policy for an earlier release does not allow listing
+    /// them.
     fn remove_role(&self, name: &str) -> Result<(), Error> {
         let policies = match self.client.role_policies(name) {
             Err(error) if error.is_not_found() => return Ok(()),
             policies => policies?,
         };
         policies.iter().try_for_each(|policy| self.client.delete_role_policy(name, policy))?;
+
         match self.client.delete_role(name) {
             Err(error) if is_conflict(&error) => {
                 self.client
@@ -177,13 +190,14 @@ impl AwsProvider {
         }
     }
 
-    /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it
-    /// creates, and may change only resources that have this tag (IAM User Guide, "Controlling
-    /// access to AWS resources using tags"). A launch may use only the cluster's region, and the
-    /// image, type, disk size, key pair and security group that the parameters name. So a
-    /// compromised node can launch more of the same machines, up to the account's limits. IAM
-    /// cannot keep it from adding disks to a launch, or from letting them outlive the machine. But
-    /// each has the cluster's tag, at most the root disk's size, and no speed that costs extra.
+    /// Builds the main policy of the nodes' role. A node must put the cluster's tag on the
+    /// resources that it creates, and may change only resources that have this tag (IAM User Guide,
+    /// "Controlling access to AWS resources using tags"). A launch may use only the cluster's
+    /// region, and the image, type, disk size, key pair and security group that the parameters
+    /// name. So a compromised node can launch more of the same machines, up to the account's
+    /// limits. IAM cannot keep the node from adding disks to a launch, or from letting the disks
+    /// outlive the machine. But each disk has the cluster's tag, at most the root disk's size, and
+    /// no speed that costs extra.
     ///
     /// The permissions for the disks of volumes are in a second policy (`disk_policy.rs`).
     fn policy(&self, launch: &BTreeMap<String, String>) -> String {
@@ -200,6 +214,7 @@ impl AwsProvider {
         let value_of = |name: &str| {
             launch.get(name).map(String::as_str).filter(|value| !value.is_empty()).unwrap_or("*")
         };
+
         let made_from = [
             format!("arn:{partition}:ec2:*::image/{}", value_of(parameter::IMAGE)),
             format!("arn:{partition}:ec2:*:*:security-group/{}", value_of(parameter::GROUP)),
@@ -207,6 +222,8 @@ impl AwsProvider {
             format!("arn:{partition}:ec2:*:*:key-pair/{}", self.name()),
             format!("arn:{partition}:ec2:*:*:network-interface/*"),
         ];
+
+        // The conditions on a launched instance and on its disks.
         let mut instance =
             serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
         let mut volume = instance.clone();
@@ -220,6 +237,7 @@ impl AwsProvider {
         if let Some(size) = launch.get(parameter::DISK) {
             volume["NumericLessThanEquals"] = serde_json::json!({ "ec2:VolumeSize": size });
         }
+
         let policy = serde_json::json!({
             "Version": "2012-10-17",
             "Statement": [

@@ -49,13 +49,15 @@ pub fn is_burstable(kind: &str) -> bool {
     matches!(kind.split('.').next(), Some("t2" | "t3" | "t3a" | "t4g"))
 }
 
-/// The mode that these launch parameters ask for. It may be left over from an earlier type.
+/// Returns the CPU credit mode that these launch parameters ask for. Returns `None` unless the
+/// instance type is burstable, because the parameter may be left over from an earlier type.
 pub fn cpu_credits(parameters: &BTreeMap<String, String>) -> Option<CpuCredits> {
     let mode = CpuCredits::parse(parameters.get(parameter::CPU_CREDITS)?)?;
     is_burstable(parameters.get(parameter::INSTANCE_TYPE)?).then_some(mode)
 }
 
-/// The user to log in as (EC2 User Guide, "Default user name for AMIs").
+/// Returns the user to log in as, based on the image's name (EC2 User Guide, "Default user name for
+/// AMIs").
 fn login(image_name: &str) -> &'static str {
     let name = image_name.to_lowercase();
     [("ubuntu", "ubuntu"), ("debian", "admin"), ("fedora", "fedora")]
@@ -88,6 +90,8 @@ impl AwsProvider {
             let what = format!("instance type {kind} has no CPU credits: remove `cpu_credits`");
             return Err(ProviderError::Answer { what });
         }
+
+        // Choose an image with an architecture that the instance type supports.
         let types = self
             .client
             .describe_instance_types(std::slice::from_ref(&kind))
@@ -105,6 +109,7 @@ impl AwsProvider {
             );
             return Err(ProviderError::Answer { what });
         }
+
         let root = image.root_device.clone().unwrap_or_else(|| "/dev/sda1".into());
         let mut parameters: BTreeMap<String, String> = [
             (parameter::REGION, self.client.region().to_owned()),
@@ -138,8 +143,8 @@ impl AwsProvider {
             .ok_or_else(|| ProviderError::Answer { what: format!("there is no image {id}") })
     }
 
-    /// The newest image that the instance type can run. Chooses ARM if the type supports it, or if
-    /// EC2 lists no architecture. Otherwise chooses Intel.
+    /// Finds the newest Ubuntu LTS image that the instance type can run. Chooses ARM if the type
+    /// supports it, or if EC2 lists no architecture. Otherwise chooses Intel.
     fn newest_image(&self, offered: &[Architecture], kind: &str) -> Result<Image, ProviderError> {
         let known = [Architecture::Arm64, Architecture::X86_64];
         let wanted =
@@ -147,6 +152,7 @@ impl AwsProvider {
         let wanted = wanted.ok_or_else(|| ProviderError::Answer {
             what: format!("instance type {kind} supports neither arm64 nor x86_64"),
         })?;
+
         let found =
             self.client.newest_ubuntu_lts(wanted).map_err(|e| aws_error("look for an image", e))?;
         found.ok_or_else(|| ProviderError::Answer {

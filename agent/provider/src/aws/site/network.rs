@@ -24,7 +24,7 @@ pub struct PublicAddress {
     pub instance: Option<String>,
 }
 
-/// The ports to open to everybody, and those to close.
+/// The ports to open to all addresses, and the ports to close.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortChanges {
     pub open: BTreeSet<OpenPort>,
@@ -32,6 +32,7 @@ pub struct PortChanges {
 }
 
 impl PortChanges {
+    /// Compares the service ports that `group` opens to all addresses with the `wanted` ports.
     fn new(group: &SecurityGroup, wanted: &BTreeSet<OpenPort>) -> PortChanges {
         let is_open = |port: &&OpenPort| {
             for_everybody(**port).iter().all(|rule| group.ingress.contains(rule))
@@ -80,10 +81,14 @@ impl AwsProvider {
         Ok(id)
     }
 
+    /// Adds inbound rules to a security group, and retries while EC2 does not know the group yet.
+    /// `what` names the operation in an error.
     fn authorize(&self, group: &str, rules: &[Rule], what: &str) -> Result<(), ProviderError> {
         until_known(|| self.client.authorize_ingress(group, rules)).map_err(|e| aws_error(what, e))
     }
 
+    /// Creates the cluster's security group, and returns its id. If the name is taken by a group
+    /// with the cluster's tag, returns that group's id.
     fn make_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
         let name = self.name();
         match self.client.create_security_group(
@@ -134,6 +139,7 @@ impl AwsProvider {
         let rules = |ports: &BTreeSet<OpenPort>| {
             ports.iter().copied().flat_map(for_everybody).collect::<Vec<_>>()
         };
+
         self.client
             .authorize_ingress(&group.id, &rules(&changes.open))
             .map_err(|e| aws_error("open the ports for clients", e))?;
@@ -143,14 +149,14 @@ impl AwsProvider {
         Ok(changes)
     }
 
-    /// Lets these addresses reach port 22. This is needed only to install the first node, to renew
-    /// a runner, and to take over a cluster.
+    /// Lets these addresses reach port 22. This is needed only to install the first node, to
+    /// upgrade a runner, and to take over a cluster.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         self.authorize(group, &ssh_rules(from), "open port 22")
     }
 
-    /// The address from which this machine reaches Amazon, as a range that contains only this
-    /// address.
+    /// Finds the public address from which this machine reaches Amazon, and returns it as a `/32`
+    /// range.
     ///
     /// # Errors
     /// The service does not answer, or its answer is not an address.
@@ -161,11 +167,13 @@ impl AwsProvider {
         if is_local {
             return Ok("127.0.0.1/32".into());
         }
+
         let config = disco_http::config().https_only(true).http_status_as_error(true);
         let answer = disco_http::agent(config.timeout_global(Some(ASK_MAX)))
             .get(CALLER)
             .call()
             .and_then(|mut answer| answer.body_mut().with_config().limit(64).read_to_string());
+
         let answer = answer.map_err(|error| ProviderError::Answer {
             what: format!("cannot get this machine's public address from {CALLER}: {error}"),
         })?;
@@ -175,7 +183,7 @@ impl AwsProvider {
         Ok(format!("{address}/32"))
     }
 
-    /// Takes back what `open_ssh` has allowed for these addresses. Other rules stay.
+    /// Revokes the access that `open_ssh` has granted to these addresses. Other rules stay.
     pub fn close_ssh_for(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules = ssh_rules(from);
         until_known(|| self.client.revoke_ingress(group, &rules))
@@ -186,6 +194,7 @@ impl AwsProvider {
     pub fn close_ssh(&self, group: &str) -> Result<(), ProviderError> {
         let found = until_known(|| self.client.describe_security_groups(&[group.to_owned()], &[]));
         let found = found.map_err(|e| aws_error("look for the security group", e))?;
+
         let open: Vec<Rule> = found
             .into_iter()
             .flat_map(|group| group.ingress)
@@ -195,10 +204,10 @@ impl AwsProvider {
             .map_err(|e| aws_error("close port 22", e))
     }
 
-    /// Returns the cluster's public address, allocating one if needed. `known` is the allocation
-    /// that an earlier call has returned; it is replaced only if EC2 does not list it within a
-    /// minute. If an answer from EC2 was lost, several addresses may have been allocated. This
-    /// function releases the extra ones unless they are in use.
+    /// Returns the cluster's public address, allocating an address if needed. `known` is the
+    /// allocation that an earlier call has returned; it is replaced only if EC2 does not list it
+    /// within a minute. If an answer from EC2 was lost, several addresses may have been allocated.
+    /// This function releases the extra addresses unless they are in use.
     pub fn ensure_address(&self, known: Option<&str>) -> Result<PublicAddress, ProviderError> {
         let mut found = match known {
             Some(allocation) => self.addresses_with(allocation)?,
@@ -207,6 +216,8 @@ impl AwsProvider {
         if found.is_empty() {
             found = self.allocate()?;
         }
+
+        // Keep the first address: prefer an attached address, then the known allocation.
         found.sort_by_key(|address| {
             (
                 address.instance.is_none(),
@@ -219,12 +230,13 @@ impl AwsProvider {
                 .release_address(&extra.allocation)
                 .map_err(|e| aws_error("release a public address", e))?;
         }
+
         let kept = found.remove(0);
         Ok(PublicAddress { allocation: kept.allocation, ip: kept.public, instance: kept.instance })
     }
 
     /// Allocates an address, and returns all addresses of the cluster: at least one. Waits until
-    /// EC2 lists the new address, because the next search would otherwise allocate another one.
+    /// EC2 lists the new address, because the next search would otherwise allocate another address.
     fn allocate(&self) -> Result<Vec<Address>, ProviderError> {
         match self.client.allocate_address(&self.own_tags()) {
             Ok(address) => {
@@ -253,7 +265,7 @@ impl AwsProvider {
         until_listed(|| self.addresses(), |found| found.iter().any(is_attached)).map(drop)
     }
 
-    /// The cluster's addresses, as soon as this one is among them.
+    /// Lists the cluster's addresses, and waits up to a minute for `allocation` to be among them.
     fn addresses_with(&self, allocation: &str) -> Result<Vec<Address>, ProviderError> {
         until_listed(
             || self.addresses(),
@@ -296,6 +308,7 @@ fn ssh_rules(from: &[String]) -> Vec<Rule> {
     from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect()
 }
 
+/// Converts an IPv4 or IPv6 range to the source of a rule.
 pub(super) fn peer(range: &str) -> Peer {
     if range.contains(':') { Peer::Ipv6(range.to_owned()) } else { Peer::Ipv4(range.to_owned()) }
 }

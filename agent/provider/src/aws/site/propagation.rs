@@ -18,8 +18,8 @@ pub(crate) fn until_known<T>(call: impl FnMut() -> Result<T, Error>) -> Result<T
     repeat(call, |answer| answer.as_ref().is_err_and(Error::is_not_found))
 }
 
-/// Repeats a search until its result `is_complete`. Returns the last result, which is incomplete if
-/// the time is over.
+/// Repeats a search until its result `is_complete`. Returns the last result, which is incomplete
+/// after a timeout.
 pub(crate) fn until_listed<T, E>(
     search: impl FnMut() -> Result<T, E>,
     is_complete: impl Fn(&T) -> bool,
@@ -27,7 +27,8 @@ pub(crate) fn until_listed<T, E>(
     repeat(search, |answer| answer.as_ref().is_ok_and(|found| !is_complete(found)))
 }
 
-/// Repeats a call while its answer `is_early`. Returns the last answer.
+/// Repeats a call with exponential backoff while its answer `is_early`, for up to `UNKNOWN_MAX`.
+/// Returns the last answer.
 pub(crate) fn repeat<T>(mut call: impl FnMut() -> T, is_early: impl Fn(&T) -> bool) -> T {
     let started = Instant::now();
     let mut pause = PAUSE_MIN;

@@ -18,6 +18,9 @@ impl AwsProvider {
     /// role cannot create or tag a security group, so a compromised node cannot fake one.
     pub fn others_with_this_name(&self) -> Result<Vec<ClusterId>, ProviderError> {
         let wrong = |error| aws_error("look for clusters with the same name", error);
+
+        // Find the clusters whose security group has the name that a cluster with our name would
+        // give it.
         let tagged = [Filter::new("tag-key", [tags::CLUSTER])];
         let cluster_of = |group: &SecurityGroup| {
             let cluster =
@@ -31,6 +34,8 @@ impl AwsProvider {
             .iter()
             .filter_map(cluster_of)
             .collect();
+
+        // Keep the clusters that still have a machine.
         let mut found = Vec::new();
         for cluster in named {
             let machines = self
