@@ -1,7 +1,8 @@
 //! Keeps track of one listening socket's connections, and closes the connections that `eviction`
 //! selects.
+//!
 //! A connection passes through several stages (see `ConnectionStage`). Each stage has a limited
-//! number of slots, which this file calls places.
+//! number of slots. The code calls a connection's slot its `place`.
 
 use std::{
     fmt,
@@ -17,7 +18,7 @@ use crate::{
     source::SourceNetwork,
 };
 
-/// While memory is short, the number of places at each stage except `ConnectionStage::Known` is
+/// While memory is short, the number of slots at each stage except `ConnectionStage::Known` is
 /// divided by this constant.
 const SHORT_SHARE: usize = 4;
 
@@ -37,19 +38,23 @@ impl Admission {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the current number of slots at each stage, and whether memory is short.
     fn capacity(&self) -> (Capacity, bool) {
         let limits = &self.limits;
         let is_short = (limits.free_memory.0)() != FreeMemory::Enough;
         let share = if is_short { SHORT_SHARE } else { 1 };
+
         let known = if is_short {
             limits.connections_when_short.min(limits.connections_max)
         } else {
             limits.connections_max
         };
-        // A node that cannot report counts as lost, so it has a place even while memory is short.
+        // Add slots for the other nodes. A node that cannot report counts as lost, so each node
+        // keeps one slot even while memory is short.
         let known = known
             + (limits.peers.0)()
                 * if is_short { 1 } else { disco_model::base::limits::CONNECTIONS_PER_NODE };
+
         let reduced = |places: usize| places.div_ceil(share);
         let capacity = Capacity {
             awaiting_client_hello: reduced(limits.awaiting_client_hello_max),
@@ -60,8 +65,8 @@ impl Admission {
         (capacity, is_short)
     }
 
-    /// Gives a new connection a place. If all places are taken, this may close other connections.
-    /// Returns `None` if there is no place. A connection through a Unix domain socket has no
+    /// Gives a new connection a slot. If all slots are taken, this may close other connections.
+    /// Returns `None` if there is no slot. A connection through a Unix domain socket has no
     /// `source`, and its `party` is the local user.
     pub(crate) fn accept(
         self: &Arc<Admission>,
@@ -70,11 +75,13 @@ impl Admission {
     ) -> Option<ConnectionSlot> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
+
         // A TLS handshake takes memory too. While memory is short, therefore, refuse new
-        // connections once all places for known callers are taken.
+        // connections once all slots for known callers are taken.
         if is_short && table.count(ConnectionStage::Known) >= capacity.known {
             return None;
         }
+
         let (close_signal, closed) = bounded(1);
         let (id, _closed) =
             table.accept(source, party, capacity, Instant::now(), close_signal).ok()?;
@@ -82,7 +89,7 @@ impl Admission {
     }
 }
 
-/// One connection's place. Dropping it frees the place.
+/// One connection's slot. Dropping the value frees the slot.
 pub(crate) struct ConnectionSlot {
     id: u64,
     closed: Receiver<()>,
@@ -102,12 +109,15 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Waits until this connection has to close to make room for another one.
+    /// Waits until this connection has to close to make room for another connection.
     pub(crate) async fn evicted(&self) {
         // Nothing is ever sent: the table closes the channel by dropping the sender.
         let _ = self.closed.recv().await;
     }
 
+    /// Moves the connection to `stage`, which may evict other connections. The connection is
+    /// counted under `caller` if that is given, and otherwise under its source. Returns `false` if
+    /// there is no slot.
     fn advance(&self, stage: ConnectionStage, caller: Option<u64>) -> bool {
         let (capacity, _) = self.admission.capacity();
         let mut table = self.admission.table();
@@ -119,14 +129,15 @@ impl ConnectionSlot {
         })
     }
 
-    /// Call this once the whole ClientHello has arrived. Returns `false` if there is no place for
-    /// the handshake.
+    /// Moves the connection to the handshake stage. Call this once the whole ClientHello has
+    /// arrived. Returns `false` if there is no slot for the handshake.
     pub(crate) fn begin_handshake(&self) -> bool {
         self.advance(ConnectionStage::Handshake, None)
     }
 
-    /// Call this once the handshake is over. `caller` is the caller's id if the service knows the
-    /// caller, and `None` otherwise. Returns `false` if there is no place.
+    /// Moves the connection to the stage for known or unknown callers. Call this once the handshake
+    /// is over. `caller` is the caller's id if the service knows the caller, and `None` otherwise.
+    /// Returns `false` if there is no slot.
     pub(crate) fn begin_serving(&self, caller: Option<u64>) -> bool {
         self.advance(
             if caller.is_some() { ConnectionStage::Known } else { ConnectionStage::Unknown },
@@ -175,12 +186,12 @@ impl ConnectionSlot {
 pub struct CallerStatusHandle(Weak<ConnectionSlot>);
 
 impl CallerStatusHandle {
-    /// Marks the caller as known or unknown. Unknown callers cannot take the place of a known one.
+    /// Marks the caller as known or unknown. Unknown callers cannot evict a known caller.
     pub fn set(&self, known: bool) {
         let Some(place) = self.0.upgrade() else { return };
         match known {
-            // If the connection gets no place among the known callers, it stays among the unknown
-            // ones.
+            // If the connection gets no slot among the known callers, it stays among the unknown
+            // callers.
             true if !place.admission.table().is_known(place.id) => {
                 _ = place.advance(ConnectionStage::Known, None);
             }

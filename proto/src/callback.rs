@@ -28,8 +28,8 @@ pub(crate) const CALLBACK_GREETING: u8 = b'C';
 /// A random number that identifies one callback request.
 pub type CallbackId = [u8; 16];
 
-/// The state of one port's callbacks: the callbacks that this process has requested, and those that
-/// it makes for other nodes. Clones share this state.
+/// The state of one port's callbacks: the callbacks that this process has requested, and the
+/// callbacks that it makes for other nodes. Clones share this state.
 #[derive(Clone)]
 pub struct Callbacks(Arc<CallbackState>);
 
@@ -86,6 +86,7 @@ impl Callbacks {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
         let _expecting = Expecting(self, id);
+
         let gone = || {
             "the node does not accept incoming connections, and its stream for callback requests \
              has ended"
@@ -101,6 +102,7 @@ impl Callbacks {
         let mut greeting = [0; 1 + size_of::<CallbackId>()];
         socket.read_exact(&mut greeting).await?;
         let [_, id @ ..] = greeting;
+
         let waiting = self.expected().remove(&id);
         waiting
             .and_then(|channel| channel.try_send(socket).ok())

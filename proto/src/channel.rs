@@ -59,7 +59,7 @@ pub struct ChannelLimits {
     pub ping_interval: Duration,
     /// Close the connection if a ping is not answered within this time.
     pub ping_timeout: Duration,
-    /// A transfer outlasts a silence of this length, even if a ping would have failed by then.
+    /// A transfer survives a silence of this length, even if a ping would have timed out by then.
     pub transfer_patience: Duration,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
@@ -97,8 +97,8 @@ struct ChannelState {
     state: Mutex<State>,
 }
 
-/// Opens a stream socket that leads to this address in another way than a direct connection.
-/// `None`: the address has no tunnel.
+/// Opens a stream socket to an address by another route than a direct connection. Returns `None` if
+/// the address has no tunnel.
 type Tunnel = fn(&str) -> Option<io::Result<OwnedFd>>;
 
 #[derive(Clone)]
@@ -143,7 +143,8 @@ impl Channel {
         Channel::tcp_or_tunnel(spawner, address, tls, limits, |_| None)
     }
 
-    /// Like [`Channel::tcp`], but asks `tunnel` before each connection. TLS is the same either way.
+    /// Like [`Channel::tcp`], but calls `tunnel` before each connection, and uses the tunnel's
+    /// socket if there is one. TLS is the same either way.
     pub fn tcp_or_tunnel(
         spawner: Spawner,
         address: String,
@@ -227,7 +228,8 @@ impl Channel {
             .ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
     }
 
-    /// Another channel to the same server, which waits this long for a handshake, a ping or a reply.
+    /// Returns a separate channel to the same server, with `patience` as the timeout for a
+    /// handshake, a ping and a reply.
     pub fn with_patience(&self, patience: Duration) -> Channel {
         let ChannelState { spawner, address, target, limits, .. } = &*self.shared;
         let limits = ChannelLimits {
@@ -239,7 +241,8 @@ impl Channel {
         Channel::new(spawner.clone(), address.clone(), target.clone(), limits)
     }
 
-    /// Whether something listens at the address. The kernel answers that even if the server is slow.
+    /// Whether something accepts connections at the address. The kernel accepts a connection even
+    /// if the server is slow. Always false for a channel that uses callbacks.
     pub async fn is_accepted(&self) -> bool {
         match &self.shared.target {
             Target::Tcp(..) => self.shared.open_socket().await.is_ok(),
@@ -266,6 +269,8 @@ impl tower_service::Service<http::Request<Body>> for Channel {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
+            // Use the call's own timeout if it has one. Otherwise only non-streaming calls have a
+            // timeout.
             let asked = request
                 .headers()
                 .get("grpc-timeout")
@@ -275,6 +280,7 @@ impl tower_service::Service<http::Request<Body>> for Channel {
             let deadline =
                 limit.map(|limit| Deadline { limit, timer: async_io::Timer::after(limit) });
             let Some(mut deadline) = deadline else { return shared.send(request).await };
+
             let deadline_passed = async {
                 (&mut deadline.timer).await;
                 None
@@ -283,6 +289,8 @@ impl tower_service::Service<http::Request<Body>> for Channel {
             else {
                 return Err(deadline.error(&shared.address));
             };
+
+            // The same deadline also applies to reading the reply's body.
             let mut response = sent?;
             response.body_mut().deadline = Some(deadline);
             Ok(response)
@@ -291,10 +299,13 @@ impl tower_service::Service<http::Request<Body>> for Channel {
 }
 
 impl ChannelState {
+    /// Sends a request, and returns the response once its headers have arrived. Connects first if
+    /// necessary. A request that a closing connection did not send is retried once.
     async fn send(
         &self,
         mut request: http::Request<Body>,
     ) -> Result<http::Response<ResponseBody>, Status> {
+        // Bulk data gets a connection of its own, if the server supports transfers.
         if is_transfer(request.uri().path())
             && let Some(stream) = Box::pin(self.connect_for_transfer()).await?
         {
@@ -305,6 +316,7 @@ impl ChannelState {
             let call = Box::pin(transfer::call(&self.spawner, stream, request, silence_max, lost));
             return Ok(call.await?.map(|body| self.response_body(body)));
         }
+
         // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires
         // one (RFC 9113, 8.3.1).
         let path = request
@@ -318,6 +330,7 @@ impl ChannelState {
             .path_and_query(path)
             .build()
             .map_err(|error| Status::internal(error.to_string()))?;
+
         let mut may_retry = true;
         let body_error = Arc::new(OnceLock::new());
         let mut request =
@@ -338,6 +351,7 @@ impl ChannelState {
                 }
                 Err(error) => error,
             };
+
             match error.take_message() {
                 // The connection ended before the request was sent. The peer has not received it,
                 // so send the request again on a new connection.
@@ -362,14 +376,16 @@ impl ChannelState {
         ResponseBody { body, address: Arc::clone(&self.address), deadline: None }
     }
 
-    /// `None`: the call must use HTTP/2. A socket file has no delay to make up for, and 88f832cc and
-    /// earlier releases know no transfers.
+    /// Opens a new TLS connection for a transfer. Returns `None` if the call must use HTTP/2
+    /// instead: a Unix domain socket has no latency to make up for, and 88f832cc and earlier
+    /// releases do not support transfers.
     async fn connect_for_transfer(
         &self,
     ) -> Result<Option<Box<TlsStream<Async<TcpStream>>>>, Status> {
         let (Target::Tcp(tls, _) | Target::Callback(tls, ..)) = &self.target else {
             return Ok(None);
         };
+
         let mut tls = ClientConfig::clone(tls);
         tls.alpn_protocols.insert(0, transfer::PROTOCOL.to_vec());
         let connected =
@@ -377,6 +393,7 @@ impl ChannelState {
         let stream = connected
             .unwrap_or_else(|| Err(self.no_answer()))
             .map_err(|why| self.unreachable(why))?;
+
         let is_agreed = stream.get_ref().1.alpn_protocol() == Some(transfer::PROTOCOL);
         Ok(is_agreed.then(|| Box::new(stream)))
     }
@@ -385,7 +402,7 @@ impl ChannelState {
         format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()).into()
     }
 
-    /// The open connection, or a new one.
+    /// Returns the open connection, or connects if there is none.
     async fn open_connection(&self) -> Result<Connection, Status> {
         let failures_before = self.failures.load(Ordering::Acquire);
         let mut state = self.state.lock().await;
@@ -394,13 +411,15 @@ impl ChannelState {
         {
             return Ok(connection.clone());
         }
-        // Another call tried to connect and failed while this one was waiting for the lock. Return
+
+        // Another call tried to connect and failed while this call was waiting for the lock. Return
         // the same error instead of trying again.
         if let Some(cause) = &state.last_failure
             && self.failures.load(Ordering::Acquire) != failures_before
         {
             return Err(self.unreachable(cause.clone()));
         }
+
         let connected = with_timeout(self.limits.connect_timeout, self.connect()).await;
         match connected.unwrap_or_else(|| Err(self.no_answer())) {
             Ok(connection) => {
@@ -416,11 +435,14 @@ impl ChannelState {
         }
     }
 
+    /// Builds the error for a call that was never sent, because no connection could be made.
     fn unreachable(&self, cause: ConnectionFailure) -> Status {
         TransportError { is_unsent: true, cause }
             .into_status(format_args!("cannot reach {}", self.address))
     }
 
+    /// Drops the cached connection, so that the next call reconnects. Does nothing if another call
+    /// has already replaced `connection`.
     async fn forget(&self, connection: &Connection) {
         let mut state = self.state.lock().await;
         if state
@@ -455,6 +477,7 @@ impl ChannelState {
         }
     }
 
+    /// Opens a socket, or asks the other node to call back, and then performs the TLS handshake.
     async fn connect_tls(
         &self,
         tls: Arc<ClientConfig>,
@@ -469,21 +492,26 @@ impl ChannelState {
         } else {
             self.open_socket().await?
         };
+
         let name = ServerName::try_from(SERVER_NAME).expect("node.disco is a DNS name");
         TlsConnector::from(tls).connect(name, socket).await.map_err(|error| explain(&error))
     }
 
+    /// Opens a socket through the address's tunnel if it has one, or else a direct TCP connection.
     async fn open_socket(&self) -> Result<Async<TcpStream>, ConnectionFailure> {
         if let Target::Tcp(_, tunnel) = &self.target
             && let Some(socket) = tunnel(&self.address)
         {
-            // TLS only reads and writes, which works alike for all stream sockets. A second type
-            // would compile TLS and HTTP/2 into the daemon once more.
+            // Treat the tunnel's socket as a `TcpStream`. TLS only reads and writes, which works
+            // alike for all stream sockets. A second type would compile TLS and HTTP/2 into the
+            // daemon once more.
             return socket.map(TcpStream::from).and_then(Async::new).map_err(|e| explain(&e));
         }
         dial(&self.address).await
     }
 
+    /// Performs the HTTP/2 handshake on `io`, and spawns a task that drives the connection and
+    /// records why it closes.
     async fn start_http2<IO>(
         &self,
         io: IO,

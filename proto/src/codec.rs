@@ -9,7 +9,7 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 const FIRST_BYTES: usize = 256;
-/// A stream sends what it has encoded at this size, as by default.
+/// A stream sends its encoded messages once they reach this size. This is tonic's default.
 const SENT_AT_BYTES: usize = 32 * 1024;
 
 pub(crate) struct SmallCodec<T, U>(PhantomData<(T, U)>);

@@ -1,11 +1,11 @@
-//! Reads the sentences of nodes that send no codes: those of the releases 69c97c8 and f15b0fb3. No
+//! Parses the messages of nodes that send no codes: nodes of the releases 69c97c8 and f15b0fb3. No
 //! other code may decide on a message's text. These releases do not change any more, so neither do
 //! the texts here.
 
 use crate::v1;
 use disco_model::base::ids::NodeId;
 
-/// The service that a line of a plan adds or changes.
+/// Returns the name of the service that a line of a plan adds or changes, if any.
 pub fn planned_service(change: &v1::PlannedChange) -> Option<&str> {
     if change.sign == "-" { None } else { change.subject.strip_prefix("service ") }
 }
@@ -15,7 +15,7 @@ pub fn is_about_disk(problem: &str, volume: &str) -> bool {
     problem.starts_with(&format!("the disk of volume {volume} "))
 }
 
-/// The node in the refusal `unformed`.
+/// Extracts the node's id from the message of the refusal `unformed`.
 pub fn unformed_id(message: &str) -> Option<NodeId> {
     message.split(' ').nth(1)?.parse().ok()
 }

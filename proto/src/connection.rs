@@ -75,6 +75,7 @@ pub(crate) async fn serve_connection<IO, S>(
             streams_max: limits.streams_per_connection_max,
         },
     };
+
     let answerer = Answerer::new(service, caller, &place, &limits);
     let mut connection = pin!(
         hyper::server::conn::http2::Builder::new(spawner)
@@ -88,6 +89,8 @@ pub(crate) async fn serve_connection<IO, S>(
             .keep_alive_timeout(limits.ping_timeout)
             .serve_connection(HyperIo(io), answerer)
     );
+
+    // Each of these futures yields whether to shut the connection down gracefully.
     let served = async {
         if let Err(error) = connection.as_mut().await {
             log::debug!("{address}: {}", crate::explain::explain(&error));
@@ -109,7 +112,7 @@ pub(crate) async fn serve_connection<IO, S>(
     }
 }
 
-/// Serves the one request of a transfer.
+/// Serves the single request of a transfer connection. A caller without a certificate is refused.
 pub(crate) async fn serve_transfer<S>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     service: S,
@@ -149,6 +152,7 @@ fn is_anonymous(caller: &Caller) -> bool {
     caller.certificate.is_none() && caller.uid.is_none()
 }
 
+/// Passes the requests of one connection to the service, and applies the server's limits to them.
 struct Answerer<S> {
     service: S,
     caller: Caller,
@@ -184,11 +188,14 @@ impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
         }
     }
 
+    /// Starts to answer a request: refuses it, or passes it to the service with the caller's
+    /// identity. Non-streaming requests get a timeout.
     fn answer(&self, mut request: http::Request<Body>) -> Answering<S::Future> {
         let open = self.place.request();
         if let Some(refusal) = self.refusal(request.uri().path()) {
             return Answering { reply: Reply::Refused(refusal), timer: None, open: Some(open) };
         }
+
         let timer = match is_streaming(request.uri().path()) {
             true => None,
             false if takes_long(request.uri().path()) => {
@@ -196,6 +203,7 @@ impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
             }
             false => Some(async_io::Timer::after(self.request_timeout)),
         };
+
         request.extensions_mut().insert(self.caller.clone());
         request.extensions_mut().insert(self.place.caller_status());
         Answering {
@@ -288,6 +296,7 @@ where
                 _ => return Poll::Pending,
             },
         };
+
         let open = this.open.take();
         Poll::Ready(Ok(response.map(|body| ReplyBody { body, _open: open })))
     }

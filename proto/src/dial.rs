@@ -11,11 +11,12 @@ use smol::{Async, Timer};
 
 use crate::explain::{ConnectionFailure, explain};
 
-/// A firewall may drop the packets of one family, so the next address is tried meanwhile (RFC 8305,
-/// 5).
+/// The delay before the next address is tried in parallel. A firewall may drop the packets of one
+/// address family (RFC 8305, 5).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
 
-/// Tries each address of the host. The error says why the last attempt failed. This function has no
+/// Connects to `host:port`. Tries all addresses of the host with staggered starts, and returns the
+/// first connection that succeeds. The error says why the last attempt failed. This function has no
 /// timeout, so the caller must apply one.
 ///
 /// # Errors
@@ -30,6 +31,8 @@ pub async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFailure> 
         })
     };
     let mut attempts: Vec<_> = (0..).zip(resolve(address).await?).map(attempt).collect();
+
+    // Poll all attempts until one succeeds or all have failed.
     let mut last = Err(ConnectionFailure::from("no such host".to_owned()));
     poll_fn(|cx| {
         attempts.retain_mut(|attempt| match attempt.as_mut().poll(cx) {
@@ -42,6 +45,7 @@ pub async fn dial(address: &str) -> Result<Async<TcpStream>, ConnectionFailure> 
         if last.is_ok() || attempts.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
+
     last.inspect(|socket| drop(socket.get_ref().set_nodelay(true)))
 }
 
@@ -51,6 +55,7 @@ async fn resolve(address: &str) -> Result<Vec<SocketAddr>, ConnectionFailure> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
+
     let address = address.to_owned();
     let found = smol::unblock(move || address.to_socket_addrs()).await;
     found.map(Iterator::collect).map_err(|error| error.to_string().into())

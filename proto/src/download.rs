@@ -14,7 +14,7 @@ use futures_lite::Stream;
 use http_body::{Frame, SizeHint};
 use tonic::{Status, body::Body};
 
-/// A reply with a body of `length` bytes from `chunks`.
+/// Builds a response that streams `length` bytes from `chunks`.
 pub fn download(
     length: u64,
     chunks: impl Stream<Item = std::io::Result<Bytes>> + Send + Unpin + 'static,

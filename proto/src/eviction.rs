@@ -1,9 +1,10 @@
 //! Decides which connections of a port are closed when there are too many. This module does no I/O:
 //! the current time is an argument, and `admission` closes the connections.
-//! Each [`ConnectionStage`] of a connection has a limited number of slots, called places. A source
-//! is the network address that a caller connects from. A party is a group of connections that are
-//! counted together. A party's load is its number of connections at one stage. When a stage is
-//! full, the party with the highest load loses a connection first.
+//!
+//! Each [`ConnectionStage`] of a connection has a limited number of slots. A source is the network
+//! address that a caller connects from. A party is a group of connections that are counted
+//! together. A party's load is its number of connections at one stage. When a stage is full, the
+//! party with the highest load loses a connection first.
 
 use std::{
     cmp::Reverse,
@@ -104,8 +105,8 @@ enum Protection {
     Busy,
 }
 
-/// There is no place for this connection: either it is not allowed to evict any other connection,
-/// or it has been evicted itself.
+/// There is no slot for this connection: either it is not allowed to evict any other connection, or
+/// it has been evicted itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Full;
 
@@ -145,6 +146,7 @@ impl<T> Table<T> {
             ConnectionStage::Known
         };
         let closed = self.make_room(stage, party, capacity, now)?;
+
         let id = self.next;
         self.next += 1;
         let connection = Connection {
@@ -173,9 +175,13 @@ impl<T> Table<T> {
         if self.open.get(&id).ok_or(Full)?.stage == stage {
             return Ok(Vec::new());
         }
+
         let closed = self.make_room(stage, party, capacity, now)?;
         let connection = self.open.get_mut(&id).ok_or(Full)?;
         (connection.stage, connection.party, connection.since) = (stage, party, now);
+
+        // Remember the source of a known caller, and forget the oldest source if there are too
+        // many.
         if let (ConnectionStage::Known, Some(source)) = (stage, connection.source) {
             self.remembered_sources.retain(|known| *known != source);
             self.remembered_sources.push_back(source);
@@ -183,11 +189,13 @@ impl<T> Table<T> {
                 self.remembered_sources.pop_front();
             }
         }
+
         Ok(closed)
     }
 
-    /// Call this when the service no longer knows the caller. The connection stays open, so that
-    /// the service can tell the caller why. But from now on, other unknown callers can evict it.
+    /// Moves a known connection back to the stage for unknown callers. Call this when the service
+    /// no longer knows the caller. The connection stays open, so that the service can tell the
+    /// caller why. But from now on, other unknown callers can evict it.
     pub(crate) fn mark_unknown(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id)
             && let (ConnectionStage::Known, Some(source)) = (connection.stage, connection.source)
@@ -251,6 +259,8 @@ impl<T> Table<T> {
         Some(if connection.requests_open > 0 { now } else { connection.idle_since } + limit)
     }
 
+    /// Evicts connections at `stage` until one more connection of the party `newcomer` fits.
+    /// Returns the close signals of the evicted connections.
     fn make_room(
         &mut self,
         stage: ConnectionStage,
@@ -259,10 +269,11 @@ impl<T> Table<T> {
         now: Instant,
     ) -> Result<Vec<T>, Full> {
         let too_many = (self.count(stage) + 1).saturating_sub(capacity.of(stage));
-        // Known callers keep their places when the number of places shrinks.
+        // Known callers keep their slots when the number of slots shrinks.
         if stage == ConnectionStage::Known && too_many > 1 {
             return Err(Full);
         }
+
         let mut closed = Vec::new();
         for _ in 0..too_many {
             let id = self.connection_to_evict(stage, newcomer, now).ok_or(Full)?;
@@ -271,7 +282,8 @@ impl<T> Table<T> {
         Ok(closed)
     }
 
-    /// The connection to close so that a new one fits. A party's load is the number of its
+    /// Chooses the connection to close so that a new connection of the party `newcomer` fits.
+    /// Returns `None` if all connections are protected. A party's load is the number of its
     /// connections at this stage, minus its credit.
     fn connection_to_evict(
         &self,
@@ -285,6 +297,9 @@ impl<T> Table<T> {
         for (_, connection) in at_stage() {
             *loads.entry(connection.party).or_insert_with(|| -self.credit(connection.party)) += 1;
         }
+
+        // Rank the connections that the newcomer may evict: highest load first, then least
+        // protected, then without an open request, then oldest.
         let own = loads[&newcomer];
         let may_evict = |(id, connection): (&u64, &Connection<T>)| {
             let load = loads[&connection.party];
@@ -303,9 +318,11 @@ impl<T> Table<T> {
                 *id,
             ))
         };
+
         at_stage().filter_map(may_evict).min().map(|(.., id)| id)
     }
 
+    /// Returns how much is subtracted from a party's load. Only remembered sources have a credit.
     fn credit(&self, party: ConnectionGroup) -> i32 {
         match party {
             ConnectionGroup::Source(source) if self.remembered_sources.contains(&source) => {

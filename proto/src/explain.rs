@@ -1,8 +1,9 @@
-//! Turns a connection error into its cause: a few words for people, and what callers decide on.
+//! Turns a connection error into its cause: a few words for people, and data that callers can act
+//! on.
 //!
 //! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the
-//! error below it in debug form. The innermost error is the cause, so this module reports only that
-//! one.
+//! error below it in debug form. The innermost error is the cause, so this module reports only the
+//! innermost error.
 
 use std::{error::Error, fmt, io, sync::Arc};
 
@@ -40,8 +41,8 @@ impl fmt::Display for ConnectionFailure {
     }
 }
 
-/// A call has failed on this side of the network. A [`crate::Channel`] makes it the source of the
-/// call's status.
+/// The error of a call that has failed on this side of the network. A [`crate::Channel`] sets this
+/// error as the source of the call's status.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{cause}")]
 pub struct TransportError {
@@ -51,12 +52,14 @@ pub struct TransportError {
 }
 
 impl TransportError {
-    /// `None` for a status that the peer has sent, whatever its message says.
+    /// Returns the transport error behind a status. Returns `None` for a status that the peer has
+    /// sent, whatever its message says.
     pub fn of(status: &Status) -> Option<&TransportError> {
         status.source()?.downcast_ref()
     }
 
-    /// The error with which our verifier has rejected the peer's certificate.
+    /// Returns the error with which our verifier has rejected the peer's certificate, if that is
+    /// why the call failed.
     pub fn verdict<E: Error + 'static>(status: &Status) -> Option<&E> {
         match &TransportError::of(status)?.cause.rejected {
             Some(RejectedSide::Theirs(Some(error))) => error.downcast_ref(),
@@ -64,6 +67,7 @@ impl TransportError {
         }
     }
 
+    /// Returns whose certificate was rejected, if that is why the call failed.
     pub fn rejected(status: &Status) -> Option<&RejectedSide> {
         TransportError::of(status)?.cause.rejected.as_ref()
     }
@@ -76,13 +80,14 @@ impl TransportError {
     }
 }
 
-/// The root cause of `error`, in a few words.
+/// Finds the root cause of `error`, and describes it in a few words.
 pub(crate) fn explain(error: &(dyn Error + 'static)) -> ConnectionFailure {
     let mut cause = error;
     loop {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
             return explain_tls(tls);
         }
+
         // When a peer is killed, it sends no `close_notify` alert, and rustls reports that with a
         // long message. Use only the error's kind.
         if let Some(io) =
@@ -90,6 +95,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> ConnectionFailure {
         {
             return explain_io(io).into();
         }
+
         // An io::Error can wrap another error, but its `source()` skips the wrapped error. So get
         // the wrapped error with `get_ref`.
         let inner = cause
@@ -101,6 +107,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> ConnectionFailure {
             None => break,
         }
     }
+
     if let Some(io) = cause.downcast_ref::<io::Error>() {
         return explain_io(io).into();
     }
@@ -119,6 +126,7 @@ fn explain_io(error: &io::Error) -> String {
     }
 }
 
+/// Describes a TLS error, and notes whose certificate was rejected, if any.
 fn explain_tls(error: &TlsError) -> ConnectionFailure {
     let theirs = |why: &dyn fmt::Display, verdict| ConnectionFailure {
         words: format!("its certificate is refused: {why}"),
@@ -128,6 +136,7 @@ fn explain_tls(error: &TlsError) -> ConnectionFailure {
         words: format!("it refuses our certificate{why}"),
         rejected: Some(RejectedSide::Ours),
     };
+
     match error {
         TlsError::InvalidCertificate(CertificateError::Other(other)) => theirs(other, Some(other.0.clone())),
         TlsError::InvalidCertificate(CertificateError::Expired) => "its certificate has expired".to_owned().into(),

@@ -1,10 +1,10 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must be the start of a TLS record, or else one of the
-//! greetings. If a client sends plain HTTP or random bytes, the server closes the
-//! connection before it allocates anything for TLS. The expensive part of the handshake begins only
-//! when the whole ClientHello has arrived, and only if the connection gets one of the limited slots
-//! (places) for handshakes.
+//! The first byte of a connection must be the start of a TLS record, or else one of the greetings.
+//! If a client sends plain HTTP or random bytes, the server closes the connection before it
+//! allocates anything for TLS. The expensive part of the handshake begins only when the whole
+//! ClientHello has arrived, and only if the connection gets one of the limited slots for
+//! handshakes.
 
 use std::{
     io,
@@ -42,8 +42,8 @@ pub(crate) struct Bounded<S> {
     left: usize,
 }
 
-/// Runs `work` until `deadline`, or until this connection loses its place to another connection
-/// (see `admission`).
+/// Runs `work` until `deadline`, or until this connection loses its slot to another connection (see
+/// `admission`).
 pub(crate) fn until_evicted<T>(
     place: &ConnectionSlot,
     deadline: Instant,
@@ -68,7 +68,8 @@ pub(crate) enum ConnectionPurpose {
     Callback,
 }
 
-/// Waits for the first byte of a connection, and leaves it in the socket.
+/// Waits for the first byte of a connection, and returns the purpose that this byte indicates. The
+/// byte stays in the socket.
 pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<ConnectionPurpose> {
     let mut first = [0];
     match socket.peek(&mut first).await? {
@@ -80,6 +81,8 @@ pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<Connecti
     }
 }
 
+/// Performs the server's side of the TLS handshake. The client may send at most
+/// `HANDSHAKE_BYTES_MAX` until the handshake is complete.
 pub(crate) async fn finish_handshake(
     socket: Async<TcpStream>,
     tls: Arc<ServerConfig>,
@@ -90,9 +93,12 @@ pub(crate) async fn finish_handshake(
         Bounded { inner: socket, left: HANDSHAKE_BYTES_MAX },
     )
     .await?;
+
+    // Take a slot before the expensive part begins.
     if !place.begin_handshake() {
         return Err(io::Error::other("too many TLS handshakes at once"));
     }
+
     match client_hello.into_stream(tls).into_fallible().await {
         Ok(mut stream) => {
             stream.get_mut().0.left = usize::MAX;
@@ -132,6 +138,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
                 "the client sent too many bytes during the TLS handshake",
             )));
         }
+
         let wanted = buf.len().min(self.left);
         let count = ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buf[..wanted]))?;
         if self.left != usize::MAX {

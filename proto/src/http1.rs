@@ -13,12 +13,13 @@ use hyper::{
 use smol::Async;
 use std::{convert::Infallible, os::unix::net::UnixStream, pin::Pin};
 
-/// The least that hyper accepts.
+/// The size limit of a request's head. This is the smallest limit that hyper accepts.
 const HEAD_BYTES_MAX: usize = 8192;
 
 pub type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 
-/// For requests without a body, whose answers may go on until the caller leaves.
+/// Serves requests without a body on one connection. Each response is a stream, which may continue
+/// until the caller disconnects.
 pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(
     stream: Async<UnixStream>,
     answer: impl Fn(Parts) -> F,
@@ -30,6 +31,7 @@ pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(
         };
         Ok::<_, Infallible>(answer(request.into_parts().0).await.map(frames))
     });
+
     // An error concerns only this caller.
     let _ = Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
@@ -37,8 +39,8 @@ pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(
         .await;
 }
 
-/// For one small request. `answer` gets `None` for a body that is too long. It is not called for a
-/// request that breaks off.
+/// Serves one small request, and then closes the connection. `answer` gets `None` if the body is
+/// longer than `body_bytes_max`. `answer` is not called for a request that is cut off.
 pub async fn serve<F>(
     stream: Async<UnixStream>,
     body_bytes_max: usize,
@@ -56,6 +58,7 @@ pub async fn serve<F>(
         };
         Ok(answer(head, body).await.map(Full::new))
     });
+
     // An error concerns only this caller.
     let _ = Builder::new()
         .keep_alive(false)

@@ -100,7 +100,7 @@ impl<S: AsyncWrite + Unpin> hyper::rt::Write for HyperIo<S> {
     }
 }
 
-/// h2 keeps only the text of an error, so convert TLS errors into readable text here.
+/// Replaces a TLS error with readable text, because h2 keeps only the text of an error.
 fn readable_error(error: io::Error) -> io::Error {
     match error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) {
         true => io::Error::new(error.kind(), explain(&error).to_string()),

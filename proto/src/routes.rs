@@ -48,9 +48,10 @@ impl Routes {
         }
     }
 
-    /// Lets the callers for whom `may_apply` is true send whole versions to the services that are
-    /// added after this call. A request is in memory before its service sees who has sent it, so
-    /// other callers keep the smaller limit.
+    /// Raises the limit on request size for the callers for whom `may_apply` is true, so that they
+    /// can send whole versions of a project. Applies to the services that are added after this
+    /// call. Other callers keep the smaller limit, because a request is in memory before its
+    /// service sees who has sent it.
     #[must_use]
     pub fn versions_from(
         self,
@@ -123,7 +124,9 @@ impl Routes {
         self
     }
 
-    /// `for_versions`: the same service with a higher limit.
+    /// Registers a gRPC service under its name. `for_versions` is the same service with a higher
+    /// limit on request size. It gets the requests that may carry a version, if `may_apply` accepts
+    /// the caller.
     fn add<S>(mut self, service: S, for_versions: Option<S>) -> Routes
     where
         S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>
@@ -144,6 +147,7 @@ impl Routes {
             };
             Box::pin(chosen.clone().call(request))
         });
+
         Arc::make_mut(&mut self.handlers).push((S::NAME, handler));
         self
     }

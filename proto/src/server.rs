@@ -65,7 +65,7 @@ impl Listener {
 
     /// Listens on a socket file that only its owner may use. This deletes any socket file that an
     /// earlier process has left behind. The caller must therefore hold the folder's lock, which
-    /// proves that the earlier process has ended.
+    /// proves that the earlier process has exited.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -74,6 +74,7 @@ impl Listener {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         let listener = Async::<UnixListener>::bind(SocketPath::of(path)?.as_path())?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
         Ok(Listener::Unix(listener))
@@ -170,18 +171,23 @@ where
         + 'static,
     S::Future: Send + Unpin + 'static,
 {
+    /// Gives a new TCP connection a slot, or closes it if there is none. Spawns a task that handles
+    /// the connection according to its first byte: as requests over TLS, as a link, or as a
+    /// callback.
     fn admit_tcp(&self, socket: Async<TcpStream>, address: SocketAddr, tls: Arc<ServerConfig>) {
         let source = SourceNetwork::of(address.ip());
         let Some(place) = self.admission.accept(Some(source), ConnectionGroup::Source(source))
         else {
             return log::debug!("{address}: closed: too many connections");
         };
+
         // Both sides send small frames. Waiting to fill packets (Nagle) would only add latency.
         let _ = socket.get_ref().set_nodelay(true);
         let spawner = self.spawner.clone();
         let service = self.service.clone();
         let limits = self.limits.clone();
         let deadline = Instant::now() + limits.handshake_timeout;
+
         let serving = async move {
             // A future takes as much memory as its largest state. During an attack, most
             // connections never get past this first step. So the later steps are boxed, and take
@@ -208,6 +214,8 @@ where
         self.spawner.0.spawn(serving).detach();
     }
 
+    /// Identifies the local user of a new connection to the socket file, and spawns a task that
+    /// serves the connection if it gets a slot.
     fn admit_unix(&self, socket: Async<UnixStream>) {
         let uid = match disco_os::syscall::peer_uid(socket.get_ref()) {
             Ok(uid) => uid,
@@ -216,6 +224,7 @@ where
         let Some(place) = self.admission.accept(None, ConnectionGroup::Caller(uid.into())) else {
             return;
         };
+
         let caller = Caller {
             certificate: None,
             address: "control.sock".into(),
@@ -234,6 +243,8 @@ where
     }
 }
 
+/// Performs the TLS handshake, identifies the caller, and serves the connection as a transfer or
+/// with HTTP/2.
 async fn serve_tls<S>(
     spawner: Spawner,
     socket: Async<TcpStream>,
@@ -263,6 +274,8 @@ async fn serve_tls<S>(
         Ok(stream) => stream,
         Err(error) => return log::debug!("{address}: {}", explain(&error)),
     };
+
+    // A caller without a certificate can prove its identity by signing the session value.
     let connection = stream.get_ref().1;
     let certificate = connection
         .peer_certificates()
@@ -270,9 +283,11 @@ async fn serve_tls<S>(
         .map(|leaf| Arc::from(leaf.as_ref()));
     let session = certificate.is_none().then(|| session_of(connection));
     let caller = Caller { certificate, address, uid: None, session };
+
     if !place.begin_serving((limits.identify_caller.0)(&caller)) {
         return log::debug!("{}: closed: too many callers", caller.address);
     }
+
     if connection.alpn_protocol() == Some(transfer::PROTOCOL) {
         return Box::pin(serve_transfer(stream, service, caller, Arc::new(place), limits)).await;
     }

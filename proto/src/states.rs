@@ -9,7 +9,7 @@ use disco_model::{
 };
 
 worded! {
-    /// How far the update to a service's newest version is.
+    /// The progress of the rollout of a service's newest version.
     pub enum Roll {
         Going = "going",
         Done = "done",
@@ -43,11 +43,13 @@ worded! {
 }
 
 impl v1::Service {
+    /// Returns the state of the service's rollout. An unknown state counts as in progress.
     pub fn roll(&self) -> Roll {
         Roll::parse(&self.roll).unwrap_or(Roll::Going)
     }
 
-    /// A state that this build does not know is neither a success, nor worth a wait.
+    /// Parses the service's condition. A state that this build does not know counts as blocked: it
+    /// is neither a success nor worth waiting for.
     pub fn condition(&self) -> Condition {
         let v1::Condition { state, reason, service, message } =
             self.condition.clone().unwrap_or_default();
@@ -80,19 +82,19 @@ impl v1::Task {
         self.state == state.as_str()
     }
 
-    /// Whether it has ended, and does not start again.
+    /// Whether the task has exited or failed, and does not start again.
     pub fn has_ended(&self) -> bool {
         self.is(TaskState::Exited) || self.is(TaskState::Failed)
     }
 }
 
 impl v1::Node {
-    /// `None`: a state of a later release.
+    /// Parses the node's state. Returns `None` for a state that only a later release knows.
     pub fn state(&self) -> Option<NodeState> {
         NodeState::parse(&self.state)
     }
 
-    /// Whether it has joined, and still reports to the leader.
+    /// Whether the node has joined, and still reports to the leader.
     pub fn is_alive(&self) -> bool {
         matches!(
             self.state(),
@@ -106,7 +108,7 @@ impl v1::Node {
 }
 
 impl v1::Instance {
-    /// Whether its machine is gone, or has never come.
+    /// Whether the instance is terminated, or has failed to launch.
     pub fn is_over(&self) -> bool {
         [InstanceState::Terminated, InstanceState::Failed]
             .iter()

@@ -31,13 +31,15 @@ const SESSION_LABEL: &[u8] = b"EXPORTER-disco-join";
 /// this value is not valid on any other connection.
 pub type Session = [u8; 32];
 
+/// Derives the [`Session`] value of a connection whose handshake is complete.
 pub(crate) fn session_of<Data>(connection: &ConnectionCommon<Data>) -> Session {
     connection
         .export_keying_material([0; 32], SESSION_LABEL, None)
         .expect("the handshake is complete, and TLS allows 32 bytes")
 }
 
-/// The cryptography of all TLS connections, also of those with other settings.
+/// Returns the cryptography provider for all TLS connections, including connections with other
+/// settings than this module's.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but AWS-LC is much C code")]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())

@@ -1,12 +1,13 @@
 //! A call with bulk data, on a TLS connection of its own (docs/decisions/0035).
 //!
-//! An HTTP/2 window is memory that the receiver must be ready to fill, and a small one allows only
-//! that much in each round trip. Here TCP alone controls the flow: what the receiver cannot take yet
-//! stays in the kernel.
+//! An HTTP/2 window is memory that the receiver must be ready to fill, and a small window allows
+//! only that much data in each round trip. Here TCP alone controls the flow: data that the receiver
+//! cannot take yet stays in the kernel.
 //!
-//! Each direction has a head, gRPC's bytes, and an end, in frames of a kind, a length and content.
-//! A ping would wait behind unread data, so both sides send heartbeats unasked. A side that reads
-//! notices a lost peer by their absence, and one that does not read by the failure of its own.
+//! Each direction carries a head, gRPC's bytes, and the trailers. They are sent in frames, each
+//! with a kind, a length and content. A ping would wait behind unread data, so both sides send
+//! heartbeats unasked. A side that is reading notices a lost peer when the peer's heartbeats stop.
+//! A side that is not reading notices it when sending its own heartbeats fails.
 
 use std::{
     convert::Infallible,
@@ -52,7 +53,8 @@ const FIRST_BYTES: usize = 16 * 1024 - 5;
 
 type Received = Result<Frame<Bytes>, Status>;
 
-/// The client's side. `lost` makes the error for a broken connection. Dropping the reply cancels the
+/// Sends a request over a transfer connection, and returns the response once its headers have
+/// arrived. `lost` builds the error for a broken connection. Dropping the response cancels the
 /// call.
 pub(crate) async fn call(
     spawner: &Spawner,
@@ -64,6 +66,8 @@ pub(crate) async fn call(
     let (mut parts, body) = request.into_parts();
     let path = HeaderValue::from_str(parts.uri.path()).expect("a path has no control characters");
     parts.headers.insert(PATH, path);
+
+    // A separate task sends the request and receives the reply at the same time.
     let (head_sender, head) = bounded(1);
     let (sender, frames) = bounded(1);
     let connection = spawner.0.spawn(async move {
@@ -85,17 +89,21 @@ pub(crate) async fn call(
             let _ = sender.send(Err(status)).await;
         }
     });
+
+    // If no headers arrive, the task has sent its error in place of the body.
     let Ok(headers) = head.recv().await else {
         let error = frames.recv().await.ok().and_then(Result::err);
         return Err(error.unwrap_or_else(cancelled));
     };
+
     let mut response = http::Response::new(body_of(frames, Some(connection)));
     *response.headers_mut() = headers;
     Ok(response)
 }
 
-/// The server's side. It goes on until the client closes the connection, because closing it here
-/// could discard the part of the reply that is still in the kernel.
+/// Reads the request of a transfer connection, and sends the response that `answer` returns.
+/// Continues until the client closes the connection, because closing it here could discard the part
+/// of the reply that is still in the kernel.
 pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     silence_max: Duration,
@@ -105,10 +113,13 @@ pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
     let mut reader = Reader::new(from, silence_max);
     let mut headers = reader.head().await?;
     let path = headers.remove(PATH).ok_or_else(malformed)?;
+
     let (sender, frames) = bounded(1);
     let request = http::Request::post(path.as_bytes()).body(body_of(frames, None));
     let mut request = request.map_err(|_| malformed())?;
     *request.headers_mut() = headers;
+
+    // Send the reply while the request's body is still arriving.
     let reply = async {
         let (parts, body) = answer(request).await.into_parts();
         (parts.headers, body)
@@ -123,7 +134,8 @@ pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
     or(send, receive).await
 }
 
-/// Answers without looking at the request, and discards what the client sends.
+/// Answers with `status` without reading the request. Then discards what the client sends, until
+/// the client disconnects.
 pub(crate) async fn refuse(
     mut io: impl AsyncRead + AsyncWrite + Unpin,
     status: Status,
@@ -137,7 +149,8 @@ pub(crate) async fn refuse(
     }
 }
 
-/// The body ends after its trailers or an error. It keeps the task of its `connection` running.
+/// Turns received frames into a body, which ends after its trailers or an error. The body keeps the
+/// task `connection` running.
 fn body_of(frames: Receiver<Received>, connection: Option<smol::Task<()>>) -> Body {
     Body::new(StreamBody::new(
         stream::unfold(Some((frames, connection)), |open| async {
@@ -169,6 +182,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     ) -> io::Result<Status> {
         let (headers, mut body) = self.wait_for(message).await?;
         self.frame(HEAD, &encode(&headers)).await?;
+
         let trailers = loop {
             match self.wait_for(body.frame()).await? {
                 None => break HeaderMap::new(),
@@ -178,9 +192,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
                     Err(other) => break other.into_trailers().unwrap_or_default(),
                 },
             }
-            // On a fast line nothing above has to wait, and Raft runs on the same thread.
+            // Yield explicitly: on a fast network nothing above has to wait, and Raft runs on the
+            // same thread.
             yield_now().await;
         };
+
         drop(body);
         self.frame(END, &encode(&trailers)).await?;
         self.wait_for(pending()).await
@@ -197,6 +213,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         }
     }
 
+    /// Writes and flushes one frame: its kind, its length and its content.
     async fn frame(&mut self, kind: u8, content: &[u8]) -> io::Result<()> {
         let length = u32::try_from(content.len()).map_err(io::Error::other)?;
         let (first, rest) = content.split_at(content.len().min(FIRST_BYTES));
@@ -204,6 +221,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.buffer.push(kind);
         self.buffer.extend_from_slice(&length.to_be_bytes());
         self.buffer.extend_from_slice(first);
+
         self.to.write_all(&self.buffer).await?;
         self.to.write_all(rest).await?;
         self.to.flush().await
@@ -221,6 +239,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Reader { from, tick: Timer::after(HEARTBEAT_EVERY), silence_max }
     }
 
+    /// Reads the first frame, which must have the headers.
     async fn head(&mut self) -> io::Result<HeaderMap> {
         match self.next().await? {
             (HEAD, length) => self.headers(length).await,
@@ -228,7 +247,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Passes the body on, or discards it if nobody wants it any more.
+    /// Reads the data frames and the trailers, and sends them to `to`. Discards them if the
+    /// receiver is gone.
     async fn body(&mut self, to: &Sender<Received>) -> io::Result<()> {
         let mut buffer = BytesMut::new();
         loop {
@@ -241,6 +261,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 }
                 _ => return Err(malformed()),
             };
+
             while left > 0 {
                 buffer.resize(left.min(PIECE_BYTES), 0);
                 self.fill(&mut buffer).await?;
@@ -250,10 +271,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// The kind and length of the next frame that is no heartbeat.
+    /// Skips heartbeats, and returns the kind and length of the next other frame.
     async fn next(&mut self) -> io::Result<(u8, usize)> {
         loop {
-            // Once the receiver has taken the last piece, its buffer is used again.
+            // Let the receiver take the last piece first, so that the piece's buffer can be reused.
             yield_now().await;
             let mut prefix = [0; 5];
             self.fill(&mut prefix).await?;
@@ -273,7 +294,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         decode(&text).ok_or_else(malformed)
     }
 
-    /// Counts ticks and not the time, so that a pause of this process is not blamed on the peer.
+    /// Reads until `buffer` is full. Fails if the peer is silent for longer than `silence_max`. The
+    /// silence is counted in timer ticks and not by the clock, so that a pause of this process is
+    /// not blamed on the peer.
     async fn fill(&mut self, mut buffer: &mut [u8]) -> io::Result<()> {
         let mut silence = Duration::ZERO;
         while !buffer.is_empty() {
@@ -291,7 +314,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// `None`: the timer has fired first. A new timer for each piece would cost system calls.
+/// Runs `future` until the timer's next tick. Returns `None` and restarts the timer if the tick
+/// comes first. The timer is reused, because a new timer for each piece would cost system calls.
 async fn until_tick<T>(timer: &mut Timer, future: impl Future<Output = T>) -> Option<T> {
     let tick = async {
         (&mut *timer).await;
@@ -301,6 +325,7 @@ async fn until_tick<T>(timer: &mut Timer, future: impl Future<Output = T>) -> Op
     or(async { Some(future.await) }, tick).await
 }
 
+/// Encodes headers as lines of `name:value`.
 fn encode(headers: &HeaderMap) -> Vec<u8> {
     let mut text = Vec::new();
     for (name, value) in headers {
@@ -309,6 +334,7 @@ fn encode(headers: &HeaderMap) -> Vec<u8> {
     text
 }
 
+/// Parses lines of `name:value`. Returns `None` if a line is malformed.
 fn decode(text: &[u8]) -> Option<HeaderMap> {
     let mut headers = HeaderMap::new();
     for line in text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {

@@ -10,8 +10,8 @@ use disco_model::{
 };
 use tonic::Status;
 
-/// Builds the request that asks the replica to add an administrator. This function does not check
-/// the certificate request, because the node that first received the call has already done so.
+/// Builds the request that asks the core to add an administrator. This function does not check the
+/// certificate request, because the node that first received the call has already done so.
 ///
 /// # Errors
 /// `invalid`: `by` or `scope` cannot be decoded.
@@ -23,6 +23,7 @@ pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
         .map(codec::decode)
         .transpose()
         .map_err(|why| refuse("invalid", format!("`scope`: {why}")))?;
+
     let id = RequestId { client: issue.client, sequence: issue.sequence };
     Ok(Ask::Write {
         id,
@@ -35,13 +36,14 @@ pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
     })
 }
 
-/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list
-/// yet. In that case it accepts administrators even though they are not listed, so
+/// Converts the list of administrators to protobuf. `admins` is `None` if the cluster keeps no list
+/// yet. In that case the cluster accepts administrators even though they are not listed, so
 /// `unlisted_until_ms` has its maximum value.
 pub fn listing(admins: Option<Admins>) -> v1::Admins {
     let Some(admins) = admins else {
         return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX };
     };
+
     let listed = admins.listed.into_iter().map(|admin| {
         let (scope, project, allow) = match admin.scope {
             None => Default::default(),

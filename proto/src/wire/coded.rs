@@ -39,7 +39,8 @@ impl From<&v1::Coded> for CodeWithFields {
     }
 }
 
-/// `{ code, fields }`. Without `coded`, the code is `other`.
+/// Converts a code with its fields to the JSON object `{ code, fields }`. Without `coded`, the code
+/// is `other`.
 pub fn json(coded: Option<&v1::Coded>) -> serde_json::Value {
     let coded = coded.map_or_else(|| CodeWithFields::new(OTHER), CodeWithFields::from);
     json!({ "code": coded.code, "fields": fields_json(&coded.fields) })

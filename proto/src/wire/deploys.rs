@@ -9,6 +9,8 @@ use disco_model::{
 use std::collections::BTreeMap;
 use tonic::Status;
 
+/// Parses one step of a Git deploy: a user's request (retry, pin, unpin), or a report of the deploy
+/// task.
 pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> {
     let change_for = ProjectChange::DeployWish;
     let report = ProjectChange::DeployReport;
@@ -21,7 +23,8 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
         Step::GitError(why) => report(DeployReport::GitError(why)),
         Step::Begin(commit) => report(DeployReport::Begin(commit)),
         Step::End(v1::DeployEnd { attempt, fault }) => {
-            // The task of an earlier release sends the end of its log, which may contain secrets.
+            // Drop the log. The task of an earlier release sends the last lines of its log, which
+            // may contain secrets.
             let fault = fault.map(|v1::DeployFault { why, log: _, is_cut_short }| DeployFailure {
                 why,
                 log: String::new(),
@@ -32,6 +35,7 @@ pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> 
     })
 }
 
+/// Converts a list of branches to a report, with commit times if any branch has one.
 fn branches(listed: Vec<v1::DeployBranch>) -> DeployReport {
     let times: BTreeMap<_, _> =
         listed.iter().filter_map(|one| Some((one.name.clone(), one.committed_ms?))).collect();
@@ -43,6 +47,7 @@ fn branches(listed: Vec<v1::DeployBranch>) -> DeployReport {
     }
 }
 
+/// Converts the state of a project's Git deploy to protobuf.
 pub(super) fn view(view: DeployView) -> v1::Deploy {
     let DeployView { git, branch, record, is_watched, tag, preview_of, mut previews } = view;
     let wanted = record.wanted().cloned();
@@ -54,6 +59,7 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
         commit: branch.commit,
         committed_ms: branch.committed_ms,
     });
+
     v1::Deploy {
         branches: branches.collect(),
         tag,

@@ -39,7 +39,7 @@ use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 
 /// Parses a write request into its id and its operation. `new_keys` creates the keys of a new CA,
-/// if the request asks for one.
+/// if the request asks for a CA rotation.
 ///
 /// # Errors
 /// `invalid`, naming the field.
@@ -57,6 +57,7 @@ pub fn write(
              write",
         ));
     }
+
     let id = RequestId { client: request.client, sequence: request.sequence };
     let op = match request.op.ok_or_else(|| invalid("op", "missing"))? {
         Wire::Scale(scale) => WriteOp::Command(Command::Scale(scale.nodes)),
@@ -97,6 +98,8 @@ pub fn write(
         }
         Wire::Project(write) => projects::write(write)?,
         Wire::UpgradeFinish(v1::UpgradeFinish {}) => WriteOp::UpgradeFinish,
+
+        // Volumes, with their mirrors and backups.
         Wire::VolumeRemove(remove) => {
             volume(VolumeChange::Remove { name: remove.name, used: remove.used })
         }
@@ -141,6 +144,7 @@ pub fn write(
             let is_failover = is_failover.then_some(true);
             let node = node_id(&node)?;
             let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
+
             volume(match (snapshot, at_ms) {
                 (None, _) => {
                     VolumeChange::FromCopy { name, node, repository, import, at_ms, is_failover }
@@ -151,6 +155,8 @@ pub fn write(
                 _ => return Err(refuse("invalid", "`snapshot` needs a whole id, and `at_ms`")),
             })
         }
+
+        // Images, builds and scheduled runs.
         Wire::ImageSet(set) => {
             let digest = set
                 .digest
@@ -179,14 +185,17 @@ pub fn write(
             })
         }
         Wire::ImageRemove(remove) => WriteOp::Command(Command::ImageRemove(remove.name)),
+
         Wire::StateCheck(v1::StateCheck {}) => WriteOp::Command(Command::StateCheck),
         Wire::AdminRevoke(revoke) => {
             WriteOp::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last })
         }
     };
+
     Ok((id, op))
 }
 
+/// Parses the writes of a batch. A batch may not contain another batch, a dry run or a CA rotation.
 fn batch_of(batch: v1::WriteBatch, id: RequestId) -> Result<Vec<WriteOp>, Status> {
     use v1::write_request::Op;
     let no_keys = || Err(invalid("writes", "ca_rotate"));
@@ -197,6 +206,8 @@ fn batch_of(batch: v1::WriteBatch, id: RequestId) -> Result<Vec<WriteOp>, Status
     batch.writes.into_iter().map(part).collect()
 }
 
+/// Decodes the order of a build, and checks that its project name is valid.
+///
 /// # Errors
 /// The order is malformed.
 pub fn build_order(start: &v1::BuildStart) -> Result<BuildOrder, Status> {
@@ -210,6 +221,8 @@ pub fn build_order(start: &v1::BuildStart) -> Result<BuildOrder, Status> {
         .ok_or_else(|| refuse("invalid", "`order` is malformed"))
 }
 
+/// Parses a read request into a query.
+///
 /// # Errors
 /// `invalid`: no query.
 pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
@@ -244,6 +257,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
     if node != from {
         return Err(refuse("denied", format!("node {from} may not report for node {node}")));
     }
+
     Ok(NodeReport {
         node,
         boot: request.boot,
@@ -301,10 +315,13 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<NodeReport, St
 
 const NETWORK_LIMITS_MAX: usize = 32;
 
+/// Sanitizes a text from another node: removes control characters, and limits the length.
 fn cut(text: String) -> String {
     text.chars().filter(|c| !c.is_control()).take(limits::EVENT_TEXT_BYTES_MAX).collect()
 }
 
+/// Decodes a node's report of its memory use, and truncates its lists and texts. Returns `None` if
+/// the report cannot be decoded.
 fn memory_use(bytes: &[u8]) -> Option<Box<NodeMemory>> {
     let mut memory: Box<NodeMemory> = codec::decode(bytes).ok()?;
     memory.runner.tasks.truncate(limits::TASKS_PER_NODE_MAX);
@@ -315,7 +332,8 @@ fn memory_use(bytes: &[u8]) -> Option<Box<NodeMemory>> {
     Some(memory)
 }
 
-/// `None`: it is from a later release.
+/// Decodes a node's condition, and truncates its texts. Returns `None` if only a later release
+/// knows the condition.
 fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondition> {
     let mut condition: disco_model::cluster::condition::NodeCondition =
         codec::decode(bytes).ok()?;
@@ -323,7 +341,8 @@ fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondit
     Some(condition)
 }
 
-/// The leader keeps it, so its texts are cut. `None`: only a later release knows this limit.
+/// Decodes a network limit that a node reports. Truncates its texts, because the leader keeps them.
+/// Returns `None` if only a later release knows this limit.
 fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
     Some(match codec::decode(bytes).ok()? {
         NetworkLimit::PortInUse(mut found) => {
@@ -360,7 +379,8 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
 const OLD_PROCESSES_MAX: usize = 16;
 const WHY_OLD_CHARS_MAX: usize = 300;
 
-/// `None`: it is from a newer release.
+/// Parses a report of a process that still runs an older program. Returns `None` if only a newer
+/// release can parse it.
 pub fn old_process(old: &v1::OldProcess) -> Option<OldProcess> {
     OldProcess::parse(
         &old.role,
@@ -385,7 +405,7 @@ pub fn records<T: for<'b> minicbor::Decode<'b, ()> + Default>(
     codec::decode(bytes).map_err(|why| refuse("invalid", format!("`{field}`: {why}")))
 }
 
-/// Parses the original caller of a forwarded request: `admin`, `node:<id>`,
+/// Parses the original caller of a forwarded request: `admin`, `node:<id>`, `task:<node>:<number>`,
 /// `deploy:<project>[:<permissions>]`, `reader` or `joiner`.
 ///
 /// # Errors
@@ -419,6 +439,8 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
     }
 }
 
+/// Parses a node's id.
+///
 /// # Errors
 /// `invalid`; the message contains the text.
 pub fn node_id(text: &str) -> Result<NodeId, Status> {
@@ -430,6 +452,9 @@ pub fn member(number: u64) -> Option<MemberId> {
     (number != 0).then_some(MemberId(number))
 }
 
+/// Parses the managers' contact details. Ignores the entries beyond twice the maximum number of
+/// managers.
+///
 /// # Errors
 /// `invalid`: an id cannot be parsed.
 pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<ManagerContact>, Status> {
@@ -443,6 +468,7 @@ pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<ManagerContact>, Status> 
     wire.into_iter().take(limits::MANAGERS_MAX * 2).map(parse).collect()
 }
 
+/// Parses a request to change the cluster's settings.
 fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
     let below_min = match change.below_min.as_deref() {
         None => None,
@@ -451,6 +477,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         Some("keep") => Some(BelowMin::Keep),
         Some(other) => return Err(invalid("below_min", other)),
     };
+
     Ok(SettingsChange {
         managers: change.managers,
         min_nodes: change.min_nodes,
@@ -474,6 +501,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
     })
 }
 
+/// Checks launch parameters against the limits on their number and length.
 fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
     if wire.len() > limits::LAUNCH_PARAMETERS_MAX {
         return Err(refuse(
@@ -485,6 +513,7 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
             ),
         ));
     }
+
     for (name, value) in &wire {
         if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {
             return Err(invalid("launch", name));
@@ -496,6 +525,7 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
             return Err(invalid(name, value));
         }
     }
+
     Ok(wire.into_iter().collect())
 }
 

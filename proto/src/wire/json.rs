@@ -37,6 +37,7 @@ pub fn status(status: &v1::Status) -> Value {
     })
 }
 
+/// Returns each problem of the status as an object with its code, fields and text.
 fn problem_details(status: &v1::Status) -> Vec<Value> {
     let detail = |(at, text): (usize, &String)| {
         let mut detail = coded::json(status.problem_codes.get(at));
@@ -124,9 +125,11 @@ pub fn project(project: &v1::Project) -> Value {
     })
 }
 
+/// Converts a volume to JSON, with its backups (`copies`), standby, disk and mirror.
 pub fn volume(volume: &v1::Volume) -> Value {
     let deleted_ms = (volume.deleted_ms > 0).then_some(volume.deleted_ms);
     let v1::Volume { name, node, made_ms, used_by, number, copies, .. } = volume;
+
     let copies = copies.iter().map(|copies| {
         json!({
             "node": some(&copies.node), "bucket": some(&copies.bucket), "folder": some(&copies.folder),
@@ -136,11 +139,14 @@ pub fn volume(volume: &v1::Volume) -> Value {
         })
     });
     let copies: Vec<Value> = copies.collect();
+
+    // The pause is taken from the newest backup that has recorded one.
     let newest = volume
         .copies
         .iter()
         .filter(|copies| copies.paused_ms.is_some())
         .max_by_key(|copies| copies.at_ms);
+
     let standby = (!volume.standby.is_empty())
         .then(|| json!({ "node": volume.standby, "ready": volume.standby_ready }));
     let disk =
@@ -148,6 +154,7 @@ pub fn volume(volume: &v1::Volume) -> Value {
     let mirror = volume.mirror.as_ref().map(|mirror| {
         json!({ "node": some(&mirror.node), "state": mirror.state, "percent": mirror.percent, "why": some(&mirror.why) })
     });
+
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
         "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk, "standby": standby, "mirror": mirror,
@@ -233,6 +240,7 @@ pub fn event(event: &v1::Event) -> Value {
     json!({ "id": event.id, "at_ms": event.at_ms, "name": event.name, "subject": event.subject, "text": event.text })
 }
 
+/// Returns `None` for an empty text, which becomes `null` in JSON.
 fn some(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }

@@ -17,12 +17,16 @@ use disco_model::{
 };
 use tonic::Status;
 
+/// Parses a project's name.
+///
 /// # Errors
 /// `invalid`: the text is not a valid project name.
 pub fn named(text: &str) -> Result<ProjectName, Status> {
     ProjectName::parse(text).ok_or_else(|| invalid("project", text))
 }
 
+/// Parses a write request that changes one project.
+///
 /// # Errors
 /// `invalid`, naming the field.
 pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
@@ -104,9 +108,11 @@ pub fn write(write: v1::ProjectWrite) -> Result<WriteOp, Status> {
             links: change.links.into_iter().map(link).collect::<Result<_, _>>()?,
         },
     };
+
     Ok(WriteOp::Command(Command::Project { project, change }))
 }
 
+/// Parses the files, secrets and images of an apply request into the draft of a new version.
 fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
     let v1::Apply {
         files,
@@ -121,11 +127,13 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         base,
         evaluation,
     } = apply;
+
     let evaluation = if evaluation.is_empty() {
         None
     } else {
         Some(codec::decode(&evaluation).map_err(|_| invalid("evaluation", "unreadable"))?)
     };
+
     let secret = |v1::StackSecret { name, stack, value, composition }| {
         let composition =
             if composition.is_empty() { None } else { Some(composition_of(&composition)?) };
@@ -137,6 +145,7 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
     let secrets = secrets.into_iter().map(secret).collect::<Result<_, Status>>()?;
     let sender = (!sender.is_empty()).then_some(PublicKey(sender));
+
     Ok(VersionDraft {
         files: files.into_iter().collect(),
         secrets,
@@ -156,6 +165,8 @@ fn composition_of(bytes: &[u8]) -> Result<Composition, Status> {
     codec::decode(bytes).map_err(|_| invalid("composition", "unreadable"))
 }
 
+/// Parses a request to plan a new version of a project, or a rollback.
+///
 /// # Errors
 /// `invalid`, naming the field.
 pub fn plan(
@@ -173,6 +184,8 @@ pub fn plan(
     Ok(Request::Plan { project: named(&project)?, of })
 }
 
+/// Parses the change of one link into the link's name and its new target. An empty target becomes
+/// `None`.
 fn link(
     v1::LinkChange { name, target, port }: v1::LinkChange,
 ) -> Result<(String, Option<LinkTarget>), Status> {
@@ -182,6 +195,8 @@ fn link(
     Ok((name, (!target.is_empty()).then_some(LinkTarget { service: target, port })))
 }
 
+/// Parses a read request about one project.
+///
 /// # Errors
 /// `invalid`, naming the field.
 pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
@@ -237,6 +252,7 @@ pub(super) fn history(versions: Vec<VersionView>) -> v1::History {
     v1::History { versions: versions.into_iter().map(version).collect() }
 }
 
+/// Converts a project's entry in the status to protobuf.
 pub fn status(view: ProjectView) -> v1::Project {
     v1::Project {
         name: view.project.name().to_owned(),

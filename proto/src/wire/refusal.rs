@@ -22,7 +22,8 @@ pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
     with_details(code, why.into(), Vec::new())
 }
 
-/// Builds a refusal with names or limits.
+/// Builds a refusal from a structured reason. The reason's names and limits go into the details of
+/// the status.
 pub fn because(reason: &RefusalReason) -> Status {
     with_details(
         reason.refusal_code(),
@@ -38,7 +39,7 @@ fn with_details(code: &'static str, why: String, details: Vec<u8>) -> Status {
     Status::with_details_and_metadata(grpc_code(code), why, details.into(), metadata)
 }
 
-/// The names and limits of a refusal, if it has any.
+/// Decodes the structured reason of a refusal, with its names and limits, if it has one.
 pub fn reason_of(status: &Status) -> Option<CodeWithFields> {
     v1::Coded::decode(status.details())
         .ok()
@@ -53,7 +54,7 @@ pub fn invalid(field: &str, value: &str) -> Status {
     because(&RefusalReason::BadField { field: field.into(), value: shown })
 }
 
-/// Builds the refusal to send when the replica's answer does not match the request. Only a bug can
+/// Builds the refusal to send when the core's answer does not match the request. Only a bug can
 /// cause such an answer.
 pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")

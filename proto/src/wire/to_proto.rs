@@ -42,6 +42,7 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Formats the caller of a request as text, for forwarding the request to another node.
 pub fn principal(principal: &Principal) -> String {
     match principal {
         Principal::Admin => "admin".into(),
@@ -72,6 +73,7 @@ pub fn write_reply(index: u64, result: WriteResult) -> v1::WriteReply {
     v1::WriteReply { index, result }
 }
 
+/// Converts the result of a query to the reply of a read request.
 pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
     use v1::read_reply::Result as Wire;
     let result = match view {
@@ -122,6 +124,7 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
     v1::ReadReply { index, result: Some(result) }
 }
 
+/// Builds the leader's reply to a node's report. The reply includes the node's orders.
 pub fn report_reply(
     leader: NodeId,
     address: String,
@@ -144,6 +147,7 @@ pub fn report_reply(
     }
 }
 
+/// Converts this node's report to the request that is sent to the leader.
 pub fn report(report: &NodeReport) -> v1::ReportRequest {
     v1::ReportRequest {
         node: report.node.to_string(),
@@ -206,16 +210,22 @@ pub fn peers(peers: Vec<ManagerContact>) -> Vec<v1::PeerAddress> {
     peers.into_iter().map(out).collect()
 }
 
+/// Converts the cluster's status to protobuf.
 pub fn status(view: StatusView) -> v1::Status {
     let problems = view.problem_texts();
     let StatusView { leader, voters, volume_sizes, disks, .. } = view;
+
+    // A volume shows its cloud disk if it has one, and otherwise its size.
     let with_size = |volume: v1::Volume| match disks.get(&volume.number) {
         Some(disk) => with_disk(volume, disk),
         None => v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume },
     };
+
     let first = view.projects.first().cloned().unwrap_or_default();
     let places: BTreeMap<_, _> =
         view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
+
+    // Show why a node cannot hold a mirror only if the cluster uses mirrors.
     let has_mirrors = view.volumes.iter().any(|volume| volume.mirror.is_some());
     let shown = |record: NodeRecord| {
         let why = view.unreachable.get(&record.id);
@@ -229,6 +239,7 @@ pub fn status(view: StatusView) -> v1::Status {
         let node = node(record, leader, &voters, &view.wrong_clocks, &view.task_users);
         with_reach(v1::Node { old_processes, cannot_mirror: lack.unwrap_or_default(), ..node }, why)
     };
+
     v1::Status {
         seeds: view.seeds,
         cluster: view.cluster_name,
@@ -297,6 +308,8 @@ pub fn status(view: StatusView) -> v1::Status {
     }
 }
 
+/// Converts a volume to protobuf, with its backups and mirror. The caller adds the size or the
+/// disk.
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     let VolumeRecord { node, made_ms, number, restored_ms, former_names, .. } = view.record;
     let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
@@ -308,6 +321,7 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         MoveStep::Last => "last",
         MoveStep::Fill => "fill",
     });
+
     v1::Volume {
         name: view.name,
         node: node.to_string(),
@@ -336,11 +350,13 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     }
 }
 
+/// Converts the backups that remain of a deleted volume to a volume's entry in the status.
 fn left_copies(left: OrphanedCopies, cluster: ClusterId) -> v1::Volume {
     let copies = left.copies.into_iter().map(|one| copies(one, cluster)).collect();
     v1::Volume { name: left.name, copies, deleted_ms: left.deleted_ms, ..Default::default() }
 }
 
+/// Adds the details of a volume's cloud disk to the volume.
 fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
     let id = disk.id.clone().unwrap_or_default();
     let bytes = u64::from(disk.gib) << 30;
@@ -357,6 +373,8 @@ fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
     }
 }
 
+/// Converts one backup repository of a volume to protobuf: its location, its state, and its newest
+/// and earlier backups.
 fn copies((repository, backups): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {
     let node = backups.node().map(|node| node.to_string()).unwrap_or_default();
     let bucket = backups
@@ -364,6 +382,7 @@ fn copies((repository, backups): (u64, Repository), cluster: ClusterId) -> v1::V
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
         .unwrap_or_default();
     let folder = backups.path_on_node(cluster, repository).unwrap_or_default();
+
     let unverified_ms = backups.unverified_ms.map_or(0, |(first_ms, _)| first_ms);
     let moving = backups.moves_to.is_some();
     let earlier = backups
@@ -371,6 +390,7 @@ fn copies((repository, backups): (u64, Repository), cluster: ClusterId) -> v1::V
         .iter()
         .map(|backup| v1::EarlierCopy { at_ms: backup.at_ms, snapshot: backup.snapshot() })
         .collect();
+
     let Repository {
         newest,
         is_due: due,
@@ -387,6 +407,7 @@ fn copies((repository, backups): (u64, Repository), cluster: ClusterId) -> v1::V
         newest.map(|backup| (backup.snapshot, backup.at_ms, backup.bytes)).unwrap_or_default();
     let proved_ms = proved_ms.unwrap_or_default();
     let damaged = damaged_ms.is_some();
+
     v1::VolumeCopies {
         repository,
         node,
@@ -448,6 +469,7 @@ fn image(view: ImageView) -> v1::PushedImage {
     }
 }
 
+/// Describes a service's links and networks, and the ports on which its running tasks listen.
 fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwork {
     let running = tasks.iter().filter(|task| task.wanted && task.seen.state == TaskState::Running);
     let ports = running.flat_map(|task| {
@@ -467,6 +489,7 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
     }
 }
 
+/// Converts a service and its tasks to protobuf. `places` has the state and address of each node.
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
     let ServiceView { record, project_version, desired, tasks, unplaced, condition, ties } = view;
     let ties = ties.into_iter().map(|tie| v1::Tie {
@@ -475,15 +498,19 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         nodes: tie.nodes.iter().map(NodeId::to_string).collect(),
         firm: tie.is_firm,
     });
+
+    // A service needs the dependencies that must not fail, and the service whose network it shares.
     let after = record.spec().after.iter().flatten();
     let required =
         after.filter(|(_, until)| !until.accepts_failure()).map(|(name, _)| name.as_str());
     let needs = required.chain(record.spec().network_owner()).map(str::to_owned).collect();
+
     let network = Some(service_network(record.spec(), &tasks));
     let tasks: Vec<v1::Task> =
         tasks.into_iter().map(|task| self::task(task, &record.specs, places)).collect();
     let count =
         |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
+
     let (roll, roll_problem) = match &record.roll {
         Rollout::InProgress => (Roll::Going, record.went_back.clone().unwrap_or_default()),
         Rollout::Done => (Roll::Done, record.went_back.clone().unwrap_or_default()),
@@ -496,6 +523,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         published: port.public.map(u32::from),
         protocol: if port.udp { "udp" } else { "tcp" }.into(),
     });
+
     v1::Service {
         schedule: record.spec().schedule.as_deref().map(Schedule::to_string).unwrap_or_default(),
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
@@ -565,7 +593,8 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
             .spec()
             .replica_range()
             .map(|range| v1::Bounds { min: range.min, max: range.max }),
-        // The arguments of a migration may have the values of variables.
+        // Hide the arguments of a Compose service's migration, which may contain the values of
+        // variables.
         command: match migrated_by(&record.name) {
             Some(_) if record.spec().is_of_compose() => without_arguments(&record.spec().command),
             _ => record.spec().command.clone(),
@@ -580,6 +609,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
     }
 }
 
+/// Converts one run of a scheduled service to protobuf.
 fn run(service: &str, run: &ScheduledRun) -> v1::Run {
     let (ended_ms, failure) =
         run.ended.as_ref().map_or((0, None), |end| (end.at_ms, end.failure.clone()));
@@ -597,6 +627,8 @@ fn copy_progress(
     v1::VolumeProgress { volume, stage: stage.as_str().into(), done_bytes, bytes }
 }
 
+/// Converts a task to protobuf. `specs` are the service's specifications by version. `places` has
+/// the state and address of each node.
 fn task(
     record: TaskRecord,
     specs: &BTreeMap<u64, Box<ServiceSpec>>,
@@ -610,8 +642,12 @@ fn task(
         Some(ProcessExit::Signal(signal)) => (None, Some(signal)),
         Some(ProcessExit::Unknown) | None => (None, None),
     };
+
+    // Show a port's bind address only if the task has the public port that was declared.
     let declared = specs.get(&record.version).into_iter().flat_map(|spec| &spec.ports);
     let shown = declared.filter(|port| port.public == record.seen.ports.get(&port.port).copied());
+
+    // The health is empty unless the task has a process and a health check.
     let health = match (record.seen.state, &record.seen.unhealthy) {
         _ if record.seen.pid == 0
             || specs.get(&record.version).is_none_or(|spec| spec.health.is_none()) =>
@@ -622,6 +658,7 @@ fn task(
         (TaskState::Stopping, Some(_)) => "unhealthy",
         _ => "starting",
     };
+
     v1::Task {
         has_run: record.has_run() || record.seen.exit.is_some(),
         health: health.into(),
@@ -653,7 +690,8 @@ fn task(
     }
 }
 
-/// The caller has turned `users` into `changes`.
+/// Converts a plan to protobuf. The field `users` is ignored, because the caller has already turned
+/// it into `changes`.
 pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let ApplyPlan {
         changes,
@@ -680,6 +718,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
         nodes_max,
         chosen,
     } = plan;
+
     let wanted = |files: WantedFiles| v1::WantedFiles {
         path: files.path,
         written: files.is_written,
@@ -689,6 +728,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     let project_ports = Some(open_ports(project_ports));
     let open_ports = Some(open_ports(open));
     let disks = Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows });
+
     v1::PlanReply {
         base,
         evaluation: evaluation.as_ref().map(codec::encode).unwrap_or_default(),
@@ -738,6 +778,7 @@ pub fn plan_reply(plan: ApplyPlan) -> v1::PlanReply {
     }
 }
 
+/// Converts one line of a plan to protobuf.
 pub fn planned(change: &PlannedChange) -> v1::PlannedChange {
     v1::PlannedChange {
         sign: change.sign().into(),

@@ -10,6 +10,7 @@ use disco_model::{
     query::WriteOp,
 };
 
+/// Parses a request to create a join token that grants `role`.
 pub fn create(role: Role, create: &v1::TokenCreate) -> WriteOp {
     let labels = (!create.any_labels).then(|| read_labels(&create.labels));
     WriteOp::TokenCreate { role, ttl_ms: create.ttl_ms, uses: create.uses, labels }

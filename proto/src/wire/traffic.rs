@@ -21,6 +21,7 @@ pub struct Traffic {
 }
 
 impl Counts {
+    /// Takes the request counters from a usage reply, with the current time.
     pub fn of(usage: &v1::UsageReply) -> Counts {
         let each = usage
             .nodes
@@ -32,7 +33,7 @@ impl Counts {
         Counts { at: Instant::now(), of: of.collect() }
     }
 
-    /// The traffic of each service since `before`, on one node or on all.
+    /// Returns the traffic of each service since `before`, on one node or on all nodes.
     pub fn since(&self, before: &Counts, node: Option<&str>) -> BTreeMap<String, Traffic> {
         let mut all: BTreeMap<String, Traffic> = BTreeMap::new();
         for ((at, service), (requests, errors)) in
@@ -44,6 +45,7 @@ impl Counts {
                 all.entry(service.clone()).or_default();
                 continue;
             };
+
             // After a restart, the node counts from 0 again.
             let old = if old.0 <= *requests && old.1 <= *errors { *old } else { (0, 0) };
             let traffic = all.entry(service.clone()).or_default();
@@ -56,20 +58,22 @@ impl Counts {
 }
 
 impl Traffic {
-    /// `None` if there was no earlier report to compare with.
+    /// Returns the requests per second, to one decimal place. Returns `None` if there was no
+    /// earlier report to compare with.
     pub(crate) fn per_second(&self) -> Option<f64> {
         let rate =
             |over: Duration| (self.requests as f64 / over.as_secs_f64() * 10.0).round() / 10.0;
         (!self.over.is_zero()).then(|| rate(self.over))
     }
 
-    /// `None`: there were no requests.
+    /// Returns the percentage of failed requests, to one decimal place. Returns `None` if there
+    /// were no requests.
     pub(crate) fn errors_percent(&self) -> Option<f64> {
         (self.requests > 0)
             .then(|| (self.errors as f64 * 1_000.0 / self.requests as f64).round() / 10.0)
     }
 
-    /// The cells `REQUESTS` and `ERRORS` of a table.
+    /// Formats the traffic for the columns `REQUESTS` and `ERRORS` of a table.
     pub fn cells(&self) -> [String; 2] {
         let shown = |value: Option<f64>, unit: &str| {
             value.map_or_else(|| "-".into(), |value| format!("{value}{unit}"))

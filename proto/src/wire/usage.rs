@@ -1,5 +1,5 @@
-//! What nodes and tasks have used between two answers, for `disco top`, `disco ui` and
-//! `cluster.usage()`.
+//! The resources that nodes and tasks have used between two measurements, for `disco top`,
+//! `disco ui` and `cluster.usage()`.
 
 use super::traffic::{Counts, Traffic};
 use crate::v1;
@@ -19,6 +19,7 @@ pub struct UsageSample {
 }
 
 impl UsageSample {
+    /// Takes the counters from a usage reply, with the current time.
     pub fn of(reply: &v1::UsageReply) -> UsageSample {
         // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0,
         // and once such a node answered again, its total processor time would be attributed to a
@@ -32,6 +33,7 @@ impl UsageSample {
             .nodes
             .iter()
             .flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
+
         UsageSample {
             at: Instant::now(),
             busy_us: nodes.chain(tasks).collect(),
@@ -48,6 +50,8 @@ impl UsageSample {
     }
 }
 
+/// Converts a usage reply to JSON, with one object for each node. Processor use and request rates
+/// are computed between the samples `before` and `now`.
 pub fn to_json(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample) -> Value {
     let tasks = |node: &v1::NodeUsage| {
         let one = |task: &v1::TaskUsage| json!({ "id": task.task, "cpu_percent": now.percent(before, &task.task), "memory": task.memory });
@@ -61,6 +65,7 @@ pub fn to_json(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample) 
             .map(one)
             .collect::<Vec<_>>()
     };
+
     let node = |node: &v1::NodeUsage| {
         json!({
             "id": node.node, "name": node.name, "answered": node.answered, "cpu_percent": now.percent(before, &node.node), "cpus": node.cpus,
@@ -71,11 +76,11 @@ pub fn to_json(reply: &v1::UsageReply, now: &UsageSample, before: &UsageSample) 
     reply.nodes.iter().map(node).collect()
 }
 
-/// `cluster.usage()`: measures for a second. Lists only the tasks and services of this project, by
-/// their short names.
+/// Implements `cluster.usage()`: calls `ask` twice, one second apart, and returns the usage in
+/// between. Lists only the tasks and services of this project, by their short names.
 ///
 /// # Errors
-/// Those of `ask`.
+/// `ask` has failed.
 pub async fn of_project<E>(
     project: &ProjectName,
     mut ask: impl AsyncFnMut() -> Result<v1::UsageReply, E>,
@@ -90,6 +95,7 @@ pub async fn of_project<E>(
         }
         reply
     };
+
     let before = UsageSample::of(&own(ask().await?));
     async_io::Timer::after(Duration::from_secs(1)).await;
     let reply = own(ask().await?);
