@@ -35,8 +35,8 @@ const SKEW_MIN_SECS: i64 = 4 * 60;
 /// items.
 const PAGES_MAX: u32 = 100;
 
-/// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after
-/// [`Client::CALL_TIME_MAX`].
+/// A client for AWS in one region: EC2, IAM, Route 53, the settings of S3 buckets, and a few other
+/// services. Calls block. A call starts no new attempt after [`Client::CALL_TIME_MAX`].
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<ClientState>,
@@ -128,7 +128,7 @@ impl Builder {
         self
     }
 
-    /// Makes the client. It sends no request yet.
+    /// Creates the client. No request is sent yet.
     ///
     /// # Errors
     /// [`Error::Setting`] for a malformed region, address or certificate.
@@ -139,6 +139,8 @@ impl Builder {
                 "a region looks like `eu-central-1`",
             ));
         }
+
+        // Find and validate the custom endpoints.
         let variable = |service| self.environment.endpoint(service).map(str::to_owned);
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
@@ -155,6 +157,8 @@ impl Builder {
             }
         }
         let ecr = endpoint::ecr(&self.region, self.environment.endpoint("ECR"));
+
+        // Trust the given root certificates, or else the file that `AWS_CA_BUNDLE` names.
         let (named, roots) = match (self.roots, self.environment.value("AWS_CA_BUNDLE")) {
             (None, Some(path)) => {
                 let named = format!("AWS_CA_BUNDLE={path}");
@@ -164,6 +168,7 @@ impl Builder {
         };
         let agent = http::agent(roots.as_deref(), self.time_limit)
             .map_err(|source| setting(named, source))?;
+
         let chain =
             || Box::new(Chain::new(self.environment, self.profile, Arc::clone(&self.clock)));
         let source = self.source.unwrap_or_else(|| chain());
@@ -185,6 +190,7 @@ impl Builder {
     }
 }
 
+/// Builds the error for a setting that cannot be used.
 pub(crate) fn setting(
     setting: String,
     source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -240,19 +246,20 @@ impl Client {
         &self.shared.ec2.url
     }
 
-    /// A copy of this client whose EC2 calls change nothing. Each call returns an error;
+    /// Returns a copy of this client whose EC2 calls change nothing. Each call returns an error;
     /// [`Error::is_dry_run_passed`] tells whether the real call would have been allowed.
     pub fn dry_run(&self) -> Client {
         Client { dry_run: true, ..self.clone() }
     }
 
-    /// A copy of this client whose calls begin no new attempt after this time.
+    /// Returns a copy of this client with another time limit for each call, after which the call
+    /// begins no new attempt.
     pub fn with_time_limit(&self, time_limit: Duration) -> Client {
         Client { time_limit, ..self.clone() }
     }
 
-    /// The address of another service in this region. A custom address of EC2 applies to it too, so
-    /// that credentials for that address never go to Amazon.
+    /// Returns the endpoint of another service in this region. A custom address of EC2 applies to
+    /// that service too, so that credentials for the custom address never go to Amazon.
     pub(crate) fn regional(&self, service: &'static str) -> Endpoint {
         endpoint::regional(
             service,
@@ -261,7 +268,8 @@ impl Client {
         )
     }
 
-    /// A client for the objects of a bucket in any region, with the credentials of this client.
+    /// Returns a client for the objects of a bucket in any region, with the credentials of this
+    /// client.
     ///
     /// # Errors
     /// [`Error::Setting`] for a malformed region.
@@ -272,6 +280,7 @@ impl Client {
                 "a region looks like `eu-central-1`",
             ));
         }
+
         let url =
             endpoint::regional("s3", region, self.shared.is_custom.then_some(&self.shared.ec2.url))
                 .url;
@@ -282,6 +291,7 @@ impl Client {
         self.dry_run
     }
 
+    /// Starts the form of an EC2 request, with `DryRun` set if this client makes dry runs.
     pub(crate) fn form(&self, action: &'static str) -> Form {
         let mut form = Form::new(action, EC2_VERSION);
         if self.dry_run {
@@ -290,6 +300,7 @@ impl Client {
         form
     }
 
+    /// Starts the form of an IAM request. Fails if this client makes dry runs.
     pub(crate) fn iam_form(&self, action: &'static str) -> Result<Form, Error> {
         if self.dry_run {
             return Err(Error::Parameter { action, reason: "IAM has no dry run".to_owned() });
@@ -362,6 +373,7 @@ impl Client {
                 reason: "EC2 Instance Connect has no dry run".to_owned(),
             });
         }
+
         let endpoint = &self.shared.instance_connect;
         let target = format!("AWSEC2InstanceConnectService.{action}");
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
@@ -399,6 +411,7 @@ impl Client {
         if self.dry_run {
             return Err(Error::Parameter { action, reason: "Route 53 has no dry run".to_owned() });
         }
+
         let endpoint = &self.shared.route53;
         let url = format!("{}/{path}", endpoint.url.trim_end_matches('/'));
         let message = Message {
@@ -427,6 +440,7 @@ impl Client {
         let deadline = self.deadline();
         let size = if form.has_filters() { None } else { size };
         let mut next: Option<String> = None;
+
         for _ in 0..PAGES_MAX {
             let mut form = form.clone();
             if let Some(size) = size {
@@ -444,6 +458,8 @@ impl Client {
         Err(Error::TooManyPages { action: form.action(), pages: PAGES_MAX })
     }
 
+    /// Sends a request, and returns the body of the successful answer. Retries transient errors
+    /// until `deadline`, as far as `repeat` allows.
     pub(crate) fn call(
         &self,
         endpoint: &Endpoint,
@@ -456,6 +472,7 @@ impl Client {
         if clock.since_start() >= deadline {
             return Err(Error::TimeLimit { action: message.action, limit: self.time_limit });
         }
+
         let mut clock_set = false;
         let mut renewed = false;
         let mut attempt = 0;
@@ -465,6 +482,9 @@ impl Client {
                 Err(failed) => failed,
             };
             let code = error.code();
+
+            // If this machine's clock is wrong, adopt the service's time and retry at once. Do that
+            // only once.
             if !clock_set
                 && code.is_some_and(ErrorCode::may_be_clock)
                 && date.is_some_and(|date| self.set_clock(date))
@@ -472,11 +492,16 @@ impl Client {
                 clock_set = true;
                 continue;
             }
+
+            // If the credentials may have expired, fetch new credentials and retry at once. Do that
+            // only once.
             if !renewed && code.is_some_and(ErrorCode::may_be_expired) {
                 renewed = true;
                 *self.shared.cached.lock().unwrap_or_else(PoisonError::into_inner) = None;
                 continue;
             }
+
+            // Otherwise back off, if the error may be retried.
             let left = deadline.saturating_sub(clock.since_start());
             let Some(pause) = retry::pause(&error, repeat, attempt, clock.random(), left) else {
                 return Err(error);
@@ -486,6 +511,7 @@ impl Client {
         }
     }
 
+    /// Signs and sends a request once. Any status other than 2xx is an error.
     fn attempt(&self, endpoint: &Endpoint, message: &Message<'_>) -> Result<String, Failed> {
         let Message { action, method, url, headers, body } = *message;
         let at = self.now();
@@ -495,6 +521,7 @@ impl Client {
         let scope = Scope { region: &endpoint.region, service: endpoint.service, at };
         let signed = sign(&request, &credentials, &scope, Style::default())
             .map_err(|source| Error::Sign { action, source })?;
+
         let answer = http::send(&self.shared.agent, message, &signed)?;
         if (200..300).contains(&answer.status) {
             return Ok(answer.text);
@@ -529,6 +556,8 @@ impl Client {
         true
     }
 
+    /// Returns the cached credentials, or asks the source for new credentials if they expire within
+    /// `RENEW_BEFORE`.
     fn credentials_at(&self, now: SystemTime) -> Result<Credentials, CredentialsError> {
         // Hold the lock while the source provides credentials, so that other calls wait for the
         // result instead of asking the source too.
@@ -539,6 +568,7 @@ impl Client {
             Some(known) if is_valid_at(known, now + RENEW_BEFORE) => return Ok(known.clone()),
             _ => {}
         }
+
         match self.shared.source.credentials() {
             Ok(fresh) => Ok(cached.insert(fresh).clone()),
             // Renewal has failed. Use the old credentials if they have not expired yet. The next
@@ -554,6 +584,7 @@ impl Source for Client {
     }
 }
 
+/// Returns `to - from` in seconds, which is negative if `to` is earlier.
 fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
     let secs = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     to.duration_since(from).map_or_else(|error| -secs(error.duration()), secs)
@@ -570,9 +601,11 @@ fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> 
         .map(|root| root.at(&["Errors", "Error"]).or_else(|| root.child("Error")).unwrap_or(root));
     let text = |name| error.and_then(|error| error.text(name));
     let json: serde_json::Value = serde_json::from_str(&answer.text).unwrap_or_default();
+
     let code = text("Code").or_else(|| json["__type"].as_str()?.rsplit('#').next());
     let code =
         code.map_or_else(|| ErrorCode::Other(format!("HTTP {}", answer.status)), ErrorCode::parse);
+
     let reason = || root?.at(&["Messages", "Message"])?.own_text();
     let message =
         text("Message").or_else(reason).or(json["Message"].as_str()).or(json["message"].as_str());
@@ -580,6 +613,7 @@ fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> 
     let request_id = root
         .and_then(|root| root.string("RequestID").or_else(|| root.string("RequestId")))
         .map(error::shortened);
+
     Error::Api { action, status: answer.status, code, message, request_id }
 }
 

@@ -1,8 +1,9 @@
 //! Opens the connections of an HTTP agent. It differs from ureq's own connector in two ways:
 //!
-//! - If IPv6 or IPv4 leads nowhere, it soon tries the other family.
-//! - Besides Mozilla's certificate authorities, it trusts those that are installed on the machine.
-//!   System updates renew these, whereas Mozilla's list is as old as the program.
+//! - If IPv6 or IPv4 does not answer, it soon tries the other family.
+//! - Besides Mozilla's certificate authorities, it trusts the authorities that are installed on the
+//!   machine. System updates renew the installed authorities, whereas Mozilla's list is as old as
+//!   the program.
 
 use std::{
     collections::BTreeMap,
@@ -24,23 +25,25 @@ use ureq::{
 /// Where Debian, Red Hat and Alpine keep the authorities that are installed on the machine.
 const INSTALLED_ROOTS: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
-/// The time for a first attempt with the preferred address family, and then with the other one.
+/// The time for a first attempt with the preferred address family, and then with the other family.
 const FIRST_ATTEMPTS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(1)];
 
 type Connected = Result<Option<Box<dyn Transport>>, Error>;
 
-/// The connector for [`Agent::with_parts`]. An agent that names its own roots trusts only those.
+/// The connector for [`Agent::with_parts`]. An agent that names its own root certificates trusts
+/// only these certificates.
 #[derive(Debug)]
 pub struct HttpConnector {
     tls: RustlsConnector,
     authorities: Option<PathBuf>,
-    /// The hosts that need the installed authorities. These take memory, so they are read only
-    /// after a certificate was rejected. All hosts share one copy.
+    /// The hosts that need the installed authorities. The authorities take memory, so they are read
+    /// only after a certificate was rejected. All hosts share one copy.
     private_hosts: Mutex<BTreeMap<String, Arc<InstalledTrust>>>,
 }
 
 impl HttpConnector {
-    /// `authorities`: as for [`authority_files`].
+    /// Creates a connector. `authorities` is a file that replaces the machine's installed
+    /// certificate authorities, as for [`authority_files`].
     pub fn new(authorities: Option<&Path>) -> HttpConnector {
         HttpConnector {
             tls: RustlsConnector::default(),
@@ -69,13 +72,15 @@ impl Connector for HttpConnector {
             private_hosts().remove(&host);
         }
 
+        // Try the agent's own settings.
         let connected = open(details, &self.tls, details.config);
         let has_own_roots = !matches!(details.config.tls_config().root_certs(), RootCerts::WebPki);
         if has_own_roots || !is_rejected(&connected) {
             return connected;
         }
 
-        // Read the file each time, because the user may just have installed the missing authority.
+        // The certificate was rejected, so try the installed authorities. Read the file each time,
+        // because the user may just have installed the missing authority.
         let roots = installed_roots(self.authorities.as_deref());
         if roots.is_empty() {
             return connected;
@@ -83,6 +88,7 @@ impl Connector for HttpConnector {
         let installed = Arc::new(InstalledTrust::new(roots, details.config));
         let transport = open(details, &installed.tls, &installed.config)?;
 
+        // Remember the host, and let all hosts share the newly read authorities.
         let mut hosts = private_hosts();
         hosts.values_mut().for_each(|older| *older = Arc::clone(&installed));
         hosts.insert(host, installed);
@@ -117,8 +123,9 @@ fn open(details: &ConnectionDetails<'_>, tls: &RustlsConnector, tls_config: &Con
     Ok(tls.connect(&details, plain)?.map(Transport::boxed))
 }
 
-/// Tries one address of each family briefly, and then all addresses. ureq halves the time for each
-/// further address, so it would have none left for IPv4 after eight silent IPv6 addresses.
+/// Opens a TCP connection. Tries one address of each family briefly, and then all addresses. ureq
+/// halves the time for each further address, so it would have no time left for IPv4 after eight
+/// silent IPv6 addresses.
 fn open_tcp(details: &ConnectionDetails<'_>) -> Connected {
     let connect = |details: &ConnectionDetails<'_>| -> Connected {
         Ok(TcpConnector::default().connect(details, None::<()>)?.map(Transport::boxed))
@@ -140,7 +147,8 @@ fn open_tcp(details: &ConnectionDetails<'_>) -> Connected {
     connect(&all)
 }
 
-/// Lets IPv6 and IPv4 take turns, and keeps the order within each family (RFC 8305, section 4).
+/// Reorders the addresses so that IPv6 and IPv4 alternate. Keeps the order within each family (RFC
+/// 8305, section 4).
 fn alternate_families(addresses: &mut [SocketAddr]) {
     for next in 1..addresses.len() {
         let was_ipv6 = addresses[next - 1].is_ipv6();
@@ -162,7 +170,7 @@ fn copy_of<'a>(details: &ConnectionDetails<'a>) -> ConnectionDetails<'a> {
     }
 }
 
-/// The certificates in a PEM text, without those that cannot be read.
+/// Parses the certificates in a PEM text. Skips the certificates that cannot be read.
 pub fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
     let found = parse_pem(pem).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(certificate),
@@ -171,7 +179,8 @@ pub fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
     found.collect()
 }
 
-/// Where to look for the machine's authorities. `given`: a file that replaces the usual ones.
+/// Returns the files in which to look for the machine's certificate authorities. If a file is
+/// `given`, it replaces the usual files.
 pub fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
     match given {
         Some(path) => vec![path.to_owned()],
@@ -179,7 +188,7 @@ pub fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
     }
 }
 
-/// The certificates in the first of the [`authority_files`] that has any.
+/// Reads the certificates from the first of the [`authority_files`] that has any.
 pub fn installed_roots(given: Option<&Path>) -> Vec<Certificate<'static>> {
     let texts = authority_files(given).into_iter().filter_map(|path| fs::read(path).ok());
     texts.map(|pem| certificates(&pem)).find(|roots| !roots.is_empty()).unwrap_or_default()

@@ -96,7 +96,7 @@ pub enum Error {
 /// How much of an error's text is kept, in bytes.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// Keeps only the beginning of a text from the service, because errors may stay in memory for a
+/// Truncates a text from the service to `TEXT_BYTES_MAX`, because errors may stay in memory for a
 /// long time.
 pub(crate) fn shortened(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
@@ -164,7 +164,8 @@ macro_rules! codes {
         }
 
         impl ErrorCode {
-            /// Never fails: an unknown code becomes [`ErrorCode::Other`].
+            /// Parses a code as the service writes it. An unknown code becomes
+            /// [`ErrorCode::Other`].
             pub fn parse(text: &str) -> ErrorCode {
                 match text {
                     $($text => ErrorCode::$name,)*

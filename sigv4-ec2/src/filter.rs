@@ -14,7 +14,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// `name` is a filter name from the API reference of the action, for example
+    /// Creates a filter. `name` is a filter name from the API reference of the action, for example
     /// `instance-state-name`.
     pub fn new<V: Into<String>>(
         name: impl Into<String>,
@@ -23,7 +23,7 @@ impl Filter {
         Filter { name: name.into(), values: values.into_iter().map(Into::into).collect() }
     }
 
-    /// Resources that have this tag with this value.
+    /// Creates a filter for the resources that have this tag with this value.
     pub fn tag(key: &str, value: impl Into<String>) -> Filter {
         Filter::new(format!("tag:{key}"), [value])
     }

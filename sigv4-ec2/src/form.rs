@@ -54,7 +54,7 @@ impl Form {
         self.put(key, if value { "true" } else { "false" });
     }
 
-    /// `InstanceId.1=…&InstanceId.2=…`
+    /// Adds a numbered list: `InstanceId.1=…&InstanceId.2=…`
     pub(crate) fn list<S: AsRef<str>>(&mut self, key: &str, values: impl IntoIterator<Item = S>) {
         for (index, value) in values.into_iter().enumerate() {
             self.put(&format!("{key}.{}", index + 1), value.as_ref());
@@ -70,7 +70,7 @@ impl Form {
         }
     }
 
-    /// `PREFIXTag.1.Key=…&PREFIXTag.1.Value=…`
+    /// Adds tags, with `prefix` before each key: `PREFIXTag.1.Key=…&PREFIXTag.1.Value=…`
     pub(crate) fn tags(&mut self, prefix: &str, tags: &Tags) {
         for (index, (key, value)) in tags.iter().enumerate() {
             let tag = format!("{prefix}Tag.{}", index + 1);

@@ -81,9 +81,11 @@ pub(crate) fn agent(
         }
         tls = tls.root_certs(RootCerts::new_with_certs(&found));
     }
+
     Ok(agent_with(tls.build(), ATTEMPT_MAX.min(time_limit)))
 }
 
+/// Creates an HTTP agent with small buffers and no redirects. `attempt_max` limits each request.
 pub(crate) fn agent_with(tls: TlsConfig, attempt_max: Duration) -> Agent {
     let config = Agent::config_builder()
         .tls_config(tls)
@@ -116,6 +118,7 @@ pub(crate) fn send(agent: &Agent, message: &Message<'_>, signed: &Signed) -> Res
             source: Box::new(source),
         },
     };
+
     let mut request = Request::builder().method(method).uri(url);
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -123,8 +126,10 @@ pub(crate) fn send(agent: &Agent, message: &Message<'_>, signed: &Signed) -> Res
     for (name, value) in &signed.headers {
         request = request.header(name, value);
     }
+
     let sent = request.body(body).map_err(ureq::Error::Http).and_then(|request| agent.run(request));
     let mut response = sent.map_err(to_error)?;
+
     let date =
         response.headers().get("date").and_then(|value| parse_http_date(value.to_str().ok()?));
     let status = response.status().as_u16();

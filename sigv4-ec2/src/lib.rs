@@ -1,10 +1,14 @@
-//! A very small EC2 client: only the parts of Amazon's API that Disco needs.
+//! A small, blocking AWS client: only the parts of Amazon's APIs that Disco needs.
 //!
-//! Amazon's own client pulls in an asynchronous runtime and tens of megabytes of code for hundreds
-//! of operations. A Disco node takes only a few megabytes and needs about ten of these operations.
-//! These operations use EC2's Query API: the client posts a form, signed with Signature Version 4,
-//! and the answer is XML. This crate signs with Amazon's own `aws-sigv4`, and tests the signatures
-//! against Amazon's published vectors. The client's calls block, so the caller provides the thread.
+//! The crate has over 60 operations. Most are for EC2, IAM, S3 and Route 53; STS, Service Quotas,
+//! ECR and EC2 Instance Connect have one each. Amazon's own client pulls in an asynchronous runtime
+//! and tens of megabytes of code for hundreds of operations, whereas a Disco node takes only a few
+//! megabytes.
+//!
+//! EC2 and IAM use the Query API: the client posts a form, and the answer is XML. Requests to all
+//! services are signed with Signature Version 4. This crate signs with Amazon's own `aws-sigv4`,
+//! and tests the signatures against Amazon's published vectors. The client's calls block, so the
+//! caller provides the thread.
 //!
 //! ```no_run
 //! use sigv4_ec2::{Architecture, Client, Filter, RootDisk, RunInstances};
@@ -26,7 +30,7 @@
 //! # Ok::<(), sigv4_ec2::Error>(())
 //! ```
 //!
-//! # What every call does
+//! # What every call of a `Client` does
 //!
 //! - A call starts no new attempt after [`Client::CALL_TIME_MAX`]. Each attempt has 5 s to connect,
 //!   and 20 s in total.

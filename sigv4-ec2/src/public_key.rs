@@ -48,6 +48,7 @@ impl PublicKey {
         if line.len() > LINE_BYTES_MAX || line.contains('\n') {
             return Err(invalid("it is not one line of at most 8 KiB"));
         }
+
         let mut words = line.split_ascii_whitespace();
         let kind = match words.next().unwrap_or_default() {
             "ssh-rsa" => Kind::Rsa,
@@ -61,6 +62,7 @@ impl PublicKey {
                 });
             }
         };
+
         let blob = BASE64
             .decode(words.next().unwrap_or_default())
             .map_err(|_| invalid("the part after the type is not base64"))?;
@@ -96,7 +98,8 @@ impl PublicKey {
         shown == self.fingerprint()
     }
 
-    /// The parts after the key type: exponent and modulus for RSA, the 32 bytes for ED25519.
+    /// Splits the key data, and returns the parts after the key type: exponent and modulus for RSA,
+    /// the 32 bytes for ED25519. Returns `None` if the data does not match the type.
     fn parts(&self) -> Option<Vec<&[u8]>> {
         let mut rest = self.blob.as_slice();
         let mut parts = Vec::new();
@@ -107,6 +110,7 @@ impl PublicKey {
             parts.push(part);
             rest = after;
         }
+
         let fits = match (self.kind, &parts[..]) {
             (Kind::Rsa, [name, exponent, modulus]) => {
                 *name == b"ssh-rsa" && !exponent.is_empty() && !modulus.is_empty()
@@ -137,6 +141,7 @@ fn rsa_der(modulus: &[u8], exponent: &[u8]) -> Vec<u8> {
     der(0x30, &[&ALGORITHM[..], &bits].concat())
 }
 
+/// Encodes one DER value: its tag, its length and its content.
 fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     if let Ok(short @ 0..=0x7f) = u8::try_from(content.len()) {

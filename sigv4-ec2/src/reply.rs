@@ -55,6 +55,7 @@ impl<'a, 't> Element<'a, 't> {
         self.node.text().map(str::trim).filter(|text| !text.is_empty())
     }
 
+    /// Returns the text of the child `name`, or `None` if the child is missing or empty.
     pub(crate) fn text(self, name: &str) -> Option<&'a str> {
         self.child(name)?.own_text()
     }
@@ -63,12 +64,13 @@ impl<'a, 't> Element<'a, 't> {
         self.text(name).map(str::to_owned)
     }
 
-    /// A text that is required.
+    /// Returns the text of the child `name`. Fails if the child is missing or empty.
     pub(crate) fn need(self, name: &str) -> Result<String, Error> {
         self.string(name).ok_or_else(|| self.missing(name))
     }
 
-    /// A value that may be missing. If it is there, it must be valid.
+    /// Parses the text of the child `name`. Returns `None` if the child is missing or empty, and
+    /// fails if its text is invalid.
     pub(crate) fn parsed<V: std::str::FromStr>(self, name: &str) -> Result<Option<V>, Error> {
         let Some(text) = self.text(name) else { return Ok(None) };
         match text.parse() {
@@ -77,7 +79,7 @@ impl<'a, 't> Element<'a, 't> {
         }
     }
 
-    /// A value that is required.
+    /// Parses the text of the child `name`. Fails if the child is missing, empty or invalid.
     pub(crate) fn need_parsed<V: std::str::FromStr>(self, name: &str) -> Result<V, Error> {
         self.parsed(name)?.ok_or_else(|| self.missing(name))
     }
@@ -90,7 +92,7 @@ impl<'a, 't> Element<'a, 't> {
         self.text(name) == Some("true")
     }
 
-    /// The members of a list: EC2 calls them `item`, IAM `member`.
+    /// Yields the members of the child `list`. EC2 calls the members `item`, and IAM `member`.
     pub(crate) fn items(self, list: &str) -> impl Iterator<Item = Element<'a, 't>> {
         let action = self.action;
         let lists = self.named(list);
@@ -114,6 +116,7 @@ impl<'a, 't> Element<'a, 't> {
         self.items(list).filter_map(Element::own_text).map(str::to_owned).collect()
     }
 
+    /// Reads the element's `<tagSet>`.
     pub(crate) fn tags(self) -> Tags {
         let tag = |tag: Element<'_, '_>| {
             Some((tag.string("key")?, tag.string("value").unwrap_or_default()))

@@ -27,8 +27,8 @@ pub(crate) enum Idempotency {
     NotIdempotent,
 }
 
-/// The pause before the next attempt, or `None` if there must be no further attempt. `attempt`
-/// counts from 0, and `left` is the time that the call may still take.
+/// Returns the pause before the next attempt, or `None` if there must be no further attempt.
+/// `attempt` counts from 0, and `left` is the time that the call may still take.
 pub(crate) fn pause(
     error: &Error,
     repeat: Idempotency,
@@ -46,6 +46,8 @@ pub(crate) fn pause(
         Error::Reply { .. } => repeat == Idempotency::Idempotent && attempt < 2,
         _ => false,
     };
+
+    // Exponential backoff with full jitter: a random fraction of a limit that doubles each time.
     let most = FIRST.saturating_mul(1 << attempt.min(10)).min(LONGEST);
     let pause = most.mul_f64((random >> 11) as f64 / (1_u64 << 53) as f64).max(SHORTEST);
     (transient && pause < left).then_some(pause)

@@ -26,8 +26,9 @@ const STYLE: Style = Style {
 };
 /// The time limit for one attempt. It is enough to transfer 16 MiB at 30 kB a second.
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
-/// The pauses between attempts, in seconds. Limits on requests count by the minute, so a throttled
-/// call goes through all of them. Other failures end it after the first `QUICK_WAITS`.
+/// The pauses between attempts, in seconds. Rate limits count by the minute, so a throttled call
+/// goes through all these pauses. After other failures, a call is retried at most `QUICK_WAITS`
+/// times.
 const WAITS: [u64; 14] = [1, 3, 9, 15, 30, 30, 60, 60, 60, 60, 60, 60, 60, 60];
 const QUICK_WAITS: usize = 3;
 /// Error codes after which a call is repeated, whatever its status. S3 answers a stalled upload
@@ -69,7 +70,8 @@ struct Waits {
 }
 
 impl Waits {
-    /// `None`: the call has failed for good.
+    /// Counts a failed attempt, and returns the pause before the next attempt. Returns `None` if
+    /// the call must give up.
     fn after_failure(&mut self, is_throttled: bool) -> Option<Duration> {
         let seconds = *WAITS.get(self.all)?;
         self.all += 1;
@@ -96,8 +98,9 @@ struct Body<'a> {
 }
 
 impl S3 {
-    /// `endpoint`: like `https://s3.eu-central-1.amazonaws.com`. Each request asks `credentials`; a
-    /// [`crate::Client`] renews them in time.
+    /// Creates a client for one bucket. `endpoint` is like `https://s3.eu-central-1.amazonaws.com`.
+    /// Each request asks `credentials` for the current credentials; a [`crate::Client`] renews them
+    /// in time.
     pub fn new(
         endpoint: &str,
         region: &str,
@@ -121,7 +124,8 @@ impl S3 {
         S3 { on_retry: report, ..self }
     }
 
-    /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
+    /// Uploads the whole file as the object `key`. `sha256` is the file's digest in hexadecimal
+    /// digits.
     ///
     /// # Errors
     /// The service refuses the request, or cannot be reached.
@@ -171,6 +175,7 @@ impl S3 {
         self.list_with("delimiter=%2F&", prefix, page)
     }
 
+    /// Requests one page of a list. `query` has further URL parameters, each followed by `&`.
     fn list_with(&self, query: &str, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
         const ACTION: &str = "ListObjectsV2";
         let page = page
@@ -184,6 +189,7 @@ impl S3 {
         let text =
             String::from_utf8(self.call(&Call { method: "GET", url, range: None, body: None })?)
                 .map_err(io::Error::other)?;
+
         let read = || -> Result<Objects, crate::Error> {
             let document = reply::parse(ACTION, &text)?;
             let list = Element::root(ACTION, &document);
@@ -203,6 +209,7 @@ impl S3 {
         read().map_err(io::Error::other)
     }
 
+    /// Builds a call for the object `key`, without a range or a body.
     fn about(&self, method: &'static str, key: &str) -> Call<'static> {
         Call {
             method,
@@ -212,6 +219,8 @@ impl S3 {
         }
     }
 
+    /// Sends a call, and returns the body of the successful answer. Retries after throttling,
+    /// transient errors and network errors.
     fn call(&self, call: &Call<'_>) -> io::Result<Vec<u8>> {
         let mut waits = Waits::default();
         loop {
@@ -224,6 +233,8 @@ impl S3 {
                 matches!(answer, Ok((429 | 503, _))) || THROTTLING_CODES.contains(&&*code);
             let is_transient =
                 matches!(answer, Ok((408 | 500.., _))) || TRANSIENT_CODES.contains(&&*code);
+
+            // Return the result, unless it is an error that is worth a retry.
             let error = match answer {
                 Ok((200, _)) if call.range.is_some_and(|(from, _)| from > 0) => {
                     return Err(io::Error::other(format!(
@@ -234,7 +245,8 @@ impl S3 {
                 Ok((200..300, bytes)) => return Ok(bytes),
                 Ok((416, _)) if call.range.is_some() => return Ok(Vec::new()),
                 Ok((status, text)) if is_throttled || is_transient => self.refusal(status, &text),
-                // A role gets a new permission only after some seconds.
+                // Retry with temporary credentials, because a role gets a new permission only after
+                // some seconds.
                 Ok((403, text))
                     if self
                         .credentials
@@ -246,13 +258,14 @@ impl S3 {
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
+
             let Some(pause) = waits.after_failure(is_throttled) else { return Err(error) };
             (self.on_retry)(&error, pause);
             std::thread::sleep(pause);
         }
     }
 
-    /// Returns the status and the body of the answer.
+    /// Signs and sends a call once. Returns the status and the body of the answer.
     fn attempt(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Box<dyn std::error::Error>> {
         let body = call.body.map_or(SignableBody::Bytes(&[]), |body| {
             SignableBody::Precomputed(body.sha256.to_owned())
@@ -271,6 +284,7 @@ impl S3 {
             &scope,
             STYLE,
         )?;
+
         let mut request = ureq::http::Request::builder().method(call.method).uri(&call.url);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -291,6 +305,8 @@ impl S3 {
             }
             None => self.agent.run(request.body(())?)?,
         };
+
+        // Read the body, up to the requested length or the limit for texts.
         let max = match call.range {
             Some((_, length)) if response.status().is_success() => length,
             _ => TEXT_BYTES_MAX,
@@ -301,12 +317,16 @@ impl S3 {
         // the connection be reused.
         response.body_mut().as_reader().take(max.saturating_add(1)).read_to_end(&mut bytes)?;
         bytes.truncate(max as usize);
+
+        // An error message may echo the signed request, including the session token.
         if !response.status().is_success() && credentials.token.is_some() {
             bytes = credentials.hide_in(&String::from_utf8_lossy(&bytes)).into_bytes();
         }
         Ok((response.status().as_u16(), bytes))
     }
 
+    /// Converts an error response to an I/O error. A missing object becomes `NotFound`, and the
+    /// statuses 401 and 403 become `PermissionDenied`.
     fn refusal(&self, status: u16, text: &[u8]) -> io::Error {
         let [code, message] = ["Code", "Message"].map(|name| error_field(text, name));
         let kind = if code.as_deref() == Some("NoSuchKey") {
@@ -322,7 +342,8 @@ impl S3 {
     }
 }
 
-/// A field of an error response, if that is XML.
+/// Reads a field of an error response. Returns `None` if the response is not XML or lacks the
+/// field.
 fn error_field(body: &[u8], name: &'static str) -> Option<String> {
     let text = String::from_utf8_lossy(body);
     let document = reply::parse("S3", &text).ok()?;

@@ -150,6 +150,7 @@ pub(crate) fn sign_body(
         .build()
         .map_err(|source| SignError::Scope { region: scope.region.to_owned(), source })?
         .into();
+
     let signable =
         SignableRequest::new(request.method, request.url, request.headers.iter().copied(), body)
             .map_err(refused)?;

@@ -19,7 +19,8 @@ use std::{
     time::Duration,
 };
 
-/// What the `aws` command gave to another chain is used only if it stays valid for this long.
+/// Credentials that the `aws` command gave to another chain are reused only if they stay valid for
+/// this long.
 const REUSED_FOR: Duration = Duration::from_secs(5 * 60);
 /// Variables that count only if the profile has no credentials. CloudShell and ECS set one of the
 /// last two.
@@ -38,13 +39,14 @@ pub struct Chain {
     profile: Option<String>,
     imds: Imds,
     clock: Arc<dyn Clock>,
-    /// A client asks a second time only if it needs new credentials.
+    /// Whether this chain has already used the `aws` command. A client asks a second time only if
+    /// it needs new credentials, so an earlier answer is not reused then.
     was_asked: AtomicBool,
 }
 
 impl Chain {
-    /// If `profile` is given, the chain ignores the credentials in the environment, like
-    /// `aws --profile`.
+    /// Creates a chain. If `profile` is given, the chain ignores the credentials in the
+    /// environment, like `aws --profile`.
     pub fn new(environment: Environment, profile: Option<String>, clock: Arc<dyn Clock>) -> Chain {
         let imds = Imds::new(&environment, Arc::clone(&clock));
         Chain { environment, profile, imds, clock, was_asked: AtomicBool::new(false) }
@@ -65,6 +67,7 @@ impl Chain {
         }
     }
 
+    /// Returns the profile that the caller or the environment has chosen explicitly, if any.
     fn named_profile(&self) -> Option<&str> {
         self.profile
             .as_deref()
@@ -76,6 +79,8 @@ impl Chain {
         self.named_profile().unwrap_or("default")
     }
 
+    /// Reads the profile from `~/.aws`. A missing profile is an error only if it was chosen
+    /// explicitly.
     fn read_profile(&self) -> Result<Profile, CredentialsError> {
         match (Profile::read(&self.environment, self.profile_name())?, self.named_profile()) {
             (None, Some(name)) => Err(CredentialsError::NoProfile { profile: name.to_owned() }),
@@ -83,14 +88,18 @@ impl Chain {
         }
     }
 
-    /// The order is that of botocore's `create_credential_resolver`. `None`: only the machine's
-    /// role is left.
+    /// Decides where the credentials come from: keys in the environment or the profile, or the
+    /// `aws` command. Returns `None` if only the machine's role is left. The order is that of
+    /// botocore's `create_credential_resolver`.
     fn way(&self) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let is_set = |name: &&str| self.environment.value(name).is_some();
-        // A mistyped profile must not lead to the account of other keys.
+
+        // Fail if the chosen profile does not exist. A mistyped profile must not lead to the
+        // account of other keys.
         if self.named_profile().is_some() {
             self.read_profile()?;
         }
+
         if self.profile.is_none() {
             if let Some(found) = self.variables()? {
                 return Ok(Some(CredentialsOrigin::Keys(found)));
@@ -99,6 +108,7 @@ impl Chain {
                 return Ok(Some(CredentialsOrigin::Command(name.to_owned())));
             }
         }
+
         let later =
             || AFTER_PROFILE.into_iter().find(is_set).or_else(|| boto_file(&self.environment));
         Ok(self
@@ -107,6 +117,8 @@ impl Chain {
             .or_else(|| Some(CredentialsOrigin::Command(later()?.to_owned()))))
     }
 
+    /// Reads keys from the environment variables. Fails if only the key's id or only its secret is
+    /// set.
     fn variables(&self) -> Result<Option<Credentials>, CredentialsError> {
         let half = |set: &str, missing: &str| CredentialsError::Half {
             set: set.to_owned(),
@@ -146,6 +158,8 @@ impl Source for Chain {
             }
             None => {}
         }
+
+        // Collect the places that were searched, for the error message.
         let mut looked: Vec<String> = self
             .profile
             .is_none()
@@ -153,6 +167,8 @@ impl Source for Chain {
             .into_iter()
             .collect();
         looked.push(format!("profile `{}` of ~/.aws", self.profile_name()));
+
+        // The last place is the machine's role, unless the metadata service is turned off.
         let off = self
             .environment
             .value("AWS_EC2_METADATA_DISABLED")

@@ -13,12 +13,13 @@ use std::{
     time::SystemTime,
 };
 
-/// The newest answer, with the settings that it is for. One process makes many clients, and the
-/// command is slow and may ask for a code.
+/// The newest answer of the command, with the environment and profile that it is for. It is cached
+/// because one process creates many clients, and the command is slow and may ask for a code.
 static NEWEST: Mutex<Option<(Environment, Option<String>, Credentials)>> = Mutex::new(None);
 
-/// `profile`: the argument of `--profile`. `setting`: what makes the command necessary, for errors.
-/// An earlier answer is used only if it is still valid at `reuse_until`.
+/// Gets credentials from the `aws` command, or reuses its last answer if that is still valid at
+/// `reuse_until`. `profile` is the argument of `--profile`. `setting` names what makes the command
+/// necessary, for errors.
 pub(super) fn credentials(
     environment: &Environment,
     profile: Option<&str>,
@@ -32,11 +33,13 @@ pub(super) fn credentials(
     {
         return Ok(known.clone());
     }
+
     let fresh = run(environment, profile, setting)?;
     *newest = Some((environment.clone(), profile.map(str::to_owned), fresh.clone()));
     Ok(fresh)
 }
 
+/// Runs `aws configure export-credentials`, and parses its output.
 fn run(
     environment: &Environment,
     profile: Option<&str>,
@@ -49,17 +52,21 @@ fn run(
         .args(["configure", "export-credentials", "--format", "process"])
         .args(profile.map(|name| format!("--profile={name}")));
     environment.pass_to(&mut command);
+
     // There is no time limit, because the command may ask a person for a code. It does that on
     // /dev/tty.
     let output = match command.env("AWS_CLI_AUTO_PROMPT", "off").stdin(Stdio::null()).output() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(missing()),
         output => output.map_err(|error| failed(error.to_string()))?,
     };
+
     if output.status.success() {
         // Never show the output: it may contain a secret.
         return parse(&output.stdout)
             .ok_or_else(|| failed("its output has no valid credentials".into()));
     }
+
+    // The command has failed. Report its message on one line.
     Err(
         match String::from_utf8_lossy(&output.stderr)
             .split_whitespace()
@@ -75,7 +82,8 @@ fn run(
     )
 }
 
-/// "AWS SDKs and Tools Reference Guide", process credential provider.
+/// Parses credentials in the JSON format of the process credential provider ("AWS SDKs and Tools
+/// Reference Guide").
 fn parse(output: &[u8]) -> Option<Credentials> {
     let json: serde_json::Value = serde_json::from_slice(output).ok()?;
     let text = |name: &str| json[name].as_str().filter(|text| !text.is_empty());

@@ -60,7 +60,7 @@ impl Environment {
         command.envs(&self.values);
     }
 
-    /// The custom address of a service like `EC2`.
+    /// Returns the custom address of a service like `EC2`, if the environment sets one.
     pub(crate) fn endpoint(&self, service: &str) -> Option<&str> {
         if self
             .value("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")

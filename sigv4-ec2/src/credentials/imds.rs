@@ -59,7 +59,8 @@ impl Imds {
         Imds { agent: config.into(), address, clock, token: Mutex::new(None) }
     }
 
-    /// The value at a path, for example `/latest/meta-data/instance-id`; `None` if there is none.
+    /// Reads the value at a path, for example `/latest/meta-data/instance-id`. Returns `None` if
+    /// the path does not exist.
     ///
     /// # Errors
     /// [`CredentialsError::Imds`] if there is no answer, or an invalid one.
@@ -71,12 +72,14 @@ impl Imds {
                 self.agent.get(&url).header("x-aws-ec2-metadata-token", &token).call()
             })
         };
+
         let mut response = ask()?;
         if response.status().as_u16() == 401 {
             // The service does not know this token any more.
             *self.token.lock().unwrap_or_else(PoisonError::into_inner) = None;
             response = ask()?;
         }
+
         match response.status().as_u16() {
             200 => self.text(path, &mut response).map(Some),
             404 => Ok(None),
@@ -84,6 +87,7 @@ impl Imds {
         }
     }
 
+    /// Returns a session token for the service. A token is cached for half of its lifetime.
     fn token(&self) -> Result<String, CredentialsError> {
         const PATH: &str = "/latest/api/token";
         let mut cached = self.token.lock().unwrap_or_else(PoisonError::into_inner);
@@ -93,6 +97,7 @@ impl Imds {
         {
             return Ok(token.clone());
         }
+
         let url = format!("{}{PATH}", self.address);
         let lifetime = TOKEN_SECS.to_string();
         let send = || {
@@ -105,6 +110,7 @@ impl Imds {
         if response.status().as_u16() != 200 {
             return Err(self.refused(PATH, response.status().as_u16()));
         }
+
         let token = self.text(PATH, &mut response)?;
         Ok(cached.insert((token, now)).0.clone())
     }
@@ -153,6 +159,7 @@ impl Source for Imds {
                 looked: vec!["this machine's role".to_owned()],
             });
         };
+
         // Use only the first line, because a machine has only one role.
         let role = role.lines().next().unwrap_or_default().trim().to_owned();
         let path = format!("{ROLES}{role}");
@@ -169,6 +176,7 @@ fn parse(text: &str) -> Result<Credentials, String> {
         json.get(key).and_then(serde_json::Value::as_str).filter(|text| !text.is_empty())
     };
     let need = |key: &str| text(key).ok_or_else(|| format!("the answer has no {key}"));
+
     if let Some(code) = text("Code").filter(|code| *code != "Success") {
         return Err(format!("the metadata service has no credentials for the role: {code}"));
     }

@@ -22,7 +22,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// `token` is the session token that comes with temporary credentials.
+    /// Creates credentials that do not expire. `token` is the session token that comes with
+    /// temporary credentials.
     pub fn new(
         key: impl Into<String>,
         secret: impl Into<String>,
@@ -70,8 +71,8 @@ impl fmt::Debug for Credentials {
 
 /// A place that credentials come from.
 pub trait Source: Send + Sync + fmt::Debug {
-    /// Called for the first request, and again before the returned credentials expire. It may block
-    /// for some seconds.
+    /// Returns the current credentials. Called for the first request, and again before the returned
+    /// credentials expire. The call may block for some seconds.
     ///
     /// # Errors
     /// [`CredentialsError`], which never contains a secret.

@@ -13,10 +13,10 @@ use std::{
 
 /// The largest file that is read. A longer one cannot be a profile file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Settings that win over all keys of the profile.
+/// Settings that take precedence over all keys of the profile.
 const BEFORE_KEYS: [&str; 4] =
     ["role_arn", "web_identity_token_file", "sso_role_name", "sso_account_id"];
-/// Settings that win over the keys in `config`, but not over those in `credentials`.
+/// Settings that take precedence over the keys in `config`, but not over the keys in `credentials`.
 const BETWEEN_KEYS: [&str; 2] = ["login_session", "credential_process"];
 
 type Values = BTreeMap<String, String>;
@@ -36,7 +36,8 @@ pub(super) enum CredentialsOrigin {
 }
 
 impl Profile {
-    /// `None` if neither file has the profile.
+    /// Reads a profile from the config file and the credentials file. Returns `None` if neither
+    /// file has the profile.
     pub(super) fn read(
         environment: &Environment,
         name: &str,
@@ -45,6 +46,7 @@ impl Profile {
             let all = sections_at(environment, environment.value(variable).unwrap_or(default))?;
             Ok(all.into_iter().rfind(|(heading, _)| is_it(heading)).map(|(_, values)| values))
         };
+
         // In `config`, only the heading of the default profile may omit the word `profile`.
         let config = section("AWS_CONFIG_FILE", "~/.aws/config", &|heading| match heading
             .strip_prefix("profile ")
@@ -56,6 +58,7 @@ impl Profile {
             section("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", &|heading| {
                 heading == name
             })?;
+
         let exists = config.is_some() || credentials.is_some();
         Ok(exists.then(|| Profile {
             config: config.unwrap_or_default(),
@@ -63,11 +66,14 @@ impl Profile {
         }))
     }
 
+    /// Returns a setting of the profile. The credentials file takes precedence over the config
+    /// file.
     pub(super) fn value(&self, key: &str) -> Option<&str> {
         value(&self.credentials, key).or_else(|| value(&self.config, key))
     }
 
-    /// `None` if the profile says nothing about credentials.
+    /// Decides where the profile's credentials come from: its own keys, or the `aws` command.
+    /// Returns `None` if the profile says nothing about credentials.
     pub(super) fn way(&self, name: &str) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let of = |key: &str| format!("{key} of profile `{name}`");
         let command = |keys: &[&str]| {
@@ -75,6 +81,7 @@ impl Profile {
                 .find(|key| self.value(key).is_some())
                 .map(|key| Ok(CredentialsOrigin::Command(of(key))))
         };
+
         let keys = |values: &Values| {
             let token =
                 value(values, "aws_security_token").or_else(|| value(values, "aws_session_token"));
@@ -91,6 +98,7 @@ impl Profile {
                 }),
             })
         };
+
         let found = command(&BEFORE_KEYS)
             .or_else(|| keys(&self.credentials))
             .or_else(|| command(&BETWEEN_KEYS));
@@ -98,7 +106,8 @@ impl Profile {
     }
 }
 
-/// The file of the older library boto that has keys, if there is one.
+/// Returns the path of a configuration file of the older library boto that has keys, if there is
+/// one.
 pub(super) fn boto_file(environment: &Environment) -> Option<&str> {
     let paths = environment
         .value("BOTO_CONFIG")
@@ -115,7 +124,8 @@ fn value<'a>(values: &'a Values, key: &str) -> Option<&'a str> {
     values.get(key).map(String::as_str).filter(|value| !value.is_empty())
 }
 
-/// The sections of a file; none if it does not exist.
+/// Reads the sections of a file, and expands the home folder in its path. A missing file has no
+/// sections.
 fn sections_at(
     environment: &Environment,
     path: &str,
@@ -132,6 +142,7 @@ fn sections_at(
         .unwrap_or_default())
 }
 
+/// Reads a text file of up to `FILE_BYTES_MAX`. Returns `None` if the file does not exist.
 fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
     let wrong = |source| CredentialsError::File { path: path.to_owned(), source };
     let file = match File::open(path) {
@@ -139,6 +150,7 @@ fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(wrong(error)),
     };
+
     let mut text = String::new();
     let read = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(wrong)?;
     if read as u64 > FILE_BYTES_MAX {
@@ -164,6 +176,7 @@ fn sections(text: &str) -> Vec<(String, Values)> {
         {
             continue;
         }
+
         if let Some(heading) = bare.strip_prefix('[').and_then(|rest| rest.split(']').next()) {
             found.push((heading.split_whitespace().collect::<Vec<_>>().join(" "), Values::new()));
             key_indent = None;
@@ -177,6 +190,8 @@ fn sections(text: &str) -> Vec<(String, Values)> {
             key_indent = Some(indent);
         }
     }
+
+    // Every section inherits the values of `[DEFAULT]` that it does not set itself.
     let inherited: Values = found
         .iter()
         .filter(|(heading, _)| heading == "DEFAULT")

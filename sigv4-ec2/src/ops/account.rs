@@ -1,6 +1,6 @@
 //! Facts about the account: whose credentials these are (STS), and its limits (Service Quotas).
 //!
-//! These calls only advise, so they are not repeated after a lost answer.
+//! The results are only advisory, so these calls are not repeated after a lost answer.
 
 use crate::{Client, Error, form::Form, http::Message, reply, reply::Element, retry::Idempotency};
 
@@ -14,7 +14,8 @@ pub struct Caller {
 }
 
 impl Client {
-    /// Whose credentials the client uses. This call needs no permission.
+    /// Returns the account and identity whose credentials the client uses. This call needs no
+    /// permission.
     pub fn caller(&self) -> Result<Caller, Error> {
         let endpoint = self.regional("sts");
         let form = Form::new("GetCallerIdentity", "2011-06-15");
@@ -24,13 +25,14 @@ impl Client {
             Idempotency::NotIdempotent,
             self.deadline(),
         )?;
+
         let document = reply::parse(form.action(), &text)?;
         let root = Element::root(form.action(), &document);
         let result = root.child("GetCallerIdentityResult").unwrap_or(root);
         Ok(Caller { account: result.need("Account")?, arn: result.need("Arn")? })
     }
 
-    /// The value of one of EC2's quotas in this region. `code` is for example `L-1216C47A`.
+    /// Returns the value of one of EC2's quotas in this region. `code` is for example `L-1216C47A`.
     pub fn ec2_quota(&self, code: &str) -> Result<u64, Error> {
         let endpoint = self.regional("servicequotas");
         let action = "GetServiceQuota";
@@ -47,6 +49,7 @@ impl Client {
             body: body.as_bytes(),
         };
         let text = self.call(&endpoint, &message, Idempotency::NotIdempotent, self.deadline())?;
+
         let answer: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let value = answer["Quota"]["Value"]
             .as_f64()

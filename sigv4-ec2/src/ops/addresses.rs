@@ -39,7 +39,7 @@ impl Client {
     /// Returns the association's id.
     ///
     /// # Errors
-    /// EC2 refuses a machine that is still being launched or that has ended.
+    /// EC2 refuses a machine that is still being launched or that is terminated.
     pub fn associate_address(&self, allocation: &str, instance: &str) -> Result<String, Error> {
         let mut form = self.form("AssociateAddress");
         form.put("AllocationId", allocation);
@@ -66,7 +66,7 @@ impl Client {
         self.tell(&form, Idempotency::Idempotent).or_else(unless_gone)
     }
 
-    /// Addresses that match all filters.
+    /// Lists the addresses that match all filters.
     pub fn describe_addresses(&self, filters: &[Filter]) -> Result<Vec<Address>, Error> {
         let mut form = self.form("DescribeAddresses");
         form.filters(filters);
@@ -74,6 +74,7 @@ impl Client {
     }
 }
 
+/// Treats a "not found" error as success.
 fn unless_gone(error: Error) -> Result<(), Error> {
     if error.is_not_found() { Ok(()) } else { Err(error) }
 }

@@ -11,10 +11,10 @@ impl Client {
         self.regional("s3").url.trim_end_matches('/').to_owned()
     }
 
-    /// Creates a bucket in this region. If the account has it already, the call succeeds in
-    /// us-east-1, and is a duplicate elsewhere.
+    /// Creates a bucket in this region. If the account has the bucket already, the call succeeds in
+    /// us-east-1, and fails with a duplicate error elsewhere.
     pub fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
-        // S3 refuses the name of its first region as a constraint.
+        // S3 refuses `us-east-1` as a location constraint.
         let body = match self.region() {
             "us-east-1" => String::new(),
             region => document(
@@ -68,6 +68,8 @@ impl Client {
         .map(drop)
     }
 
+    /// Sends a request about a bucket to S3, and returns the answer's body. `query` is empty or
+    /// begins with `?`.
     fn ask_s3(
         &self,
         action: &'static str,
@@ -79,8 +81,9 @@ impl Client {
         if self.is_dry_run() {
             return Err(Error::Parameter { action, reason: "S3 has no dry run".to_owned() });
         }
-        // S3 has its own rules for the signature of a path. For such a name, they agree with those
-        // of the other services.
+
+        // Accept only plain bucket names. S3 has its own rules for the signature of a path, but for
+        // such a name they agree with the rules of the other services.
         if bucket.len() < 3
             || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
         {
@@ -89,6 +92,7 @@ impl Client {
                 reason: format!("{bucket:?} is not the name of a bucket"),
             });
         }
+
         let sha256: String =
             Sha256::digest(body).iter().map(|byte| format!("{byte:02x}")).collect();
         let md5 = BASE64_STANDARD.encode(md5::compute(body).0);
@@ -104,6 +108,7 @@ impl Client {
     }
 }
 
+/// Wraps `content` in an XML root element with S3's namespace.
 fn document(root: &str, content: &str) -> String {
     format!(r#"<{root} xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{content}</{root}>"#)
 }

@@ -36,7 +36,7 @@ pub enum RecordChange {
 }
 
 impl Client {
-    /// The id of the public zone with exactly this name, if the account has one.
+    /// Finds the id of the public zone with exactly this name, if the account has such a zone.
     ///
     /// # Errors
     /// See [`Error`].
@@ -54,7 +54,7 @@ impl Client {
         })
     }
 
-    /// The record sets of one name, of all types.
+    /// Lists the record sets of one name, of all types.
     ///
     /// # Errors
     /// See [`Error`].
@@ -74,6 +74,7 @@ impl Client {
                 })
             })
         })?;
+
         // Route 53 begins the list at this name, but continues with the sets of other names.
         sets.retain(|set| set.name == name);
         Ok(sets)
@@ -94,6 +95,7 @@ impl Client {
         );
         changes.iter().for_each(|change| change.write(&mut body));
         body.push_str("</Changes></ChangeBatch></ChangeResourceRecordSetsRequest>");
+
         let path = format!("hostedzone/{}/rrset/", encoded(zone));
         self.ask_dns("ChangeResourceRecordSets", "POST", &path, &body, |root| {
             let id = root.at(&["ChangeInfo", "Id"]).and_then(Element::own_text).map(last_part);
@@ -134,6 +136,7 @@ impl Client {
 }
 
 impl RecordChange {
+    /// Appends this change to the XML body of a request.
     fn write(&self, to: &mut String) {
         let (action, set) = match self {
             RecordChange::Create(set) => ("CREATE", set),
@@ -167,7 +170,8 @@ fn encoded(text: &str) -> String {
     encoded
 }
 
-/// A name without the dot at its end. The service writes `*` as `\052`.
+/// Normalizes a DNS name from Route 53: removes the final dot, decodes `\052` as `*`, and converts
+/// the name to lower case.
 fn plain(name: &str) -> String {
     name.trim_end_matches('.').replace("\\052", "*").to_ascii_lowercase()
 }

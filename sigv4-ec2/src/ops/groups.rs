@@ -66,6 +66,7 @@ impl Rule {
         }
     }
 
+    /// Adds the rule to a request's form, under the prefix `key`.
     fn write(&self, key: &str, form: &mut Form) {
         form.put(&format!("{key}.IpProtocol"), &self.protocol);
         if let Some((first, last)) = self.ports {
@@ -105,8 +106,8 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.need("groupId"))
     }
 
-    /// Groups that match all filters. If `ids` is not empty, only these groups; the call fails if
-    /// one of them is unknown.
+    /// Lists the groups that match all filters. If `ids` is not empty, lists only these groups, and
+    /// fails if an id is unknown.
     pub fn describe_security_groups(
         &self,
         ids: &[String],
@@ -147,6 +148,7 @@ impl Client {
         })
     }
 
+    /// Sends one request that authorizes or revokes one rule, depending on `action`.
     fn ingress(
         &self,
         action: &'static str,
@@ -184,11 +186,12 @@ fn read(item: Element<'_, '_>) -> Result<SecurityGroup, Error> {
     })
 }
 
-/// An entry in EC2's answer has one protocol, one range of ports and any number of peers. This
-/// function returns one [`Rule`] for each peer.
+/// Parses a permission in EC2's answer into one [`Rule`] for each peer. A permission has one
+/// protocol, one range of ports and any number of peers.
 fn rules(item: Element<'_, '_>) -> Result<Vec<Rule>, Error> {
     let protocol = item.need("ipProtocol")?;
     let ports = item.parsed("fromPort")?.zip(item.parsed("toPort")?);
+
     let ipv4 = item.items("ipRanges").filter_map(|range| range.string("cidrIp")).map(Peer::Ipv4);
     let ipv6 =
         item.items("ipv6Ranges").filter_map(|range| range.string("cidrIpv6")).map(Peer::Ipv6);
@@ -197,6 +200,7 @@ fn rules(item: Element<'_, '_>) -> Result<Vec<Rule>, Error> {
         .items("prefixListIds")
         .filter_map(|list| list.string("prefixListId"))
         .map(Peer::PrefixList);
+
     let rule = |peer| Rule { protocol: protocol.clone(), ports, peer };
     Ok(ipv4.chain(ipv6).chain(groups).chain(lists).map(rule).collect())
 }

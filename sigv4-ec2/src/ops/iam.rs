@@ -49,7 +49,7 @@ impl Client {
         })
     }
 
-    /// The role with this name; `None` if there is none.
+    /// Looks up a role by name. Returns `None` if the role does not exist.
     pub fn role(&self, name: &str) -> Result<Option<Role>, Error> {
         let mut form = self.iam_form("GetRole")?;
         form.put("RoleName", name);
@@ -68,7 +68,7 @@ impl Client {
         self.ask_iam(&form, Idempotency::Idempotent, |_| Ok(()))
     }
 
-    /// Names of a role's own policies.
+    /// Lists the names of a role's inline policies.
     pub fn role_policies(&self, role: &str) -> Result<Vec<String>, Error> {
         let mut form = self.iam_form("ListRolePolicies")?;
         form.put("RoleName", role);
@@ -77,7 +77,7 @@ impl Client {
         self.ask_iam(&form, Idempotency::Idempotent, |result| Ok(result.texts("PolicyNames")))
     }
 
-    /// Removes a policy. It is not an error if it does not exist.
+    /// Deletes an inline policy of a role. It is not an error if the policy does not exist.
     pub fn delete_role_policy(&self, role: &str, policy: &str) -> Result<(), Error> {
         let mut form = self.iam_form("DeleteRolePolicy")?;
         form.put("RoleName", role);
@@ -85,19 +85,19 @@ impl Client {
         found(self.ask_iam(&form, Idempotency::Idempotent, |_| Ok(()))).map(|_| ())
     }
 
-    /// The ARNs of the managed policies that are attached to a role.
+    /// Lists the ARNs of the managed policies that are attached to a role.
     pub fn attached_role_policies(&self, role: &str) -> Result<Vec<String>, Error> {
         let mut form = self.iam_form("ListAttachedRolePolicies")?;
         form.put("RoleName", role);
-        // A role has at most 25 of them, so one page is enough.
+        // A role has at most 25 managed policies, so one page is enough.
         form.number("MaxItems", PAGE_SIZE.into());
         self.ask_iam(&form, Idempotency::Idempotent, |result| {
             result.each("AttachedPolicies", |policy| policy.need("PolicyArn"))
         })
     }
 
-    /// Takes a managed policy from a role; the policy itself stays. It is not an error if it is not
-    /// attached.
+    /// Detaches a managed policy from a role; the policy itself stays. It is not an error if the
+    /// policy is not attached.
     pub fn detach_role_policy(&self, role: &str, arn: &str) -> Result<(), Error> {
         let mut form = self.iam_form("DetachRolePolicy")?;
         form.put("RoleName", role);
@@ -132,7 +132,7 @@ impl Client {
         })
     }
 
-    /// The profile with this name; `None` if there is none.
+    /// Looks up an instance profile by name. Returns `None` if the profile does not exist.
     pub fn instance_profile(&self, name: &str) -> Result<Option<InstanceProfile>, Error> {
         let mut form = self.iam_form("GetInstanceProfile")?;
         form.put("InstanceProfileName", name);
@@ -158,6 +158,7 @@ impl Client {
         found(self.profile_role("RemoveRoleFromInstanceProfile", profile, role)).map(|_| ())
     }
 
+    /// Adds a role to a profile or removes it, depending on `action`.
     fn profile_role(&self, action: &'static str, profile: &str, role: &str) -> Result<(), Error> {
         let mut form = self.iam_form(action)?;
         form.put("InstanceProfileName", profile);

@@ -43,7 +43,7 @@ pub enum Architecture {
 }
 
 impl Architecture {
-    /// Never fails: an unknown name becomes [`Architecture::Other`].
+    /// Parses EC2's name of an architecture. An unknown name becomes [`Architecture::Other`].
     pub fn parse(text: &str) -> Architecture {
         match text {
             "arm64" => Architecture::Arm64,
@@ -71,8 +71,8 @@ impl Architecture {
 }
 
 impl Client {
-    /// Images that match all filters. Always pass `owners`, because every AWS account can publish
-    /// an image with any name.
+    /// Lists the images that match all filters. Always pass `owners`, because every AWS account can
+    /// publish an image with any name.
     ///
     /// # Errors
     /// [`crate::ErrorCode::ImageNotFound`] for an unknown id.
@@ -94,8 +94,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The newest available image that belongs to `owner` and has a name that matches the pattern
-    /// `name` (with `*` and `?`); `None` if there is none.
+    /// Finds the newest available image that belongs to `owner` and has a name that matches the
+    /// pattern `name` (with `*` and `?`). Returns `None` if there is no such image.
     pub fn newest_image(
         &self,
         owner: &str,
@@ -110,6 +110,7 @@ impl Client {
             Filter::new("virtualization-type", ["hvm"]),
         ];
         let mut found = self.describe_images(&[], &[owner.to_owned()], &filters)?;
+
         // Do not rely only on the filters: also check the properties that EC2 returned for each
         // image.
         found.retain(|image| {
@@ -120,14 +121,15 @@ impl Client {
             .max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
     }
 
-    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from
-    /// Canonical's account in the region's AWS partition are considered.
+    /// Finds the newest image of the latest Ubuntu LTS release available in this region. Only
+    /// images from Canonical's account in the region's AWS partition are considered.
     pub fn newest_ubuntu_lts(&self, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let owner = match self.partition() {
             "aws-cn" => UBUNTU_OWNER_CHINA,
             "aws-us-gov" => UBUNTU_OWNER_US_GOV,
             _ => UBUNTU_OWNER,
         };
+
         // Long-term releases appear in April of even years. Not every region has 26.04 yet.
         for release in ["26.04", "24.04", "22.04"] {
             let name = format!(

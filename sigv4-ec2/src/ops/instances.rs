@@ -129,8 +129,8 @@ pub struct StateChange {
 }
 
 impl Client {
-    /// Instances that match all filters. If `ids` is not empty, only these instances; the call
-    /// fails if one of them is unknown.
+    /// Lists the instances that match all filters. If `ids` is not empty, lists only these
+    /// instances, and fails if an id is unknown.
     pub fn describe_instances(
         &self,
         ids: &[String],
@@ -150,7 +150,7 @@ impl Client {
         Ok(found)
     }
 
-    /// Starts stopped instances. Does nothing to running ones.
+    /// Starts stopped instances. Does nothing to running instances.
     ///
     /// # Errors
     /// [`crate::ErrorCode::IncorrectInstanceState`] if an instance is still stopping.
@@ -180,6 +180,8 @@ impl Client {
         self.change_state(&form, ids)
     }
 
+    /// Sends a request to start, stop or terminate instances, and returns each instance's change of
+    /// state. Refuses an empty list of `ids`.
     fn change_state(&self, form: &Form, ids: &[String]) -> Result<Vec<StateChange>, Error> {
         refuse_empty(form.action(), "instances", ids)?;
         let read_state = |item: Element<'_, '_>, name| {
@@ -199,6 +201,7 @@ impl Client {
 pub(super) fn read(item: Element<'_, '_>) -> Result<Instance, Error> {
     let state = item.child("instanceState").and_then(|state| state.text("name"));
     let metadata = item.child("metadataOptions");
+
     // If the launch request described the network interface (see `write_network`), EC2 may list the
     // security groups only there.
     let interface = item.items("networkInterfaceSet").next();
@@ -207,6 +210,7 @@ pub(super) fn read(item: Element<'_, '_>) -> Result<Instance, Error> {
     };
     let security_groups =
         Some(groups(item)).filter(|groups| !groups.is_empty()).or_else(|| interface.map(groups));
+
     let zone = item.child("placement").and_then(|placement| placement.string("availabilityZone"));
     Ok(Instance {
         id: item.need("instanceId")?,

@@ -36,8 +36,8 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, read)
     }
 
-    /// Key pairs that match all filters. If `names` is not empty, only these key pairs; the call
-    /// fails if one of them is unknown.
+    /// Lists the key pairs that match all filters. If `names` is not empty, lists only these key
+    /// pairs, and fails if a name is unknown.
     pub fn describe_key_pairs(
         &self,
         names: &[String],

@@ -106,7 +106,7 @@ impl CpuCredits {
 }
 
 impl RunInstances {
-    /// One instance on demand, with the defaults that the fields describe.
+    /// Describes a launch of one on-demand instance, with the defaults that the fields describe.
     pub fn new(
         image: impl Into<String>,
         instance_type: impl Into<String>,
@@ -132,6 +132,7 @@ impl RunInstances {
         }
     }
 
+    /// Rejects user data, a client token or a count that EC2 would refuse.
     fn check(&self) -> Result<(), Error> {
         let invalid = |reason: String| Err(Error::Parameter { action: ACTION, reason });
         if self.user_data.len() > USER_DATA_BYTES_MAX {
@@ -140,6 +141,7 @@ impl RunInstances {
                 self.user_data.len()
             ));
         }
+
         let token = &self.client_token;
         if !(1..=CLIENT_TOKEN_CHARS_MAX).contains(&token.len())
             || !token.bytes().all(|byte| byte.is_ascii_graphic())
@@ -149,12 +151,14 @@ impl RunInstances {
                  characters and no spaces"
             ));
         }
+
         if self.count == 0 {
             return invalid("count is 0, but must be at least 1".to_owned());
         }
         Ok(())
     }
 
+    /// Adds the parameters of the launch to a request's form.
     fn write(&self, form: &mut Form) {
         form.put("ImageId", &self.image);
         form.put("InstanceType", &self.instance_type);
@@ -162,20 +166,25 @@ impl RunInstances {
         form.number("MaxCount", self.count.into());
         form.put("ClientToken", &self.client_token);
         form.put_some("KeyName", self.key_name.as_deref());
+
         self.write_network(form);
         form.put_some("Placement.AvailabilityZone", self.zone.as_deref());
         if !self.user_data.is_empty() {
             form.put("UserData", &BASE64.encode(&self.user_data));
         }
+
         let tagged: &[&str] = if self.tags_interface {
             &["instance", "volume", "network-interface"]
         } else {
             &["instance", "volume"]
         };
         form.tag_specifications(tagged, &self.tags);
+
+        // Require IMDSv2, and let only the instance itself reach the metadata service.
         form.put("MetadataOptions.HttpTokens", "required");
         form.put("MetadataOptions.HttpPutResponseHopLimit", "1");
         form.put("MetadataOptions.HttpEndpoint", "enabled");
+
         if let Some(disk) = &self.root_disk {
             form.put("BlockDeviceMapping.1.DeviceName", &disk.device);
             form.put("BlockDeviceMapping.1.Ebs.VolumeType", &disk.kind);
@@ -186,26 +195,30 @@ impl RunInstances {
                 disk.size_gib.map(|gib| gib.to_string()).as_deref(),
             );
         }
+
         if let Market::Spot { price_max } = &self.market {
             form.put("InstanceMarketOptions.MarketType", "spot");
             form.put("InstanceMarketOptions.SpotOptions.SpotInstanceType", "one-time");
             form.put("InstanceMarketOptions.SpotOptions.InstanceInterruptionBehavior", "terminate");
             form.put_some("InstanceMarketOptions.SpotOptions.MaxPrice", price_max.as_deref());
         }
+
         form.put_some("IamInstanceProfile.Name", self.instance_profile.as_deref());
         if self.terminate_on_shutdown {
             form.put("InstanceInitiatedShutdownBehavior", "terminate");
         }
     }
 
-    /// In EC2, a public address can be turned on or off only on a network interface. All other
-    /// network settings must then be set on that interface, too.
+    /// Adds the subnet, the security groups and the choice of a public address to the form. In EC2,
+    /// a public address can be turned on or off only on a network interface. All other network
+    /// settings must then be set on that interface, too.
     fn write_network(&self, form: &mut Form) {
         let Some(public) = self.public_address else {
             form.list("SecurityGroupId", &self.security_groups);
             form.put_some("SubnetId", self.subnet.as_deref());
             return;
         };
+
         form.put("NetworkInterface.1.DeviceIndex", "0");
         form.flag("NetworkInterface.1.AssociatePublicIpAddress", public);
         form.flag("NetworkInterface.1.DeleteOnTermination", true);

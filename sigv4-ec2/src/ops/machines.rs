@@ -55,7 +55,8 @@ pub struct SpotPrice {
 }
 
 impl Client {
-    /// Machine types by name. Names are required, because the full list is megabytes long.
+    /// Looks up instance types by name. Names are required, because the full list is megabytes
+    /// long.
     ///
     /// # Errors
     /// [`crate::ErrorCode::InstanceTypeInvalid`] if a type is not offered in this region.
@@ -71,7 +72,7 @@ impl Client {
         Ok(found)
     }
 
-    /// The zones of the region in which EC2 offers this machine type.
+    /// Lists the zones of the region in which EC2 offers this machine type.
     pub fn zones_with_type(&self, name: &str) -> Result<Vec<String>, Error> {
         let mut form = self.form("DescribeInstanceTypeOfferings");
         form.put("LocationType", "availability-zone");
@@ -84,8 +85,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The health of these instances, even if they are not running. If `ids` is empty, returns the
-    /// health of all instances.
+    /// Returns the health of these instances, even if they are not running. If `ids` is empty,
+    /// returns the health of all instances.
     pub fn describe_instance_status(&self, ids: &[String]) -> Result<Vec<InstanceStatus>, Error> {
         let mut form = self.form("DescribeInstanceStatus");
         form.list("InstanceId", ids);
@@ -98,8 +99,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The end of the machine's console output, at most 64 KiB. A new machine has no output for the
-    /// first few minutes.
+    /// Returns the last part of the machine's console output, at most 64 KiB. A new machine has no
+    /// output for the first few minutes.
     pub fn console_output(&self, id: &str) -> Result<Option<String>, Error> {
         let mut form = self.form("GetConsoleOutput");
         form.put("InstanceId", id);
@@ -115,7 +116,8 @@ impl Client {
         })
     }
 
-    /// Current spot prices for Linux machines of these types, one for each type and zone.
+    /// Returns the current spot prices for Linux machines of these types, one for each type and
+    /// zone.
     pub fn spot_prices(&self, types: &[String]) -> Result<Vec<SpotPrice>, Error> {
         refuse_empty("DescribeSpotPriceHistory", "types", types)?;
         let mut form = self.form("DescribeSpotPriceHistory");
@@ -123,11 +125,14 @@ impl Client {
         form.list("ProductDescription", ["Linux/UNIX"]);
         // A price history that begins now contains the current price.
         form.put("StartTime", &self.now_rfc3339());
+
         let mut found: Vec<SpotPrice> = Vec::new();
         self.pages(&form, Some(PAGE_SIZE), |page| {
             found.extend(page.each("spotPriceHistorySet", spot_price)?);
             Ok(())
         })?;
+
+        // Keep only the newest price for each type and zone.
         found.sort_by(|one, other| {
             let key = |price: &SpotPrice| {
                 (price.instance_type.clone(), price.zone.clone(), std::cmp::Reverse(price.since))

@@ -38,7 +38,7 @@ pub struct Subnet {
 }
 
 impl Client {
-    /// Networks that match all filters; `is-default` = `true` finds the default one.
+    /// Lists the networks that match all filters; `is-default` = `true` finds the default network.
     pub fn describe_vpcs(&self, filters: &[Filter]) -> Result<Vec<Vpc>, Error> {
         self.networks("DescribeVpcs", "vpcSet", filters, |item| {
             let range = item.string("cidrBlock").unwrap_or_default();
@@ -47,7 +47,7 @@ impl Client {
         })
     }
 
-    /// Subnets that match all filters, for example `vpc-id`.
+    /// Lists the subnets that match all filters, for example `vpc-id`.
     pub fn describe_subnets(&self, filters: &[Filter]) -> Result<Vec<Subnet>, Error> {
         self.networks("DescribeSubnets", "subnetSet", filters, |item| {
             Ok(Subnet {
@@ -63,6 +63,7 @@ impl Client {
         })
     }
 
+    /// Requests all pages of a listing, and parses each item of the element `list` with `read`.
     fn networks<V>(
         &self,
         action: &'static str,

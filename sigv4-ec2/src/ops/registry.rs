@@ -3,8 +3,8 @@
 use crate::{Client, Error};
 
 impl Client {
-    /// A login for all registries in the region, as the value for HTTP's `Basic` scheme. It has the
-    /// caller's rights, for 12 hours.
+    /// Returns a login for all registries in the region, as the value for HTTP's `Basic` scheme.
+    /// The login has the caller's permissions, and is valid for 12 hours.
     ///
     /// # Errors
     /// The caller lacks the permission `ecr:GetAuthorizationToken`.

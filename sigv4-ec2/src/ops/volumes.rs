@@ -77,6 +77,7 @@ impl Client {
         self.change_attachment("DetachVolume", id, instance, device)
     }
 
+    /// Sends a request to attach or detach a volume, depending on `action`.
     fn change_attachment(
         &self,
         action: &'static str,
@@ -104,7 +105,7 @@ impl Client {
             .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
     }
 
-    /// Volumes that match all filters. The answer may be a few seconds old.
+    /// Lists the volumes that match all filters. The answer may be a few seconds old.
     pub fn describe_volumes(&self, filters: &[Filter]) -> Result<Vec<Volume>, Error> {
         let mut form = self.form("DescribeVolumes");
         form.filters(filters);
