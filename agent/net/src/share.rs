@@ -3,13 +3,14 @@
 use rustix::process::{Resource, getrlimit};
 use std::{fs, path::Path};
 
-/// Whether a user that has `own` gets more of what is `free`. Each gets seven eighths of what the
-/// others leave.
+/// Returns whether a user that already holds `own` may take more while `free` is left. Each user
+/// may have seven eighths of what the other users leave.
 pub(crate) fn is_within_share(own: usize, free: usize) -> bool {
     own < free.saturating_mul(7)
 }
 
-/// The machine's memory, or the lowest limit of this process.
+/// Returns the memory that this process may use: the machine's memory, or a lower rlimit or cgroup
+/// limit.
 pub(crate) fn memory_bytes() -> u64 {
     let caps = [Resource::Data, Resource::As]
         .into_iter()
@@ -17,6 +18,7 @@ pub(crate) fn memory_bytes() -> u64 {
     caps.chain(memory_of_group()).fold(disco_os::machine::memory(), u64::min)
 }
 
+/// Returns this process's limit on open files.
 pub(crate) fn files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Accepts visitors' connections, up to the end of their handshakes.
+//! Accepts visitors' connections, reads the PROXY header and completes the TLS handshake.
 
 use super::{
     capacity::{CapacityPermit, ResourceCost},
@@ -33,18 +33,18 @@ const ACCEPT_AGAIN_MS: u64 = 100;
 /// If a visitor sends nothing for this long, the kernel checks whether the connection still exists
 /// (TCP keepalive).
 const ALIVE: Duration = Duration::from_secs(60);
-/// The kernel ends a connection that takes no byte for this long. It holds room, and a worker of
-/// its task.
+/// The kernel closes a connection whose visitor accepts no data for this long. A stalled connection
+/// holds capacity here, and a worker in the task that serves it.
 const STALLED_MS: u32 = 15 * 60_000;
 
 /// Sets the options that connections inherit from their listener.
 ///
 /// # Errors
-/// It is no listening socket.
+/// `listener` is not a listening socket.
 pub(super) fn prepare(listener: TcpListener) -> io::Result<Socket> {
     listener.set_nonblocking(true)?;
     sockopt::set_tcp_nodelay(&listener, true)?;
-    // Without keepalive, an idle WebSocket whose visitor has gone offline would take room for ever.
+    // Without keepalive, an idle WebSocket whose visitor has gone offline would stay open for ever.
     sockopt::set_socket_keepalive(&listener, true)?;
     sockopt::set_tcp_keepidle(&listener, ALIVE)?;
     sockopt::set_tcp_user_timeout(&listener, STALLED_MS)?;
@@ -53,6 +53,8 @@ pub(super) fn prepare(listener: TcpListener) -> io::Result<Socket> {
     Socket::new(listener.into())
 }
 
+/// Accepts connections for ever, and serves each in an async task of its own. A connection that
+/// exceeds the node's capacity is closed at once.
 pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_secure: bool) {
     loop {
         match poll_fn(|cx| listener.poll_accept(cx)).await {
@@ -77,6 +79,7 @@ pub(super) async fn accept(shared: Rc<IngressState>, listener: Rc<Socket>, is_se
     }
 }
 
+/// Serves one visitor's connection from the handshake until it closes.
 async fn serve(
     shared: Rc<IngressState>,
     socket: OwnedFd,
@@ -95,7 +98,8 @@ async fn serve(
     shared.connections.set(shared.connections.get() - 1);
 }
 
-/// Without TLS, clients of gRPC just begin with HTTP/2 (RFC 9113, 3.3).
+/// Returns whether the visitor speaks HTTP/2. With TLS, ALPN says so. Without TLS, gRPC clients
+/// simply start with the HTTP/2 preface (RFC 9113, 3.3).
 fn speaks_http2(wire: &WireStream) -> bool {
     wire.tls.as_ref().map_or_else(
         || wire.input.borrow().starts_with(b"PRI "),
@@ -103,6 +107,8 @@ fn speaks_http2(wire: &WireStream) -> bool {
     )
 }
 
+/// Prepares a new connection for its first request: reads the PROXY header of a trusted proxy, and
+/// completes the TLS handshake if `is_secure`. Returns `None` if the connection must be closed.
 async fn greet(
     shared: &Rc<IngressState>,
     socket: OwnedFd,
@@ -113,7 +119,9 @@ async fn greet(
     let mut wire = WireStream::new(socket).ok()?;
     let mut peer =
         ClientPeer { address: from, is_proxy: shared.live.now().trusts(from), secure: None };
-    // Load balancers open connections before they need them.
+
+    // A trusted proxy may name the visitor in a PROXY header. Wait as long as for an idle
+    // connection, because load balancers open connections before they need them.
     if peer.is_proxy
         && let Some(visitor) =
             within(connection::IDLE_MS, |cx| poll_proxy_header(&wire, cx)).await??
@@ -121,6 +129,8 @@ async fn greet(
         peer.address = visitor.to_canonical();
         ticket = shared.connect(ResourceCost::CONNECTION, peer.address)?;
     }
+
+    // Wait for the first bytes of TLS or HTTP.
     if wire.input.borrow().is_empty() {
         within(if peer.is_proxy { connection::IDLE_MS } else { HANDSHAKE_MS }, |cx| {
             wire.poll_fill(cx)
@@ -128,10 +138,13 @@ async fn greet(
         .await?
         .ok()?;
     }
+
+    // An HTTP method starts with an uppercase letter, and a TLS record never does.
     if is_secure && wire.input.borrow().first().is_some_and(u8::is_ascii_uppercase) {
         Box::pin(refuse_plain(Rc::new(wire))).await;
         return None;
     }
+
     if is_secure {
         wire.secure(ServerConnection::new(shared.tls.clone()).ok()?.into()).ok()?;
         within(HANDSHAKE_MS, |cx| wire.poll_handshake(cx)).await?.ok()?;
@@ -140,6 +153,7 @@ async fn greet(
                 Some(session.server_name().unwrap_or_default().to_ascii_lowercase().into());
         }
     }
+
     let address = peer.address.to_string().into();
     Some((
         Rc::new(ConnectionContext {
@@ -153,6 +167,7 @@ async fn greet(
     ))
 }
 
+/// Answers a plain HTTP request on the HTTPS port with status 400, and closes the connection.
 async fn refuse_plain(wire: Rc<WireStream>) {
     Reply::text(StatusCode::BAD_REQUEST, "this is the port for HTTPS: use https://")
         .send(&mut Responder::http1(&wire, None))
@@ -160,7 +175,10 @@ async fn refuse_plain(wire: Rc<WireStream>) {
     wire.close(true).await;
 }
 
-/// `None`: the connection is of no use. `Some(None)`: the proxy names no visitor.
+/// Reads the PROXY header, if there is one, and returns the visitor's address from it.
+///
+/// Returns `Some(None)` if the proxy names no visitor, and `None` if the header is malformed or the
+/// connection has closed.
 fn poll_proxy_header(wire: &WireStream, cx: &Context<'_>) -> Poll<Option<Option<IpAddr>>> {
     while ready!(wire.poll_fill(cx)).unwrap_or(false) {
         let mut input = wire.input.borrow_mut();

@@ -1,5 +1,5 @@
-//! Sends one request to a task, and passes its answer on. All of it happens inside the visitor's
-//! own async task.
+//! Sends one request to a task, and forwards the task's response to the visitor. Both happen inside
+//! the visitor's own async task.
 
 use super::{
     protocol::{
@@ -31,13 +31,14 @@ use std::{
 
 const TRIES: usize = 3;
 
-/// Why there is no answer.
+/// Why a request got no response from a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UpstreamError {
     /// No task accepts a connection.
     NoTask,
     /// `discod links` carries as many connections as it can.
     LinksFull,
+    /// This process has run out of file descriptors.
     NoFiles,
     /// The task did not begin to answer in time.
     Late,
@@ -57,28 +58,31 @@ pub(super) struct UpstreamCall {
     pub body: BodySource,
     lease: LeasedConnection,
     upload: Upload,
-    /// Whether the task keeps the connection open.
+    /// Whether the task keeps the connection open after this response.
     stays: bool,
     status: StatusCode,
 }
 
-/// An upload has no time limit as long as it moves.
+/// A request body on its way to the task. The upload times out only if it makes no progress for
+/// `timeout_ms`.
 struct Upload {
     pump: BodyPump,
     moved_ms: u64,
     timeout_ms: u64,
 }
 
+/// A response head that the task has yet to send.
 enum Awaited {
     Http1(Rc<WireStream>, HeadScanner),
     Http2(ResponseFuture),
 }
 
 impl UpstreamCall {
-    /// Waits for the head of the answer. Sets `task` as soon as it is known.
+    /// Sends the request to a task, and waits for the head of the response. Sets `task` as soon as
+    /// a task is chosen, so that the caller knows the task even after an error.
     ///
     /// # Errors
-    /// There is no answer.
+    /// No response arrived. [`UpstreamError`] says why.
     pub(super) async fn begin(
         shared: &IngressState,
         goal: &UpstreamChoice<'_>,
@@ -86,15 +90,18 @@ impl UpstreamCall {
         visitor: &mut Responder,
         task: &mut Option<TaskNumber>,
     ) -> Result<(ResponseHead, UpstreamCall), UpstreamError> {
-        // A server may close a kept connection just as a request is sent on it.
+        // A server may close a keep-alive connection just as a request is sent on it. Retry in that
+        // case, but only if the request is safe to repeat.
         let is_repeatable = matches!(request.method, Method::GET | Method::HEAD | Method::OPTIONS)
             && !request.has_body();
+
         for _ in 0..TRIES {
             let mut lease = connect(shared, goal, !is_repeatable, visitor).await?;
             *task = lease.task;
             if request.has_body() {
                 visitor.invite().await;
             }
+
             let (sink, mut awaited) =
                 match send(lease.line(), request, goal.upstream_port.is_secure) {
                     Err(UpstreamError::Closed) => continue,
@@ -106,9 +113,11 @@ impl UpstreamCall {
                 timeout_ms: goal.quiet_ms,
             };
             upload.pump.bytes_max = goal.upload_bytes_max.unwrap_or(u64::MAX);
+
+            // Upload the body while waiting for the response head.
             let mut alarm = DeadlineTimer::default();
             let head = poll_fn(|cx| {
-                // If the task stops reading, it may still have said why.
+                // If the task stops reading, keep waiting: its response may say why.
                 if upload.poll(cx, visitor) == Poll::Ready(BodyStage::SourceBroke) {
                     let is_too_large = upload.pump.sent_bytes > upload.pump.bytes_max;
                     return Poll::Ready(Err(if is_too_large {
@@ -132,6 +141,7 @@ impl UpstreamCall {
                     UpstreamError::Late
                 }))
             });
+
             match head.await {
                 Ok((answer, body, stays)) => {
                     let status = answer.status;
@@ -144,16 +154,19 @@ impl UpstreamCall {
         Err(UpstreamError::Closed)
     }
 
-    /// Passes on the rest of both bodies. After status 101, that goes on until the task closes.
+    /// Forwards the rest of the request body and of the response body. After status 101, forwards
+    /// bytes in both directions until the task closes the connection.
     pub(super) async fn finish(&mut self, visitor: &mut Responder, download: &mut BodyPump) {
         let is_tunnel = self.status == StatusCode::SWITCHING_PROTOCOLS;
         if is_tunnel && let UpstreamConnection::Http1(wire) = self.lease.line() {
             self.upload.pump =
                 BodyPump::new(BodySink::Http1(wire.clone(), BodyLength::Unsaid), true);
         }
+
         // Some servers accept an upload before they have read it.
         let awaits_upload =
             self.status.is_success() && matches!(self.lease.line(), UpstreamConnection::Http1(_));
+
         let mut alarm = DeadlineTimer::default();
         let mut half_closed = None::<(u64, u64)>;
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
@@ -178,7 +191,8 @@ impl UpstreamCall {
         .await;
     }
 
-    /// Keeps the connection, if it is in step.
+    /// Returns the connection to the pool if the task keeps it open and both bodies are complete.
+    /// Otherwise closes the connection.
     pub(super) fn end(self) {
         if self.stays && self.upload.pump.stage == BodyStage::Done && self.body.has_ended() {
             self.lease.give_back();
@@ -186,6 +200,9 @@ impl UpstreamCall {
     }
 }
 
+/// Leases a connection to a task. Gives up if the visitor disconnects or the time runs out.
+///
+/// With `is_careful`, first checks that a pooled connection is still open.
 async fn connect(
     shared: &IngressState,
     goal: &UpstreamChoice<'_>,
@@ -207,9 +224,10 @@ async fn connect(
             UpstreamError::NoTask
         }
     };
+
     let mut leasing = pin!(shared.tasks.lease(goal, is_careful, &shared.executor));
-    // A service that sleeps or is being replaced may need this long to start, however short its
-    // time for an answer is.
+    // A sleeping service, or one that is being replaced, may need this long to start, however short
+    // its response timeout is.
     let leased =
         within(goal.timeout_ms.max(HOLD_MS).saturating_add(PATIENCE_MS), |cx| {
             match leasing.as_mut().poll(cx) {
@@ -220,6 +238,8 @@ async fn connect(
     leased.await.unwrap_or(Err(UpstreamError::Late))
 }
 
+/// Queues the request head on the connection. Returns the sink for the request body, and the
+/// pending response.
 fn send(
     line: &mut UpstreamConnection,
     request: &RequestHead,
@@ -244,6 +264,7 @@ fn send(
 }
 
 impl Upload {
+    /// Forwards more of the request body, and records the time of any progress.
     fn poll(&mut self, cx: &mut Context<'_>, visitor: &mut Responder) -> Poll<BodyStage> {
         let before = self.pump.sent_bytes;
         let stage = self.pump.poll(cx, &mut visitor.upload);
@@ -263,7 +284,8 @@ impl Upload {
 }
 
 impl Awaited {
-    /// Gives the head, the body, and whether the task keeps the connection open.
+    /// Reads the response head. Returns the head, the source of the body, and whether the task
+    /// keeps the connection open.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -279,6 +301,7 @@ impl Awaited {
                         UpstreamError::Closed
                     }));
                 }
+
                 if let Some((answer, stays)) = arrival
                     .answer(&mut wire.input.borrow_mut())
                     .map_err(UpstreamError::Unreadable)?
@@ -305,6 +328,7 @@ impl Awaited {
                         UpstreamError::Closed
                     }
                 };
+
                 let (head, body) = ready!(answer.poll(cx)).map_err(explain)?.into_parts();
                 let answer = http2::read_answer(&head, body.is_end_stream())
                     .map_err(UpstreamError::Unreadable)?;

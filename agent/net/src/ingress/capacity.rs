@@ -1,5 +1,5 @@
-//! Decides whether the node has room for a connection or a request. Each has a price in memory and
-//! sockets, which it holds while it is open.
+//! Admission control: decides whether the node has capacity for a connection or a request. Each
+//! costs memory and file descriptors, which stay reserved while it is open.
 
 use crate::share::is_within_share;
 use disco_model::network::ingress::{VisitorLimit, VisitorLoad};
@@ -19,11 +19,11 @@ pub(super) struct ResourceCost {
 
 impl ResourceCost {
     pub(super) const CONNECTION: ResourceCost = ResourceCost { bytes: 13 << 10, files: 1 };
-    /// With its connection to a task, and the smallest buffer for each direction.
+    /// A request, including its connection to a task and the smallest buffer for each direction.
     pub(super) const REQUEST: ResourceCost = ResourceCost { bytes: 12 << 10, files: 1 };
     /// What HTTP/2 adds to a connection.
     pub(super) const HTTP2: ResourceCost = ResourceCost::of(20 << 10);
-    /// The window with which HTTP/2 begins, or a head of the largest size.
+    /// The initial flow-control window of HTTP/2, or a head of the largest size.
     pub(super) const WINDOW: ResourceCost = ResourceCost::of(64 << 10);
     /// What TLS or HTTP/2 add to a connection to a task.
     pub(super) const TASK_PROTOCOL: ResourceCost = ResourceCost::of(96 << 10);
@@ -43,16 +43,18 @@ impl ResourceCost {
         }
     }
 
+    /// Returns whether the comparison `holds` for the bytes and also for the files.
     fn both(self, other: ResourceCost, holds: impl Fn(usize, usize) -> bool) -> bool {
         holds(self.bytes, other.bytes) && holds(self.files, other.files)
     }
 }
 
-/// What a request can do without.
+/// A large buffer that speeds up a request. If there is no memory for the buffer, the request is
+/// served without it.
 #[derive(Clone, Copy)]
 pub(super) enum OptionalBuffer {
     Gzip,
-    /// For a connection with a large upload over HTTP/2: more than 20 MB/s at 50 ms.
+    /// A large HTTP/2 window for uploads. It allows more than 20 MB/s at a round trip of 50 ms.
     WideWindow,
 }
 
@@ -68,33 +70,40 @@ impl OptionalBuffer {
 /// How long a limit is reported after it has refused a visitor.
 const REMEMBERED_MS: u64 = 60_000;
 const REPORTED_MAX: usize = 8;
-/// For the daemon, and for the sockets over which `discod links` hands out connections.
+/// File descriptors reserved for the daemon's connections, and for the sockets over which `discod
+/// links` hands out connections.
 const OWN_FILES: usize = 64;
 
+/// The resources that the node, one service or one address currently uses.
 type Account = Rc<Cell<ResourceCost>>;
 
+/// Tracks the memory and file descriptors that visitors use, and enforces the limits.
 #[derive(Default)]
 pub(super) struct IngressCapacity {
     max: ResourceCost,
     all: Account,
+    /// One account for each kind of [`OptionalBuffer`].
     comforts: [Account; 2],
     services: RefCell<BTreeMap<String, Account>>,
     addresses: RefCell<BTreeMap<SourceNetwork, Account>>,
     /// What buffers hold beyond their own allowance.
     pub excess_bytes: Cell<usize>,
+    /// The number of refusals for each kind of `VisitorLimit`.
     refused: Cell<[u64; 4]>,
+    /// The limits that were hit recently, each with the time of its last refusal.
     reached: RefCell<BTreeMap<VisitorLimit, u64>>,
 }
 
-/// Holds a price until it is dropped.
+/// A reservation of resources. Dropping the permit releases them.
 pub(super) struct CapacityPermit {
     price: ResourceCost,
-    /// Those of the node, the service and the address.
+    /// The accounts that are charged: the node's, the service's and the address's.
     accounts: [Option<Account>; 3],
 }
 
 impl IngressCapacity {
-    /// Visitors may take half of the memory. The tasks and the kernel's buffers need the rest.
+    /// Creates the limits for a node with this much memory and this many file descriptors. Visitors
+    /// may use half of the memory. The tasks and the kernel's buffers need the rest.
     pub(super) fn new(memory_bytes: usize, files: usize) -> IngressCapacity {
         IngressCapacity {
             max: ResourceCost { bytes: memory_bytes / 2, files: files.saturating_sub(OWN_FILES) },
@@ -102,16 +111,19 @@ impl IngressCapacity {
         }
     }
 
-    /// Large buffers may take this much besides, and so may each [`OptionalBuffer`].
+    /// Returns the separate memory budget for large buffers. Each kind of [`OptionalBuffer`] also
+    /// has a budget of this size.
     pub(super) fn extra_bytes(&self) -> usize {
         self.max.bytes / 8
     }
 
-    /// Connections get further than requests, so that a visitor can be told why the request is
-    /// refused. `address`: `None` has no limit.
+    /// Reserves resources for a connection. Without an `address`, no per-address limit applies.
+    ///
+    /// The limits for connections are looser than those for requests, so that a visitor can still
+    /// be told why a request is refused.
     ///
     /// # Errors
-    /// There is no room.
+    /// Returns the limit that was reached.
     pub(super) fn connect(
         &self,
         price: ResourceCost,
@@ -124,10 +136,11 @@ impl IngressCapacity {
         ))
     }
 
-    /// A service gets seven eighths of what the others leave, and an address a quarter.
+    /// Reserves resources for a request. A service may use seven eighths of what the other services
+    /// leave free, and an address a quarter of what the other addresses leave free.
     ///
     /// # Errors
-    /// There is no room.
+    /// Returns the limit that was reached.
     pub(super) fn admit(
         &self,
         price: ResourceCost,
@@ -137,6 +150,7 @@ impl IngressCapacity {
         let free = self.free(
             price.plus(ResourceCost { bytes: self.max.bytes / 128, files: self.max.files / 128 }),
         )?;
+
         let mut services = self.services.borrow_mut();
         let own = services
             .get(service)
@@ -145,12 +159,15 @@ impl IngressCapacity {
         if !own.get().both(free, is_within_share) {
             return Err(VisitorLimit::Share(service.to_owned()));
         }
+
         Ok(CapacityPermit::new(
             price,
             [Some(self.all.clone()), Some(own), self.of_address(address, free, 3)?],
         ))
     }
 
+    /// Reserves memory for an optional buffer. Returns `None` if the budget for its kind is used
+    /// up.
     pub(super) fn comfort(&self, comfort: OptionalBuffer) -> Option<CapacityPermit> {
         let account = &self.comforts[comfort as usize];
         let price = ResourceCost::of(comfort.bytes());
@@ -162,6 +179,7 @@ impl IngressCapacity {
         self.all.get().plus(ResourceCost::of(self.excess_bytes.get()))
     }
 
+    /// Returns the free resources, or the limit that is reached if they are less than `needed`.
     fn free(&self, needed: ResourceCost) -> Result<ResourceCost, VisitorLimit> {
         match self.max.minus(self.taken()) {
             free if free.bytes < needed.bytes => Err(VisitorLimit::Memory),
@@ -170,7 +188,8 @@ impl IngressCapacity {
         }
     }
 
-    /// An address must leave `times` as much free as it has.
+    /// Returns the account of an address. Fails unless `times` as much as the address already uses
+    /// is still free.
     fn of_address(
         &self,
         address: Option<IpAddr>,
@@ -187,12 +206,14 @@ impl IngressCapacity {
         }
     }
 
-    /// Whether idle connections must make room. That begins before one service has used up its
+    /// Returns whether more than three quarters of the capacity are in use, so that idle
+    /// connections should close early. This point comes before a single service has used up its
     /// share.
     pub(super) fn is_crowded(&self) -> bool {
         !self.taken().both(self.max, |taken, max| taken <= max / 4 * 3)
     }
 
+    /// Counts a refusal, and remembers the limit for the next load report.
     pub(super) fn note_refusal(&self, limit: &VisitorLimit, now_ms: u64) {
         let mut refused = self.refused.get();
         let mut reached = self.reached.borrow_mut();
@@ -203,6 +224,7 @@ impl IngressCapacity {
             VisitorLimit::Address(_) => 3,
         }] += 1;
         self.refused.set(refused);
+
         reached.insert(limit.clone(), now_ms);
         if reached.len() > REPORTED_MAX {
             reached.pop_last();
@@ -216,6 +238,7 @@ impl IngressCapacity {
         self.reached.borrow_mut().retain(|_, at_ms| now_ms < *at_ms + REMEMBERED_MS);
     }
 
+    /// Returns the load report for the daemon.
     pub(super) fn load(&self, connections: u64) -> VisitorLoad {
         let reached = self.reached.borrow().keys().cloned().collect();
         VisitorLoad {
@@ -235,12 +258,14 @@ impl CapacityPermit {
         ticket
     }
 
+    /// Adds to the reservation, without checking any limit.
     pub(super) fn raise(&mut self, more: ResourceCost) {
         self.price = self.price.plus(more);
         self.accounts.iter().flatten().for_each(|account| account.set(account.get().plus(more)));
     }
 
-    /// A connection counts for the service of its first request.
+    /// Charges this connection's permit to the service of `request` as well. Only the connection's
+    /// first request has this effect.
     pub(super) fn follow(&mut self, request: &CapacityPermit) {
         if let (None, Some(service)) = (&self.accounts[1], &request.accounts[1]) {
             service.set(service.get().plus(self.price));

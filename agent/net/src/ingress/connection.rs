@@ -1,4 +1,4 @@
-//! Takes the requests from a visitor's connection, and decides when that ends.
+//! Reads the requests from a visitor's connection, and decides when to close the connection.
 
 use super::{
     capacity::{OptionalBuffer, ResourceCost},
@@ -26,8 +26,9 @@ use std::{
 
 /// The time for a request's head, from its first byte on.
 const HEAD_MS: u64 = 30_000;
-/// A proxy in front must be the one that closes, or it may send a request just then. AWS's load
-/// balancers close after 60 s, Cloudflare after 900 s.
+/// How long a connection may be idle. A proxy in front gets longer, because the proxy must close
+/// first, or it may send a request just as we close. AWS's load balancers close after 60 s,
+/// Cloudflare after 900 s.
 pub(super) const IDLE_MS: u64 = 75_000;
 const IDLE_MS_OF_PROXY: u64 = 960_000;
 const IDLE_MS_WHEN_RETIRED: u64 = 30_000;
@@ -41,6 +42,7 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// A connection gets the wide window once this much has arrived since its last request with a body.
 const SMALL_UPLOAD_BYTES: usize = 32 << 10;
 
+/// Returns how long this connection may be idle before it is closed.
 fn idle_ms(front: &ConnectionContext, was_answered: bool) -> u64 {
     match () {
         () if was_answered && front.shared.room().is_crowded() => IDLE_MS_WHEN_CROWDED,
@@ -50,6 +52,7 @@ fn idle_ms(front: &ConnectionContext, was_answered: bool) -> u64 {
     }
 }
 
+/// Answers the requests on an HTTP/1 connection one after another, then closes the connection.
 pub(super) async fn serve_http1(front: &ConnectionContext, wire: &Rc<WireStream>) {
     let mut was_answered = false;
     while let Some(request) = next_request(front, wire, was_answered).await {
@@ -64,7 +67,8 @@ pub(super) async fn serve_http1(front: &ConnectionContext, wire: &Rc<WireStream>
     wire.close(false).await;
 }
 
-/// `None`: the visitor has left, or has been silent for too long.
+/// Reads the head of the next HTTP/1 request. Returns `None` if the visitor has disconnected or
+/// timed out, or if there is no capacity for a large head.
 async fn next_request(
     front: &ConnectionContext,
     wire: &WireStream,
@@ -75,6 +79,7 @@ async fn next_request(
     let mut large_head = None;
     let mut arrival = HeadScanner::default();
     let mut alarm = DeadlineTimer::default();
+
     poll_fn(|cx| {
         loop {
             if let Some(request) = arrival.request(&mut wire.input.borrow_mut()).transpose() {
@@ -86,6 +91,8 @@ async fn next_request(
                 Poll::Pending => break,
             }
         }
+
+        // A large head needs a reservation of its own.
         let arrived = wire.input.borrow().len();
         if arrived > SMALL_HEAD_BYTES
             && large_head
@@ -96,6 +103,7 @@ async fn next_request(
         {
             return Poll::Ready(None);
         }
+
         let end_ms = if arrived > 0 {
             *begun_ms.get_or_insert_with(now_ms) + HEAD_MS
         } else {
@@ -106,9 +114,11 @@ async fn next_request(
     .await
 }
 
+/// Serves an HTTP/2 connection until it closes. Each request runs in an async task of its own.
 pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStream>) {
     front.ticket.borrow_mut().raise(ResourceCost::HTTP2);
     let Some(mut connection) = Box::pin(begin_http2(wire)).await else { return };
+
     let mut alarm = DeadlineTimer::default();
     let mut idle_since_ms = None;
     let mut was_answered = false;
@@ -117,8 +127,10 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
     let mut wide_window = None;
     let mut is_blocked = false;
     let mut unsent_heads = Vec::new();
+
     poll_fn(|cx| {
         loop {
+            // Start the requests that have arrived.
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                 let Some(Ok((request, stream))) = accepted else { return Poll::Ready(()) };
                 let (head, upload) = request.into_parts();
@@ -126,7 +138,9 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                 if !upload.is_end_stream() {
                     upload_begin = Some(wire.received_bytes.get());
                 }
-                // A redirect repeats the target, and h2 keeps it after the request has ended.
+
+                // While the output is blocked, reserve memory for long targets: a redirect repeats
+                // the target, and h2 keeps the unsent head after the request has finished.
                 if is_blocked
                     && let Ok(request) = &request
                     && request.target.len() > UNSENT_BYTES
@@ -139,6 +153,7 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                     };
                     unsent_heads.push(ticket);
                 }
+
                 let own = front.clone();
                 let mut visitor = Responder::http2(stream, upload, request.as_ref().ok());
                 let serve = async move {
@@ -150,16 +165,19 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                 front.shared.executor.spawn(serve).detach();
                 (was_answered, idle_since_ms) = (true, None);
             }
+
+            // Widen the flow-control window for a large upload.
             if wide_window.is_none()
                 && upload_begin
                     .is_some_and(|begin| wire.received_bytes.get() > begin + SMALL_UPLOAD_BYTES)
             {
-                // h2 wakes this task to announce it.
+                // h2 wakes this async task to announce the new window.
                 wide_window =
                     front.shared.room().comfort(OptionalBuffer::WideWindow).inspect(|_| {
                         connection.set_target_window_size(OptionalBuffer::WideWindow.bytes() as u32)
                     });
             }
+
             is_blocked = match wire.poll_flush(cx) {
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
                 flushed => flushed.is_pending(),
@@ -167,6 +185,7 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
             if !is_blocked {
                 unsent_heads.clear();
             }
+
             // A visitor who reads slowly is alive, so the connection is not idle while bytes wait.
             let is_busy = is_blocked || connection.has_streams();
             if !is_busy {
@@ -174,12 +193,15 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
             }
             idle_since_ms = (!is_busy).then(|| idle_since_ms.unwrap_or_else(now_ms));
             let end_ms = |wait_ms| idle_since_ms.map_or(u64::MAX, |since_ms| since_ms + wait_ms);
+
+            // Send GOAWAY if the connection must close or has been idle for too long. Then wait
+            // briefly for requests that are still on their way.
             if has_said_goodbye {
                 return alarm.poll(cx, end_ms(FAREWELL_MS));
             }
             if !front.is_leaving() {
-                // A window cannot be taken back, so only the connection's end frees it for the next
-                // upload.
+                // A window cannot shrink again. Close such a connection early, to free the memory
+                // for the next upload.
                 ready!(alarm.poll(
                     cx,
                     end_ms(if wide_window.is_some() {
@@ -189,16 +211,19 @@ pub(super) async fn serve_http2(front: &Rc<ConnectionContext>, wire: &Rc<WireStr
                     })
                 ));
             }
-            // GOAWAY tells the visitor which requests were taken, so it can send the others again.
+
+            // GOAWAY tells the visitor which requests were accepted, so it can resend the others.
             connection.graceful_shutdown();
             (has_said_goodbye, idle_since_ms) = (true, None);
         }
     })
     .await;
+
     drop(connection);
     wire.close(true).await;
 }
 
+/// Performs the HTTP/2 handshake. Returns `None` if it fails or times out.
 async fn begin_http2(wire: &Rc<WireStream>) -> Option<h2::server::Connection<Frames, Buffer>> {
     let mut handshake = h2::server::Builder::new()
         .max_concurrent_streams(REQUESTS_PER_VISITOR_MAX)
@@ -209,6 +234,7 @@ async fn begin_http2(wire: &Rc<WireStream>) -> Option<h2::server::Connection<Fra
         .max_send_buffer_size(UNSENT_BYTES)
         .data_frame_budget(SMALL_FRAMES_BYTES)
         .handshake(Frames(wire.clone()));
+
     let begun = within(HEAD_MS, |cx| {
         let begun = handshake.poll(cx);
         // If this fails, so does the next read.
@@ -218,6 +244,7 @@ async fn begin_http2(wire: &Rc<WireStream>) -> Option<h2::server::Connection<Fra
     begun.await?.ok()
 }
 
+/// Answers a request, or sends an error response if its head was invalid.
 async fn answer(
     front: &ConnectionContext,
     request: Result<RequestHead, HeadError>,

@@ -47,6 +47,7 @@ impl Control {
         })
     }
 
+    /// Accepts connections from the daemon for ever, and serves each in an async task of its own.
     pub(super) async fn accept(self: Rc<Control>, listener: Async<UnixListener>) {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
@@ -63,21 +64,23 @@ impl Control {
         }
     }
 
-    /// Sends the load to all who follow it.
+    /// Sends the current load to all subscribers.
     pub(super) fn announce_load(&self) {
         for follower in &*self.followers.borrow() {
             let _ = follower.try_send(());
         }
     }
 
-    /// If this process loses its connection to `discod links`, it closes the daemon's. The daemon
-    /// then reconnects, asks which sockets are missing, and sends them.
+    /// Handles the messages on one connection from the daemon.
+    ///
+    /// If this process loses its connection to `discod links`, it closes the connection to the
+    /// daemon. The daemon then reconnects, asks which sockets are missing, and sends them.
     async fn serve(&self, stream: Async<UnixStream>) -> io::Result<()> {
         let shared = &self.shared;
         let links = &self.shared.tasks.links;
-        // That loss must close the daemon's main connection, but no other. Queries arrive as the
-        // first message on separate connections, so do not watch for it until after the first
-        // message.
+
+        // Losing `discod links` must close only the daemon's main connection. A query is the first
+        // message on a separate connection, so watch for the loss only after the first message.
         let mut received = frame::receive(&mut &stream).await?;
         while let Some(message) = received {
             match message {
@@ -98,8 +101,8 @@ impl Control {
                 Message::Links => {
                     let socket = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
                     shared.executor.spawn(links.set(socket)).detach();
-                    // Today's connections may lead through a `discod links` that waits for their
-                    // end.
+                    // Empty the pool: its connections may lead through an old `discod links`, which
+                    // cannot exit until they are closed.
                     shared.tasks.keep(|_| false);
                 }
                 Message::Listener { secure } => {
@@ -147,6 +150,7 @@ impl Control {
                     .await?;
                 }
             }
+
             let lost = async {
                 links.until_lost().await;
                 Ok(None)
@@ -156,6 +160,7 @@ impl Control {
         Ok(())
     }
 
+    /// Installs a new routing table, and forgets the services that are no longer in it.
     fn set(&self, table: RoutingTable) {
         self.shared.requests.keep(|service| table.has_service(service));
         self.shared.tasks.keep(|service| table.has_service(service));
@@ -167,12 +172,14 @@ impl Control {
         self.shared.live.set(table);
     }
 
+    /// Starts accepting visitors on `socket`, which replaces the previous HTTP or HTTPS listener.
     fn listen(&self, socket: TcpListener, is_secure: bool) -> io::Result<()> {
         let address = socket.local_addr()?;
         let socket = Rc::new(prepare(socket)?);
         if is_secure {
             self.shared.secure_port.set(address.port());
         }
+
         let _accepting =
             self.shared.executor.spawn(accept(self.shared.clone(), socket.clone(), is_secure));
         self.listeners.borrow_mut()[usize::from(is_secure)] =
@@ -180,11 +187,13 @@ impl Control {
         Ok(())
     }
 
-    /// Ends when the daemon closes the connection, or must follow the successor.
+    /// Sends the load now and after each change. Returns when the daemon closes the connection, or
+    /// when this process retires and the daemon must subscribe to the successor.
     async fn tell_loads(&self, mut stream: &Async<UnixStream>) -> io::Result<()> {
         let (follower, changes) = async_channel::bounded(1);
         self.followers.borrow_mut().retain(|follower| !follower.is_closed());
         self.followers.borrow_mut().push(follower);
+
         loop {
             frame::send(&mut stream, &self.shared.load()).await?;
             let is_open = async { stream.read(&mut [0]).await.is_ok_and(|count| count > 0) };

@@ -50,7 +50,7 @@ pub struct IngressStatus {
     pub http: Option<String>,
     pub https: Option<String>,
     pub problem: Option<String>,
-    /// The problem is a port that cannot be opened.
+    /// Whether the problem is a port that cannot be opened.
     pub has_closed_port: bool,
 }
 
@@ -82,7 +82,7 @@ impl Ingress {
     /// Returns when the process has answered, or at once if none is needed.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub async fn ping(&self) -> io::Result<()> {
         self.keeper.ping().await
     }
@@ -91,7 +91,7 @@ impl Ingress {
         self.keeper.charge.facts().clone()
     }
 
-    /// Returns when `IngressStatus::has_closed_port` has changed.
+    /// Waits until `IngressStatus::has_closed_port` changes.
     pub async fn port_news(&self) {
         // The sender lives as long as the receiver.
         let _ = self.keeper.charge.port_news.1.recv().await;
@@ -108,16 +108,19 @@ impl Ingress {
         self.ask(Message::Counts).await.unwrap_or_default()
     }
 
-    /// `None`: no process runs, or it is of an earlier release.
+    /// Returns the current load, or `None` if the process is not running or is from an older
+    /// release.
     pub async fn load(&self) -> Option<VisitorLoad> {
         self.ask(Message::Load { follow: false }).await
     }
 
-    /// Runs for ever. `report` gets each new list.
+    /// Watches for problems that affect visitors, and calls `report` with each new list of
+    /// problems. Never returns.
     pub async fn watch_troubles(self, report: impl Fn(Vec<VisitorProblem>)) {
         self.keeper.charge.watch.run(&self.keeper.place, report).await;
     }
 
+    /// Sends a query to the process on a new connection. Returns `None` on any failure.
     async fn ask<T: for<'b> Decode<'b, ()>>(&self, question: Message) -> Option<T> {
         lifecycle::ask(&self.keeper.place.connect(ResidentProcess::Ingress).await.ok()?, &question)
             .await
@@ -146,7 +149,7 @@ impl IngressResources {
             log::error!("{problem}");
         }
         if known.has_closed_port != facts.has_closed_port {
-            // If the channel is full, the news is there already.
+            // If the channel is full, a notification is already pending.
             let _ = self.port_news.0.try_send(());
         }
         *known = facts;
@@ -175,8 +178,11 @@ impl SupervisedProcess for IngressResources {
         });
     }
 
-    /// Also sends the sockets that the process does not have yet. It closes the connection when it
-    /// has lost the one to `discod links`, and so gets a new one.
+    /// Sends the table, and the sockets that the process does not have yet. Returns when to try
+    /// again if a socket could not be opened.
+    ///
+    /// If the process loses its connection to `discod links`, it disconnects from the daemon. That
+    /// leads to another call, which sends a new connection.
     async fn feed(
         &self,
         place: &ProcessSetup,
@@ -189,6 +195,7 @@ impl SupervisedProcess for IngressResources {
             self.learn(IngressStatus::default());
             return Ok(None);
         }
+
         let seen: ReceivedSockets = lifecycle::ask(to, &Message::Look).await?;
         let problem = (!is_whole).then(|| {
             "protected routes are closed until the upgrade has replaced `discod ingress`".into()
@@ -196,6 +203,7 @@ impl SupervisedProcess for IngressResources {
         let mut again = None;
         let mut facts =
             IngressStatus { http: seen.http, https: seen.https, problem, has_closed_port: false };
+
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would
         // fail.
         for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
@@ -211,8 +219,10 @@ impl SupervisedProcess for IngressResources {
                 Err(error) => (again, facts.problem) = (Some(PORT_AGAIN), Some(error.to_string())),
             }
         }
+
         facts.has_closed_port = again.is_some();
         self.learn(facts);
+
         if !seen.has_links {
             match links::for_visitors(place).await {
                 Ok(links) => give_links(to, links).await?,
@@ -223,8 +233,10 @@ impl SupervisedProcess for IngressResources {
     }
 }
 
-/// Returns false if routes were closed, because the process would ignore what protects them.
-/// Leaving them out would not do: a route with a shorter path would get their requests.
+/// Sends the table to the process. Returns false if protected routes had to be blocked, because the
+/// process is from an older release that would ignore their protection.
+///
+/// Omitting those routes would be unsafe: a route with a shorter path would get their requests.
 pub(crate) async fn give_table(
     to: &Async<UnixStream>,
     mut table: IngressTable,
@@ -236,10 +248,12 @@ pub(crate) async fn give_table(
     for route in table.routes.iter_mut().filter(|route| !is_whole && is_protected(route)) {
         (route.logins, route.redirect) = (Some(SecretValue::new(Vec::new())), None);
     }
+
     frame::send(&mut &*to, &Message::Table(table)).await?;
     Ok(is_whole)
 }
 
+/// Passes a listening socket for HTTP or HTTPS to the ingress process.
 pub(crate) async fn give_listener(
     to: &Async<UnixStream>,
     secure: bool,
@@ -249,6 +263,7 @@ pub(crate) async fn give_listener(
     descriptor::send(to, socket).await
 }
 
+/// Passes a connection to `discod links` to the ingress process.
 pub(crate) async fn give_links(to: &Async<UnixStream>, links: UnixStream) -> io::Result<()> {
     frame::send(&mut &*to, &Message::Links).await?;
     descriptor::send(to, links).await

@@ -1,10 +1,10 @@
-//! What the headers of a request say about its host and its visitor, and what a task is told about
-//! them.
+//! Reads the host and the visitor's address from a request's headers, and sets the forwarding
+//! headers for the task.
 
 use super::protocol::fields::{HeaderFields, is_reserved};
 use std::net::{IpAddr, SocketAddr};
 
-/// A name of DNS, and a port.
+/// The maximum length of a DNS name with a port.
 const HOST_BYTES_MAX: usize = 260;
 
 /// The host that a request names, in lower case.
@@ -14,13 +14,15 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Returns `None` if the request names no host, several hosts, or an invalid host.
+    /// Parses the `Host` header. Returns `None` if the request names no host, several hosts, or an
+    /// invalid host.
     pub(super) fn of(fields: &HeaderFields) -> Option<Host> {
         let mut named = fields.all("host");
         let text = str::from_utf8(
             named.next().filter(|text| text.len() <= HOST_BYTES_MAX && named.next().is_none())?,
         )
         .ok()?;
+
         let (name, port) = if text.ends_with(']') {
             (text, "")
         } else {
@@ -36,6 +38,7 @@ impl Host {
                     })
             }
         };
+
         let mut with_port = [name, if port.is_empty() { "" } else { ":" }, port].concat();
         with_port.make_ascii_lowercase();
         (is_plain && port.bytes().all(|byte| byte.is_ascii_digit()))
@@ -46,14 +49,16 @@ impl Host {
         &self.with_port[..self.name_bytes]
     }
 
-    /// Empty, or like `:8080`.
+    /// Returns the port with its colon, such as `:8080`, or an empty string.
     pub(super) fn port(&self) -> &str {
         &self.with_port[self.name_bytes..]
     }
 }
 
-/// The visitor's address. Each proxy appends the address that it has seen, so the list is true from
-/// its end up to the first stranger.
+/// Returns the visitor's address, using `X-Forwarded-For` if the peer is a trusted proxy.
+///
+/// Each proxy appends the address that it has seen. So the list is reliable only from its last
+/// entry back to the first untrusted address, which is the visitor.
 pub(super) fn visitor(
     fields: &HeaderFields,
     peer: IpAddr,
@@ -62,6 +67,7 @@ pub(super) fn visitor(
     if !is_trusted(peer) {
         return peer;
     }
+
     let read = |item: &[u8]| {
         let item = str::from_utf8(item).ok()?;
         item.parse()
@@ -69,6 +75,7 @@ pub(super) fn visitor(
             .ok()
             .map(|it| it.to_canonical())
     };
+
     let found = fields.items("x-forwarded-for").fold(None, |before, item| {
         read(item).map(|it| match before {
             Some(before) if is_trusted(it) => before,
@@ -78,8 +85,8 @@ pub(super) fn visitor(
     found.unwrap_or(peer)
 }
 
-/// Replaces the headers that tell the task about the visitor. A trusted proxy may send further
-/// ones.
+/// Replaces the headers that tell the task about the visitor. Other `X-Forwarded-*` headers are
+/// kept only if they come from a trusted proxy.
 pub(super) fn for_task(
     fields: &mut HeaderFields,
     host: &Host,
@@ -88,12 +95,14 @@ pub(super) fn for_task(
     is_from_proxy: bool,
 ) {
     fields.leave_connection();
+
     // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them
     // (RFC 9113, 8.2.3).
     if fields.all("cookie").nth(1).is_some() {
         let whole = fields.all("cookie").collect::<Vec<_>>().join(&b"; "[..]);
         fields.set("cookie", whole);
     }
+
     fields.retain(|name| !is_reserved(name, is_from_proxy));
     fields.add("host", &host.with_port);
     fields.add("x-forwarded-host", &host.with_port);

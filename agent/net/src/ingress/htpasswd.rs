@@ -3,7 +3,8 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-/// May take a large part of a second, so call it on another thread.
+/// Returns whether the password matches the hash. This may take a large part of a second, so call
+/// it on another thread.
 pub(super) fn verify(password: &[u8], hash: &str) -> bool {
     let again = match hash.split('$').collect::<Vec<_>>()[..] {
         ["", kind @ ("apr1" | "1"), salt, _] => {
@@ -12,20 +13,25 @@ pub(super) fn verify(password: &[u8], hash: &str) -> bool {
         ["", "2a" | "2b" | "2y", ..] => return bcrypt::verify(password, hash).unwrap_or(false),
         _ => format!("{{SHA}}{}", STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password))),
     };
+
+    // Compare in constant time.
     again.len() == hash.len()
         && again.bytes().zip(hash.bytes()).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 
+/// Computes the MD5-crypt digest of a password. `kind` is `1`, or `apr1` for Apache's variant.
 fn md5_crypt(password: &[u8], kind: &str, salt: &[u8]) -> String {
     const DIGITS: &[u8] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     const ORDER: [usize; 16] = [12, 6, 0, 13, 7, 1, 14, 8, 2, 15, 9, 3, 5, 10, 4, 11];
     let md5 = |parts: &[&[u8]]| md5::compute(parts.concat()).0;
+
     let mixed: Vec<u8> =
         md5(&[password, salt, password]).into_iter().cycle().take(password.len()).collect();
     let lengths = std::iter::successors(Some(password.len()), |length| Some(length >> 1))
         .take_while(|length| *length != 0);
     let bits: Vec<u8> =
         lengths.map(|length| if length & 1 == 1 { 0 } else { password[0] }).collect();
+
     let sum = (0..1000).fold(
         md5(&[password, b"$", kind.as_bytes(), b"$", salt, &mixed, &bits]),
         |sum, round| {
@@ -39,6 +45,8 @@ fn md5_crypt(password: &[u8], kind: &str, salt: &[u8]) -> String {
             ])
         },
     );
+
+    // Encode the digest in crypt's own byte order and base64 alphabet.
     let number = u128::from_le_bytes(ORDER.map(|at| sum[at]));
     (0..22).map(|digit| char::from(DIGITS[(number >> (6 * digit)) as usize & 63])).collect()
 }

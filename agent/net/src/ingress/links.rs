@@ -15,7 +15,8 @@ use std::{
 
 pub(super) struct Links {
     stream: RefCell<Option<Rc<Async<UnixStream>>>>,
-    /// In a burst, those who wait for their turn hold no sockets yet.
+    /// Lets one request at a time create its sockets, so that waiting requests hold none in a
+    /// burst.
     asking: Mutex<()>,
     lost: (Sender<()>, Receiver<()>),
 }
@@ -31,7 +32,8 @@ impl Default for Links {
 }
 
 impl Links {
-    /// Uses this connection from now on. The future watches it for `until_lost`.
+    /// Uses `stream` from now on. The caller must spawn the returned future, which wakes
+    /// `until_lost` when the stream closes.
     pub(super) fn set(
         self: &Rc<Links>,
         stream: Async<UnixStream>,
@@ -40,6 +42,7 @@ impl Links {
         let stream = Rc::new(stream);
         self.stream.replace(Some(stream.clone()));
         let _ = self.lost.1.try_recv();
+
         async move {
             // `discod links` sends nothing on this connection, so the read returns only when the
             // connection closes.
@@ -54,25 +57,28 @@ impl Links {
         self.stream.borrow().is_some()
     }
 
+    /// Waits until the connection to `discod links` closes.
     pub(crate) async fn until_lost(&self) {
         // `self` also holds the sender, so the channel stays open.
         let _ = self.lost.1.recv().await;
     }
 
-    /// Connects to a task, and names it.
+    /// Connects to a task through `discod links`. Returns the chosen task and the socket.
     ///
     /// # Errors
     /// No task accepts a connection, or the process `discod links` is not connected now.
-    /// `QuotaExceeded`: it has no room.
+    /// `QuotaExceeded` means that `discod links` is at its connection limit.
     pub(super) async fn connect(
         &self,
         visit: &UpstreamRequest,
     ) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+        // Send the request together with one end of a new socket pair, on which the reply arrives.
         let turn = self.asking.lock().await;
         let stream = self.stream.borrow().clone().ok_or(ErrorKind::NotConnected)?;
         let (ours, theirs) = UnixStream::pair()?;
         descriptor::send_with(&stream, theirs, &frame::framed(visit)?).await?;
         drop(turn);
+
         let ours = Async::new(ours)?;
         match frame::receive(&mut &ours).await?.ok_or(ErrorKind::UnexpectedEof)? {
             UpstreamReply::Refused(why) => Err(io::Error::new(ErrorKind::ConnectionRefused, why)),

@@ -23,13 +23,13 @@ pub(super) const COOKIE: &str = "disco_login";
 /// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is
 /// reached, even the right password is refused until the period is over.
 const WRONG_MAX: u32 = 10;
-/// A login that is forgotten is only hashed again.
+/// How many verified logins are cached. An evicted login is simply hashed again.
 const VERIFIED_KEPT: usize = 256;
 pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LoginVerdict {
-    /// With the value for `COOKIE`.
+    /// The login is valid. `proof` is the value for `COOKIE`.
     Welcome {
         proof: String,
     },
@@ -42,10 +42,11 @@ pub(super) enum LoginVerdict {
 pub(super) struct Logins {
     /// For each address, the number of failed attempts and the time of the first failure.
     wrong: RefCell<BTreeMap<SourceNetwork, (u32, Instant)>>,
-    /// The latest proofs whose passwords have matched a hash, each with that line.
+    /// The most recent proofs whose passwords matched a hash, each with the matching `user hash`
+    /// line.
     verified: RefCell<VecDeque<(Vec<u8>, Vec<u8>)>>,
-    /// Hashes take at most one processor, and the requests that a browser sends together need only
-    /// one hash.
+    /// Lets one hash be computed at a time. So hashing uses at most one processor, and the requests
+    /// that a browser sends together need only one hash.
     turn: smol::lock::Mutex<()>,
 }
 
@@ -65,6 +66,8 @@ impl Logins {
             return LoginVerdict::Ask;
         };
         let source = SourceNetwork::of(from);
+
+        // Hashing is slow, so do it only for a login that is not in the cache.
         let hashed = || lines(known).filter(|line| !line.contains(&b':'));
         let is_verified = || {
             self.verified
@@ -77,10 +80,14 @@ impl Logins {
             _ => None,
         };
         let _turn = if login.is_some() { Some(self.turn.lock().await) } else { None };
+
+        // Refuse an address that has failed too often.
         self.wrong.borrow_mut().retain(|_, (_, since)| since.elapsed() < PERIOD);
         if self.wrong.borrow().get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {
             return LoginVerdict::TooManyTries;
         }
+
+        // Check the cache again: another request may have verified this login while we waited.
         if let Some(login) = login
             && !is_verified()
             && let Some(line) = matching(hashed(), &login).await
@@ -89,9 +96,12 @@ impl Logins {
             verified.truncate(VERIFIED_KEPT - 1);
             verified.push_front((proof.clone(), line.to_vec()));
         }
+
         if is_known(host, &proof, known) || is_verified() {
             return LoginVerdict::Welcome { proof: URL_SAFE_NO_PAD.encode(proof) };
         }
+
+        // Count the failure. If the table is full, evict its oldest entry.
         let mut wrong = self.wrong.borrow_mut();
         if wrong.len() >= WRONG_LOGINS_KEPT
             && !wrong.contains_key(&source)
@@ -105,7 +115,9 @@ impl Logins {
     }
 }
 
-/// The host, signed with the login. `None`: the request makes no attempt.
+/// Returns the proof of a login: an HMAC of the host, keyed with the Basic credentials. If the
+/// header has no such credentials, the proof comes from the cookie. Returns `None` if neither has
+/// one.
 fn proof(host: &str, shown: &[u8], cookie: Option<&[u8]>) -> Option<Vec<u8>> {
     match login_in(shown) {
         Some(login) => {
@@ -115,6 +127,7 @@ fn proof(host: &str, shown: &[u8], cookie: Option<&[u8]>) -> Option<Vec<u8>> {
     }
 }
 
+/// Decodes `user:password` from the value of an `Authorization: Basic` header.
 fn login_in(shown: &[u8]) -> Option<Vec<u8>> {
     let (_, login) =
         shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;
@@ -129,7 +142,7 @@ fn lines(known: &SecretValue) -> impl Iterator<Item = &[u8]> {
         .filter(|line| !line.is_empty())
 }
 
-/// The line `user hash` that fits `user:password`.
+/// Returns the `user hash` line that matches the login `user:password`.
 async fn matching<'a>(
     mut hashed: impl Iterator<Item = &'a [u8]>,
     login: &[u8],
@@ -142,7 +155,8 @@ async fn matching<'a>(
     helpers::unblock(move || htpasswd::verify(&password, &hash)).await.then_some(line)
 }
 
-/// Keeps going after a match, so that the timing reveals nothing about a password.
+/// Returns whether the proof belongs to one of the `user:password` lines. Keeps going after a
+/// match, so that the timing reveals nothing about a password.
 fn is_known(host: &str, proof: &[u8], known: &SecretValue) -> bool {
     lines(known).filter(|line| line.contains(&b':')).fold(false, |found, line| {
         found | hmac::verify(&Key::new(HMAC_SHA256, line), host.as_bytes(), proof).is_ok()

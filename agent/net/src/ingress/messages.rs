@@ -32,8 +32,8 @@ pub enum Message {
     /// [`super::RequestCount`] and closes the connection.
     #[n(5)]
     Counts,
-    /// A successor has the listening sockets. The process closes them, and exits when its last
-    /// visitor has left.
+    /// Tells the process that a successor has the listening sockets. The process closes its own,
+    /// and exits when its last visitor has disconnected.
     #[n(6)]
     Retire,
     /// Asks for the `VisitorLoad`. With `follow`, the process sends it again whenever its list of
@@ -62,7 +62,7 @@ pub struct ReceivedSockets {
     pub http: Option<String>,
     #[n(2)]
     pub https: Option<String>,
-    /// `Some(true)`: it obeys `Route::options`. An earlier release skips them.
+    /// `Some(true)` if the process obeys `Route::options`. An older release ignores them.
     #[n(3)]
     pub knows_options: Option<bool>,
 }

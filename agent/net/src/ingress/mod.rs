@@ -8,10 +8,11 @@
 //! `discod links` process on the same node, which can connect to tasks on all nodes. Requests never
 //! pass through the daemon, so visitors are not affected if the daemon restarts or hangs.
 //!
-//! A request passes `accept`, `connection` and `proxy`. That asks `routing` where it leads and
-//! `room` whether it fits, and `call` sends it over a connection from `tasks`. Below them,
-//! `protocol` has HTTP, and `wire` has sockets and TLS. One thread does all of this. `control`
-//! listens to the daemon, whose side is `handle`.
+//! A request passes through `accept`, `connection` and `proxy`. `proxy` asks `routing` for the
+//! route and `capacity` for admission. Then `call` sends the request over a connection from the
+//! pool in `tasks`. Below these modules, `protocol` implements HTTP, and `wire` sockets and TLS.
+//! One thread does all of this. `control` receives the daemon's messages, and `handle` is the
+//! daemon's side.
 
 mod accept;
 mod call;

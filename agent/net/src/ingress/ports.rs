@@ -30,6 +30,7 @@ pub(super) async fn open(place: &ProcessSetup, secure: bool) -> io::Result<TcpLi
         Ok(socket) => return Ok(socket),
         Err(error) => error,
     };
+
     let is_local = addresses.iter().any(IpAddr::is_loopback);
     if is_local || !place.is_service && failure.kind() == ErrorKind::PermissionDenied {
         for port in others {
@@ -53,8 +54,8 @@ fn addresses(host: &str) -> Vec<IpAddr> {
     }
 }
 
-/// Opens the port at the first of the addresses that works. `explain` makes the error of one from
-/// bind(2) and the port.
+/// Opens the port at the first of the addresses that works. `explain` turns an error from bind(2)
+/// and the port number into the error to return.
 pub(crate) async fn listen(
     place: &ProcessSetup,
     addresses: &[IpAddr],

@@ -15,7 +15,8 @@ const LOOK_MS_WHEN_QUIET: u64 = 5_000;
 /// The process exits if the daemon has not sent a routing table within this time after startup.
 const FIRST_TABLE_MS: u64 = 10_000;
 
-/// Call this before the first thread starts.
+/// Switches from root to the ingress user, and forbids gaining new privileges. Call this before the
+/// first thread starts.
 ///
 /// # Errors
 /// The kernel refuses.
@@ -39,10 +40,12 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io
     let shared = Rc::new(IngressState::new()?);
     let control = Control::new(shared.clone(), program);
     shared.executor.spawn(control.clone().accept(Async::new(listener)?)).detach();
+
     let watchdog = Watchdog::start().ok();
     if let Err(error) = syscall::confine_to_sockets() {
         log::warn!("this process runs without a filter for system calls: {error}");
     }
+
     events::run(shared.executor.run(shared.executor.spawn(until_unneeded(
         shared.clone(),
         control,
@@ -51,6 +54,8 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io
     ))))
 }
 
+/// Does periodic housekeeping, and returns when the process should exit: when it has no connections
+/// and nothing to serve, or as soon as `is_ours` returns false.
 async fn until_unneeded(
     shared: Rc<IngressState>,
     control: Rc<Control>,
@@ -60,6 +65,7 @@ async fn until_unneeded(
     let mut reached = Vec::new();
     let mut peak_bytes = 0;
     let mut was_quiet = false;
+
     loop {
         watchdog.iter().for_each(Watchdog::feed);
         let had_visitor =
@@ -67,17 +73,21 @@ async fn until_unneeded(
         if had_visitor {
             events::pause(LOOK_MS).await;
         }
+
+        // Close idle connections to tasks, and if capacity is short, to visitors too.
         let has_tasks = shared.tasks.close_unused();
         shared.room().tidy(events::now_ms());
         if shared.room().is_crowded() {
             events::review_deadlines();
         }
+
         let load = shared.load();
         if load.reached != reached {
             reached = load.reached;
             control.announce_load();
         }
         was_quiet = load.connections == 0 && !has_tasks;
+
         // The allocator keeps freed memory. Return it to the kernel when the load has dropped.
         if load.bytes < peak_bytes / 4 * 3 || was_quiet && had_visitor {
             wire::shrink();
@@ -85,6 +95,7 @@ async fn until_unneeded(
             peak_bytes = 0;
         }
         peak_bytes = peak_bytes.max(load.bytes);
+
         let has_duties = !shared.is_retired.get()
             && (!shared.live.now().is_empty() || events::now_ms() < FIRST_TABLE_MS);
         if load.connections == 0 && !has_duties || !is_ours() {

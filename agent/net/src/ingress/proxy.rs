@@ -1,4 +1,5 @@
-//! Handles one request from its head to the end of its answer: route, room, login, task.
+//! Handles one request from its head to the end of its response: routing, admission, login, and the
+//! call to a task.
 
 use super::{
     call::{UpstreamCall, UpstreamError},
@@ -41,7 +42,8 @@ pub(super) struct ConnectionContext {
     /// The peer's address, written once for all requests.
     pub address: Box<str>,
     pub ticket: RefCell<CapacityPermit>,
-    /// A request found no room, so the connection should not take any either.
+    /// Set when a request was refused for lack of capacity. The connection should then close, to
+    /// free its own share.
     pub must_leave: Cell<bool>,
 }
 
@@ -52,12 +54,14 @@ struct RoutedRequest<'a> {
     routed: RouteMatch,
     record: RunningRequest<'a>,
     ticket: Option<CapacityPermit>,
-    /// What the answer gets besides its own.
+    /// Headers to add to the response.
     added: HeaderFields,
+    /// Whether the visitor disconnected before the response began.
     is_abandoned: bool,
 }
 
 impl ConnectionContext {
+    /// Routes one request, and sends the visitor either a task's response or an error.
     pub(super) async fn answer(&self, mut request: RequestHead, visitor: &mut Responder) {
         let found = RouteMatch::find(&self.shared.live.now(), &self.peer, &request);
         let mut passage = match found {
@@ -83,12 +87,14 @@ impl ConnectionContext {
                 return reply.send(visitor).await;
             }
         };
+
         let may_compress = passage.routed.options().compress
             && request.method != Method::HEAD
             && gzip::is_accepted(&request.fields);
         let begun = passage.begin(&mut request).await;
         drop(request);
         passage.visitor.stays &= !self.is_leaving();
+
         match begun {
             Ok((answer, call)) => passage.pass_on(answer, call, may_compress).await,
             Err(_) if passage.is_abandoned => passage.record.answer(0),
@@ -100,14 +106,18 @@ impl ConnectionContext {
         }
     }
 
-    /// After an upgrade, each answer sends its visitor to the successor. Closing an idle connection
-    /// would break a request on its way.
+    /// Returns whether the connection should close after the current response.
+    ///
+    /// After an upgrade, this is how visitors move to the successor process. Closing an idle
+    /// connection instead could break a request that is on its way.
     pub(super) fn is_leaving(&self) -> bool {
         self.shared.is_retired.get() || self.must_leave.get()
     }
 }
 
 impl RoutedRequest<'_> {
+    /// Checks the request, rewrites it and sends it to a task. Returns the head of the response and
+    /// the call that carries its body, or the reply to send instead.
     async fn begin(
         &mut self,
         request: &mut RequestHead,
@@ -117,14 +127,16 @@ impl RoutedRequest<'_> {
             // Boxed, so that requests without a password stay small.
             Box::pin(self.check_password(&request.fields, &known)).await?;
         }
-        // After an upgrade this process only copies bytes. So with `h2c`, later requests would
-        // reach the service unchecked.
+
+        // Decide whether to allow a protocol upgrade. After one, this process only copies bytes, so
+        // with `h2c` later requests would reach the service unchecked.
         let may_change = |_: &&[u8]| {
             request.version == Version::HTTP_11
                 && request.length != BodyLength::Streamed
                 && !request.fields.lists("upgrade", "h2c")
         };
         let upgrade = request.fields.get("upgrade").filter(may_change).map(<[u8]>::to_vec);
+
         let forwarded = (self.routed.visitor != self.front.peer.address)
             .then(|| self.routed.visitor.to_string());
         headers::for_task(
@@ -134,12 +146,17 @@ impl RoutedRequest<'_> {
             self.routed.is_secure,
             self.front.peer.is_proxy,
         );
+
+        // If the route uses forward authentication and that service denies access, return its
+        // response.
         let route = self.routed.route.clone();
         if let Some(auth) = route.options.as_ref().and_then(|options| options.auth.as_ref())
             && let Some(denial) = Box::pin(self.ask(auth, request)).await?
         {
             return Ok(denial);
         }
+
+        // Read the sticky cookie before the route's options rewrite the headers.
         let wanted = self.routed.sticky_task(&request.fields);
         let remembered = self.routed.remembered_task(&request.fields);
         self.routed.rewrite(request);
@@ -147,6 +164,7 @@ impl RoutedRequest<'_> {
             request.fields.add("connection", "upgrade");
             request.fields.add("upgrade", protocol);
         }
+
         let upstream_port = self.routed.upstream_port(&request.fields, upgrade.is_some());
         let host = self.routed.host.name();
         let quiet_ms = self.routed.quiet_ms(&request.fields, upstream_port);
@@ -169,8 +187,11 @@ impl RoutedRequest<'_> {
             &mut self.record.task,
         )
         .await;
-        // A visitor stays with this task, even if another one has the file.
+
+        // A sticky visitor stays with the first task, even if the other version's task answers.
         let first_task = self.record.task;
+
+        // During an update, retry a 404 on a task of the other version.
         let begun = match begun {
             Ok(first)
                 if first.0.status == StatusCode::NOT_FOUND
@@ -194,6 +215,7 @@ impl RoutedRequest<'_> {
             }
             begun => begun,
         };
+
         let (answer, call) = begun.map_err(|failure| self.explain(failure, "the service"))?;
         if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
             return Err(Reply::text(
@@ -201,6 +223,8 @@ impl RoutedRequest<'_> {
                 "the service changed the protocol without being asked",
             ));
         }
+
+        // Set the sticky cookie, unless it already names this task.
         if let (Some(name), Some(task)) =
             (&self.routed.options().sticky, first_task.filter(|task| remembered != Some(*task)))
         {
@@ -209,6 +233,7 @@ impl RoutedRequest<'_> {
         Ok((answer, call))
     }
 
+    /// Applies the route's access rules and redirects, then reserves capacity for the request.
     fn admit(&mut self, request: &RequestHead) -> Result<(), Box<Reply>> {
         let shared = &self.front.shared;
         let table = self.front.shared.live.now();
@@ -218,6 +243,7 @@ impl RoutedRequest<'_> {
             request,
             if self.front.peer.is_proxy { 0 } else { shared.secure_port.get() },
         )?;
+
         let mut price = ResourceCost::REQUEST
             .plus(ResourceCost::of(request.target.len() + request.fields.bytes()));
         if request.version == Version::HTTP_2 && request.has_body() {
@@ -226,6 +252,7 @@ impl RoutedRequest<'_> {
         if self.routed.options().protocol != TaskProtocol::Http {
             price = price.plus(ResourceCost::TASK_PROTOCOL);
         }
+
         let ticket = shared
             .room()
             .admit(price, &self.routed.route.service, table.limited(self.routed.visitor))
@@ -238,6 +265,8 @@ impl RoutedRequest<'_> {
         Ok(())
     }
 
+    /// Checks the visitor's Basic credentials or login cookie against `known`. On success, adds the
+    /// login cookie to the response if the visitor lacks it.
     async fn check_password(
         &mut self,
         fields: &HeaderFields,
@@ -249,6 +278,7 @@ impl RoutedRequest<'_> {
                 "the password of this page is not set yet",
             ));
         }
+
         let cookie = fields.cookie(logins::COOKIE);
         match self
             .front
@@ -283,21 +313,25 @@ impl RoutedRequest<'_> {
         }
     }
 
-    /// Asks the service for logins, with the headers that Traefik and Caddy send. Returns its
-    /// answer, unless that lets the visitor in.
+    /// Asks the forward-authentication service whether to let the request through, using the
+    /// headers that Traefik and Caddy send.
+    ///
+    /// Returns `None` if access is granted, after copying the configured headers into `request`.
+    /// Otherwise returns the service's response, which the visitor gets.
     async fn ask(
         &mut self,
         auth: &ForwardAuth,
         request: &mut RequestHead,
     ) -> Result<Option<(ResponseHead, UpstreamCall)>, Box<Reply>> {
         let is_granted = |name: &[u8]| auth.headers.iter().any(|granted| is_alike(name, granted));
+
         let mut question = RequestHead {
             method: Method::GET,
             target: auth.path.clone(),
             length: BodyLength::Unsaid,
             ..request.clone()
         };
-        // Some of these services also read the names that nginx uses, and prefer them.
+        // Some authentication services prefer nginx's header names, so a visitor must not set them.
         question.fields.retain(|name| {
             !["x-original-url", "x-original-uri", "x-original-method"]
                 .iter()
@@ -305,6 +339,7 @@ impl RoutedRequest<'_> {
         });
         question.fields.set("x-forwarded-method", request.method.as_str());
         question.fields.set("x-forwarded-uri", &request.target);
+
         let route = &self.routed.route;
         let upstream_port = UpstreamPort { port: auth.port, is_secure: false, is_http2: false };
         let tasks = route.auth_tasks.as_deref().unwrap_or_default();
@@ -323,6 +358,7 @@ impl RoutedRequest<'_> {
                 .await;
         let (mut answer, mut call) =
             begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
+
         if answer.status.is_informational() {
             return Err(Reply::text(
                 StatusCode::BAD_GATEWAY,
@@ -332,6 +368,8 @@ impl RoutedRequest<'_> {
         if !answer.status.is_success() {
             return Ok(Some((answer, call)));
         }
+
+        // Access is granted. The granted headers replace any that the visitor sent.
         answer.fields.leave_connection();
         request.fields.retain(|name| !is_granted(name));
         answer
@@ -339,13 +377,16 @@ impl RoutedRequest<'_> {
             .iter()
             .filter(|(name, _)| is_granted(name))
             .for_each(|(name, value)| request.fields.add(name, value));
-        // It may have renewed the session.
+        // The authentication service may have renewed the session.
         answer.fields.all("set-cookie").for_each(|cookie| self.added.add("set-cookie", cookie));
+
         call.body.discard();
         call.end();
         Ok(None)
     }
 
+    /// Turns a failed call into the reply for the visitor, and records a lack of file descriptors
+    /// or a disconnect. `who` names the service in the reply.
     fn explain(&mut self, failure: UpstreamError, who: &str) -> Box<Reply> {
         match failure {
             UpstreamError::NoFiles => {
@@ -357,7 +398,7 @@ impl RoutedRequest<'_> {
         Reply::of_failure(failure, who, self.routed.options().down_page.as_deref())
     }
 
-    /// Adds what each answer of the route gets, and records it.
+    /// Adds the route's response headers and the `added` headers, and logs the request.
     fn complete(&mut self, answer: &mut ResponseHead) {
         self.routed
             .options()
@@ -370,6 +411,7 @@ impl RoutedRequest<'_> {
         self.record.answer(answer.status.as_u16());
     }
 
+    /// Forwards a task's response to the visitor, compressed if possible.
     async fn pass_on(
         &mut self,
         mut answer: ResponseHead,
@@ -380,6 +422,8 @@ impl RoutedRequest<'_> {
             answer.fields.leave_connection();
         }
         self.complete(&mut answer);
+
+        // Compress only if there is memory for the encoder.
         let is_text = self.routed.options().compress && gzip::is_worthwhile(&answer);
         if is_text && !answer.fields.lists("vary", "accept-encoding") {
             answer.fields.add("vary", "Accept-Encoding");
@@ -388,17 +432,21 @@ impl RoutedRequest<'_> {
             .then(|| self.front.shared.room().comfort(OptionalBuffer::Gzip))
             .flatten();
         let gzip = comfort.is_some().then(|| Gzip::begin(&mut answer));
+
         let Some(mut download) = self.visitor.begin(answer, &call.body) else { return };
         download.gzip = gzip;
         call.finish(self.visitor, &mut download).await;
+
         self.record.bytes = download.sent_bytes;
         self.visitor.stays &= download.stage == BodyStage::Done;
         call.end();
     }
 }
 
-/// Repeats a request that `task` has answered with 404 during an update: a page of one version
-/// names fingerprinted files that the other version lacks. `first` counts if no other answer comes.
+/// Retries a request on a task of the other version, after `task` answered 404 during an update. A
+/// page of one version names fingerprinted files that the other version lacks.
+///
+/// Returns the `first` response if no other task answers.
 async fn ask_other_version(
     shared: &IngressState,
     route: &IngressRoute,
@@ -412,6 +460,7 @@ async fn ask_other_version(
     if tasks.is_empty() {
         return Ok(first);
     }
+
     let goal = UpstreamChoice { tasks: &tasks, wanted: None, ..*goal };
     let mut other = None;
     match UpstreamCall::begin(shared, &goal, request, visitor, &mut other).await {

@@ -1,4 +1,4 @@
-//! The answers that this process gives by itself.
+//! The responses that the ingress produces itself, such as errors and redirects.
 
 use super::{
     call::UpstreamError,
@@ -22,6 +22,7 @@ pub(super) struct Reply {
 }
 
 impl Reply {
+    /// Creates a reply with the content type `text/{kind}`.
     pub(super) fn new(status: StatusCode, kind: &str, body: &str) -> Box<Reply> {
         let head = ResponseHead {
             length: BodyLength::Bytes(body.len() as u64),
@@ -35,11 +36,13 @@ impl Reply {
         Reply::new(status, "plain", &[line, if line.is_empty() { "" } else { "\n" }].concat())
     }
 
+    /// Adds a header.
     pub(super) fn with(mut self: Box<Reply>, name: &str, value: &str) -> Box<Reply> {
         self.head.fields.add(name, value);
         self
     }
 
+    /// Returns the reply to a request whose head is invalid.
     pub(super) fn of_flaw(flaw: HeadError) -> Box<Reply> {
         match flaw {
             HeadError::TooLarge => {
@@ -54,6 +57,7 @@ impl Reply {
         }
     }
 
+    /// Returns the reply to a request that exceeds a capacity limit.
     pub(super) fn of_limit(limit: &VisitorLimit) -> Box<Reply> {
         Reply::busy(match limit {
             VisitorLimit::Memory => "the server has too many clients for its memory",
@@ -63,7 +67,8 @@ impl Reply {
         })
     }
 
-    /// `who` is what failed. `page` is shown instead of the text while that is down.
+    /// Returns the reply to a request that got no usable response from a task. `who` names the
+    /// service that failed. If that service is down, the HTML `page` replaces the usual text.
     pub(super) fn of_failure(failure: UpstreamError, who: &str, page: Option<&str>) -> Box<Reply> {
         let down = |status, what| {
             page.map_or_else(
@@ -71,6 +76,7 @@ impl Reply {
                 |page| Reply::new(status, "html", page),
             )
         };
+
         match failure {
             UpstreamError::NoTask => {
                 down(StatusCode::SERVICE_UNAVAILABLE, "is not running").with("retry-after", "2")

@@ -126,7 +126,7 @@ struct OfService {
     newest: VecDeque<Record>,
 }
 
-/// An [`RequestRecord`] in the form that costs least to make.
+/// A [`RequestRecord`] in the form that is cheapest to create.
 #[derive(Default)]
 struct Record {
     number: u64,
@@ -177,11 +177,13 @@ impl RequestLog {
         self.known().services.iter().map(count).collect()
     }
 
+    /// Returns the next page of the requests that match the filter.
     pub(super) fn find(&self, wanted: &RequestFilter) -> RequestPage {
         let known = self.known();
         let Some(service) = known.services.get(&wanted.service) else {
             return RequestPage::default();
         };
+
         let is_wanted = |request: &&Record| {
             request.number > wanted.after
                 && request.at_ms >= wanted.since_ms
@@ -198,6 +200,7 @@ impl RequestLog {
             .take(BATCH)
             .map(Record::answered)
             .collect();
+
         // Report no missed requests if `wanted.after` is a number from an earlier run of this
         // process. Also report none if the daemon asks about a single task, because we do not know
         // which task the evicted requests belonged to.
@@ -207,9 +210,11 @@ impl RequestLog {
             None
         };
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
+
         RequestPage { requests, missed, has_more: count - skipped > BATCH }
     }
 
+    /// Starts the record of a request. It enters the log when its response begins.
     pub(super) fn begin(
         &self,
         route: Arc<IngressRoute>,
@@ -218,19 +223,22 @@ impl RequestLog {
         request: &RequestHead,
     ) -> RunningRequest<'_> {
         let mut text = self.known().spare.pop().unwrap_or_default();
+
         let method = request.method.as_str();
         let path = request.path();
-        // The rest of the path is a secret, also if no webhook has it.
+        // Hide the rest of a webhook path. It is a secret, even if it matches no webhook.
         let path = if path.starts_with(WEBHOOKS) { WEBHOOKS } else { path };
         let path = if path.len() > REQUEST_PATH_CHARS_MAX {
             &path.chars().take(REQUEST_PATH_CHARS_MAX).collect::<String>()
         } else {
             path
         };
+
         let parts = [host, " ", &method[..method.len().min(METHOD_CHARS_MAX)], " ", path];
         text.clear();
         text.reserve_exact(parts.iter().map(|part| part.len()).sum());
         text.extend(parts);
+
         RunningRequest {
             requests: self,
             route,
@@ -243,11 +251,13 @@ impl RequestLog {
         }
     }
 
-    /// Returns the record's number.
+    /// Appends a record to a service's log, evicting an old record if the log is full. Returns the
+    /// new record's number.
     fn note(&self, service: &str, record: Record) -> u64 {
         let RequestsByService { services, kept, spare } = &mut *self.known();
         let at_ms = wall_ms();
         let average = *kept / services.len().max(1);
+
         // `begin` is the current time in microseconds. So it is higher than all earlier numbers,
         // because no service gets more than one request per microsecond.
         let own = match services.get_mut(service) {
@@ -259,6 +269,7 @@ impl RequestLog {
                 newest: [].into(),
             }),
         };
+
         own.requests += 1;
         own.errors += u64::from(record.status >= 500);
         let number = own.begin + own.requests;
@@ -267,7 +278,9 @@ impl RequestLog {
             *kept += 1;
             return number;
         }
-        // A busy service must not push out the requests of the others.
+
+        // The log is full. Evict from a service with many records, so that a busy service does not
+        // push out the requests of the others.
         let most = if own.newest.len() > average.max(1) {
             Some(own)
         } else {
@@ -287,8 +300,8 @@ impl RequestLog {
     }
 }
 
-/// A request in progress. It is recorded when its answer begins, and gets its size when this value
-/// is dropped.
+/// A request in progress. It is logged when its response begins. The size of the response is filled
+/// in when this value is dropped.
 pub(super) struct RunningRequest<'a> {
     pub task: Option<TaskNumber>,
     pub bytes: u64,
@@ -301,6 +314,7 @@ pub(super) struct RunningRequest<'a> {
 }
 
 impl RunningRequest<'_> {
+    /// Logs the request with the status of its response.
     pub(super) fn answer(&mut self, status: u16) {
         let text = std::mem::take(&mut self.text);
         let took_ms = (now_ms() - self.begun_ms) as u32;

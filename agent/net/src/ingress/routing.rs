@@ -36,7 +36,7 @@ const GRPC_QUIET_MS: u64 = 365 * DAY_MS;
 
 /// The other end of a connection.
 pub(super) struct ClientPeer {
-    /// As the PROXY protocol names it, if a trusted proxy uses that.
+    /// The peer's address, or the visitor's address from a trusted proxy's PROXY header.
     pub address: IpAddr,
     /// A trusted proxy has opened the connection.
     pub is_proxy: bool,
@@ -49,14 +49,18 @@ pub(super) struct RouteMatch {
     pub route: Arc<IngressRoute>,
     pub host: Host,
     pub visitor: IpAddr,
-    /// Also if a proxy in front has ended TLS. A redirect to HTTPS would loop for ever then.
+    /// Whether the visitor uses HTTPS, even if a proxy in front terminates TLS. A redirect to HTTPS
+    /// would loop for ever in that case.
     pub is_secure: bool,
     called: HostForm,
 }
 
 impl RouteMatch {
+    /// Finds the route for a request, and the visitor's address.
+    ///
     /// # Errors
-    /// The request is for no service.
+    /// Returns the reply to send if no service should get the request: an error, or the response to
+    /// an ACME challenge.
     pub(super) fn find(
         table: &RoutingTable,
         peer: &ClientPeer,
@@ -75,8 +79,9 @@ impl RouteMatch {
             Reply::text(StatusCode::BAD_REQUEST, "the request must name one host")
         })?;
         let path = request.path();
-        // Any node can answer, not only the one that ordered the certificate. A CDN may have sent
-        // the authority on to HTTPS.
+
+        // Answer ACME challenges. Any node can, not only the node that ordered the certificate.
+        // Also answer over HTTPS, because a CDN may have redirected the certificate authority.
         if let Some(token) = path
             .strip_prefix(CHALLENGE)
             .filter(|token| table.answers_challenge(host.name(), path, token))
@@ -91,6 +96,7 @@ impl RouteMatch {
                 _ => Reply::text(StatusCode::NOT_FOUND, ""),
             });
         }
+
         // A browser may reuse a connection that it opened for another host name. Status 421 makes
         // the browser open a new connection (RFC 9110, 15.5.20). A proxy would not do that.
         if !peer.is_proxy && peer.secure.as_deref().is_some_and(|name| name != host.name()) {
@@ -99,11 +105,13 @@ impl RouteMatch {
                 "this connection was opened for another host",
             ));
         }
+
         let visitor =
             headers::visitor(&request.fields, peer.address, |address| table.trusts(address));
         let found = table.find(host.name(), path, visitor.is_loopback());
         let (route, called) =
             found.ok_or_else(|| Reply::text(StatusCode::NOT_FOUND, "nothing is public here"))?;
+
         let says_secure = || {
             request.fields.items("x-forwarded-proto").next().is_some_and(|proto| proto == b"https")
         };
@@ -117,10 +125,11 @@ impl RouteMatch {
         self.route.options.as_deref().unwrap_or(&NONE)
     }
 
-    /// `secure_port` is the node's port for HTTPS, or 0.
+    /// Applies the route's rules for paths, addresses, upload size and redirects. `secure_port` is
+    /// the node's port for HTTPS, or 0.
     ///
     /// # Errors
-    /// The request must not reach the service.
+    /// Returns the refusal or redirect to send if the request must not reach the service.
     pub(super) fn check(
         &self,
         table: &RoutingTable,
@@ -140,6 +149,7 @@ impl RouteMatch {
                 "this path may be another spelling of a protected one",
             ));
         }
+
         let RouteOptions { allow, deny, .. } = self.options();
         if deny.iter().any(|range| range.contains(self.visitor))
             || !allow.is_empty()
@@ -150,22 +160,26 @@ impl RouteMatch {
                 &format!("this page is not open to the address {}", self.visitor),
             ));
         }
+
         if matches!(request.length, BodyLength::Bytes(bytes) if self.options().upload_bytes_max.is_some_and(|max| bytes > max))
         {
             return Err(Reply::too_large());
         }
+
         self.elsewhere(table, request, secure_port).map_or(Ok(()), |to| {
             Err(Reply::text(StatusCode::PERMANENT_REDIRECT, "").with("location", &to))
         })
     }
 
-    /// Whether the service may take the path for one that another of its routes protects.
+    /// Returns whether the request might bypass `guard`, a protected route of the same service,
+    /// because the service could read `path` as a path below that route.
     fn passes_by(&self, guard: &IngressRoute, path: &str) -> bool {
         let own = &self.route.name;
         let is_same_host = guard.name.host == self.route.name.host;
         if !is_same_host && guard.name.host != self.host.name() {
             return false;
         }
+
         let is_below = !is_same_host || guard.name.path.len() > own.path.len();
         let meets_stripped = self.options().strip
             && guard.port == self.route.port
@@ -174,7 +188,8 @@ impl RouteMatch {
             || meets_stripped && may_lead_to(own.rest(path).unwrap_or(path), &guard.name.path)
     }
 
-    /// The URL of a redirect: to the route's other name, or from HTTP to HTTPS.
+    /// Returns the URL to redirect to, if any: the route's redirect target, or the HTTPS form of an
+    /// HTTP request.
     fn elsewhere(
         &self,
         table: &RoutingTable,
@@ -187,6 +202,7 @@ impl RouteMatch {
         if self.route.redirect.is_none() && (self.is_secure || !has_certificate()) {
             return None;
         }
+
         let start = if has_certificate() {
             let port = if matches!(secure_port, 0 | 443) {
                 String::new()
@@ -209,7 +225,7 @@ impl RouteMatch {
         Some(start + &self.moved(request, &name.path))
     }
 
-    /// The path and the query, with another prefix than the route's.
+    /// Returns the request's path and query, with the route's path prefix replaced by `prefix`.
     fn moved(&self, request: &RequestHead, prefix: &str) -> String {
         let moved = [
             prefix.trim_end_matches('/'),
@@ -231,7 +247,8 @@ impl RouteMatch {
             .for_each(|(name, value)| request.fields.set(name, value));
     }
 
-    /// HTTP/2 has no upgrades. Over TLS, only gRPC needs it.
+    /// Returns the task's port and the protocol to speak there. An upgrade uses HTTP/1, because
+    /// HTTP/2 has no upgrades. Over TLS, only gRPC uses HTTP/2.
     pub(super) fn upstream_port(&self, fields: &HeaderFields, is_upgrade: bool) -> UpstreamPort {
         let (is_secure, is_http2) = match self.options().protocol {
             TaskProtocol::Http => (false, false),
@@ -241,8 +258,8 @@ impl RouteMatch {
         UpstreamPort { port: self.route.port, is_secure, is_http2: is_http2 && !is_upgrade }
     }
 
-    /// How long the task and an upload may be silent. A gRPC server sends its head with its first
-    /// message, and calls have own deadlines.
+    /// Returns how long the task or an upload may be silent. By default gRPC has no limit: a gRPC
+    /// server sends its head only with its first message, and calls have their own deadlines.
     pub(super) fn quiet_ms(&self, fields: &HeaderFields, upstream_port: UpstreamPort) -> u64 {
         if upstream_port.is_http2 && self.route.has_default_timeout && is_grpc(fields) {
             GRPC_QUIET_MS
@@ -258,9 +275,12 @@ impl RouteMatch {
         ))
     }
 
-    /// Many programs keep no cookies, and a browser's first requests have none yet. So the address
-    /// chooses then: the same task on each node, and the same as long as it runs, unless a new task
-    /// takes over its part of the addresses (rendezvous hashing).
+    /// Returns the task for a request on a sticky route, or `None` if the route is not sticky.
+    ///
+    /// The cookie decides if it names a current task. But many programs keep no cookies, and a
+    /// browser's first requests have none yet. Then the visitor's address decides, by rendezvous
+    /// hashing: every node picks the same task, until that task stops or a new task takes over its
+    /// share of the addresses.
     pub(super) fn sticky_task(&self, fields: &HeaderFields) -> Option<TaskNumber> {
         self.options().sticky.as_ref()?;
         let rank = |task: &TaskNumber| {
@@ -289,8 +309,8 @@ fn is_grpc(fields: &HeaderFields) -> bool {
     })
 }
 
-/// The segments of a path as the most lenient server reads them. Servers decode first, ignore case
-/// or what follows `;`, and take `\` for `/`.
+/// Splits a path into segments as the most lenient server would. Servers may percent-decode first,
+/// ignore case or what follows `;`, and treat `\` as `/`.
 fn lenient_parts(path: &str) -> Vec<String> {
     let mut pieces = path.split('%');
     let mut decoded = pieces.next().unwrap_or_default().to_owned();
@@ -302,14 +322,17 @@ fn lenient_parts(path: &str) -> Vec<String> {
         decoded.push(byte.into());
         decoded.push_str(rest);
     }
+
     let parts = decoded.split(['/', '\\']).filter_map(|part| part.split(';').next());
     parts.filter(|part| !matches!(*part, "" | ".")).map(str::to_ascii_lowercase).collect()
 }
 
+/// Returns whether a server might find a `..` segment in the path.
 fn leads_up(path: &str) -> bool {
     lenient_parts(path).iter().any(|part| part == "..")
 }
 
+/// Returns whether a server might resolve `path` to `prefix` or something below it.
 fn may_lead_to(path: &str, prefix: &str) -> bool {
     // Tomcat drops what follows `;` before it decodes.
     let bare =

@@ -34,14 +34,16 @@ pub(super) struct IngressState {
     pub connections: Cell<u64>,
     /// The port for HTTPS. 0: none is open yet.
     pub secure_port: Cell<u16>,
-    /// A successor has taken over.
+    /// Whether a successor process has taken over the listening sockets.
     pub is_retired: Cell<bool>,
     room: IngressCapacity,
-    /// Ends the wait of `until_visitor`.
+    /// Wakes `until_visitor`.
     watcher: Cell<Option<Waker>>,
 }
 
 impl IngressState {
+    /// Creates the state, with limits that follow from the node's memory and file descriptors.
+    ///
     /// # Errors
     /// The system's random number generator has failed.
     pub(super) fn new() -> io::Result<IngressState> {
@@ -65,12 +67,14 @@ impl IngressState {
         })
     }
 
+    /// Returns the capacity accounts, after updating them with the buffers' current memory use.
     pub(super) fn room(&self) -> &IngressCapacity {
         self.room.excess_bytes.set(buffer::excess_bytes());
         &self.room
     }
 
-    /// Takes room for a connection from this address, or notes that there is none.
+    /// Reserves capacity for a connection from this address. If a limit is reached, records the
+    /// refusal and returns `None`.
     pub(super) fn connect(&self, price: ResourceCost, from: IpAddr) -> Option<CapacityPermit> {
         if let Some(watcher) = self.watcher.take() {
             watcher.wake();
@@ -81,7 +85,7 @@ impl IngressState {
             .ok()
     }
 
-    /// Whether somebody connects within this time.
+    /// Waits up to `ms` for a visitor to connect, and returns whether one did.
     pub(super) async fn until_visitor(&self, ms: u64) -> bool {
         let mut is_watching = false;
         let came = within(ms, |cx| {

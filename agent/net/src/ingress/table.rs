@@ -37,6 +37,7 @@ pub(super) struct RoutingTable {
     pub thumbprint: String,
     pub trusted_proxies: Option<Vec<AddressRange>>,
     pub network: Option<AddressRange>,
+    /// The hosts for which the cluster orders certificates. `None` counts as all hosts.
     ordered: Option<Vec<String>>,
     /// For each service, its routes that protect only a part of a host.
     guards: BTreeMap<String, Vec<Arc<IngressRoute>>>,
@@ -54,6 +55,8 @@ pub(super) enum HostForm {
 }
 
 impl RoutingTable {
+    /// Indexes the table that the daemon sent. A certificate that cannot be parsed is logged and
+    /// skipped.
     pub(super) fn new(told: IngressTable) -> RoutingTable {
         let network = told.network;
         let ordered = told.ordered;
@@ -64,6 +67,8 @@ impl RoutingTable {
             ordered,
             ..RoutingTable::default()
         };
+
+        // Choose the host that serves requests for a bare IP address.
         let sites = || told.routes.iter().filter(|route| !route.name.is_webhook());
         let services: BTreeSet<&str> = sites().map(|route| route.service.as_str()).collect();
         let first = sites().find(|route| route.redirect.is_none());
@@ -74,6 +79,8 @@ impl RoutingTable {
             (false, Some(first)) if services.len() == 1 => Some(first.name.host.clone()),
             _ => None,
         };
+
+        // Index the routes by host, and the protected subpaths by service.
         for route in told.routes.into_iter().map(Arc::new) {
             let is_guarded = route
                 .options
@@ -87,6 +94,7 @@ impl RoutingTable {
         for routes in table.routes.values_mut() {
             routes.sort_by_key(|route| Reverse(route.name.path.len()));
         }
+
         for certificate in told.certificates {
             match certified(&certificate) {
                 Ok(key) => table
@@ -109,12 +117,13 @@ impl RoutingTable {
         self.routes.values().flatten().any(|route| route.service == service)
     }
 
+    /// Returns whether the address belongs to a trusted proxy.
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().flatten().any(|range| range.means(address, self.network))
     }
 
-    /// Whether the cluster answers this ACME challenge itself. A mail server, for example, orders a
-    /// certificate of its own.
+    /// Returns whether the ingress answers this ACME challenge instead of forwarding it. Some
+    /// services, such as mail servers, order their own certificates.
     pub(super) fn answers_challenge(&self, host: &str, path: &str, token: &str) -> bool {
         let is_ordered =
             self.ordered.as_ref().is_none_or(|hosts| hosts.iter().any(|ordered| ordered == host));
@@ -124,11 +133,13 @@ impl RoutingTable {
             && (is_ordered || token.starts_with(TEST_TOKEN) || !has_service())
     }
 
-    /// The address, if the limits for one address apply to it.
+    /// Returns the address if per-address limits apply to it. Loopback and trusted proxies are
+    /// exempt.
     pub(super) fn limited(&self, address: IpAddr) -> Option<IpAddr> {
         Some(address).filter(|address| !address.is_loopback() && !self.trusts(*address))
     }
 
+    /// Returns the service's routes that protect only a part of a host.
     pub(super) fn guards(&self, service: &str) -> &[Arc<IngressRoute>] {
         self.guards.get(service).map_or(&[], Vec::as_slice)
     }
@@ -141,6 +152,7 @@ impl RoutingTable {
         path: &str,
         is_here: bool,
     ) -> Option<(Arc<IngressRoute>, HostForm)> {
+        // Webhooks are served under any host name.
         if is_webhook_path(path)
             && let Some(route) = self
                 .routes
@@ -151,6 +163,7 @@ impl RoutingTable {
         {
             return Some((route.clone(), HostForm::Address));
         }
+
         let is_address =
             host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok();
         let (host, called) = match host.strip_suffix(LOCAL) {
@@ -158,6 +171,8 @@ impl RoutingTable {
             Some(name) if is_here => (name, HostForm::Local),
             _ => (host, HostForm::Name),
         };
+
+        // Prefer the exact host to a wildcard.
         let covers = |host: &str| {
             self.routes.get(host)?.iter().find(|route| route.name.covers(path)).cloned()
         };
@@ -174,6 +189,7 @@ fn any_below(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
 }
 
+/// Parses the PEM chain and private key of a certificate for rustls.
 fn certified(certificate: &ServedCertificate) -> Result<Arc<CertifiedKey>, String> {
     let chain =
         CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
@@ -181,6 +197,7 @@ fn certified(certificate: &ServedCertificate) -> Result<Arc<CertifiedKey>, Strin
     let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())
         .map_err(|error| error.to_string())?;
     let key = any_supported_type(&key).map_err(|error| error.to_string())?;
+
     if chain.is_empty() {
         Err("it has no certificate".into())
     } else {
@@ -208,8 +225,9 @@ impl fmt::Debug for LiveTable {
     }
 }
 
-/// If the client sends no server name, or a name for which there is no certificate, the handshake
-/// ends with an alert. So the client never sees a certificate for a different name.
+/// Picks the certificate by the server name (SNI). If the client sends no name, or a name without a
+/// certificate, the handshake fails with an alert. So the client never sees a certificate for a
+/// different name.
 impl ResolvesServerCert for LiveTable {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.now().certificate(&hello.server_name()?.to_ascii_lowercase()).cloned()

@@ -1,8 +1,8 @@
 //! Chooses the task for a request, and keeps its connection open for the next one.
 //!
 //! An idle connection is kept for only 1.5 s, because servers close idle connections after 2 s
-//! (gunicorn) or 5 s (Node.js). A connection carries one request at a time, also with HTTP/2: so no
-//! slow visitor holds up the window of another.
+//! (gunicorn) or 5 s (Node.js). A connection carries one request at a time, even with HTTP/2, so
+//! that a slow visitor cannot block the flow-control window of another visitor.
 
 use super::{
     links::Links,
@@ -35,8 +35,8 @@ use std::{
 };
 
 const KEPT_MS: u64 = 1_500;
-/// A connection gets no further request at this age. It may lead through another node's
-/// `discod links`, which after an upgrade waits for its end.
+/// A connection of this age is not reused. It may lead through another node's `discod links`, which
+/// after an upgrade cannot exit until the connection closes.
 const USED_MS: u64 = 20_000;
 /// How long a request waits for a task that is not being replaced, for example after a crash.
 pub(super) const PATIENCE_MS: u64 = 5_000;
@@ -47,18 +47,18 @@ pub(super) struct UpstreamChoice<'a> {
     pub service: &'a str,
     pub upstream_port: UpstreamPort,
     pub tasks: &'a [TaskNumber],
-    /// `None`: the least busy one.
+    /// The preferred task. `None` means the least busy task.
     pub wanted: Option<TaskNumber>,
-    /// For the handshake of TLS.
+    /// The server name for the TLS handshake.
     pub host: &'a str,
-    /// For the connection.
+    /// The timeout for getting a connection.
     pub timeout_ms: u64,
-    /// For the beginning of the answer, and for each pause of the upload.
+    /// The timeout for the start of the response, and for each pause in the upload.
     pub quiet_ms: u64,
     pub upload_bytes_max: Option<u64>,
 }
 
-/// A port, and what is spoken there.
+/// A task's port, and the protocol that it speaks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct UpstreamPort {
     pub port: u16,
@@ -68,7 +68,7 @@ pub(super) struct UpstreamPort {
 
 pub(super) enum UpstreamConnection {
     Http1(Rc<WireStream>),
-    /// With the async task that drives it.
+    /// The handle for sending requests, and the async task that drives the connection.
     Http2(SendRequest<Buffer>, Task<()>),
 }
 
@@ -78,16 +78,17 @@ pub(super) enum NoConnection {
     WrongProtocol,
 }
 
-/// There is no task if the service is outside the cluster.
+/// A service's pools, by task and port. The task is `None` if the service is outside the cluster.
 type Pools = BTreeMap<(Option<TaskNumber>, UpstreamPort), Rc<Pool>>;
-/// The idle connections to one task, each with the time since when. Each request in progress holds
-/// a reference, which counts them.
+/// The idle connections to one task, each with the time at which it became idle. Each request in
+/// progress holds an `Rc` of the pool, so the reference count measures the task's load.
 type Pool = RefCell<Vec<(Open, u64)>>;
 
 struct Open {
     line: UpstreamConnection,
     opened_ms: u64,
-    /// Apache refuses a request for another host than that of the handshake. Empty without TLS.
+    /// The server name of the TLS handshake, or empty without TLS. Apache refuses a request for any
+    /// other host.
     host: Box<str>,
 }
 
@@ -96,14 +97,16 @@ pub(super) struct LeasedConnection {
     pub task: Option<TaskNumber>,
     open: Open,
     pool: Rc<Pool>,
-    /// If `discod links` chose another task, the next requests would not look for its connection.
+    /// False if `discod links` chose another task than the requested one. Such a connection is not
+    /// pooled, because later requests would not look for it.
     is_wanted: bool,
 }
 
 #[derive(Default)]
 pub(super) struct UpstreamPool {
     pub links: Rc<Links>,
-    /// For each service, also where the search for its least busy task begins.
+    /// For each service: the round-robin position at which the search for a task starts, and the
+    /// pools.
     services: RefCell<BTreeMap<String, (usize, Pools)>>,
     /// See `IngressTable::held`.
     pub held: RefCell<Vec<(String, u16)>>,
@@ -122,13 +125,16 @@ impl UpstreamPool {
         services.values().any(|(_, pools)| !pools.is_empty())
     }
 
-    /// Uses no connection of the other services for a further request.
+    /// Drops the pools of the services for which `stays` is false, so their connections are not
+    /// reused.
     pub(super) fn keep(&self, stays: impl Fn(&str) -> bool) {
         self.services.borrow_mut().retain(|service, _| stays(service));
     }
 
-    /// `is_careful`: the request cannot be repeated, so ask the kernel whether a kept connection is
-    /// still open.
+    /// Returns a connection to a task: an idle connection from the pool, or else a new connection.
+    ///
+    /// Set `is_careful` if the request cannot be repeated. The kernel is then asked whether a
+    /// pooled connection is still open.
     ///
     /// # Errors
     /// No task can be reached.
@@ -148,7 +154,8 @@ impl UpstreamPool {
                 return Ok(LeasedConnection { task, open, pool, is_wanted: true });
             }
         }
-        // Boxed, because each connection's future would be as large otherwise.
+
+        // Open a new connection. Boxed, or every visitor's future would be as large as this future.
         Box::pin(async move {
             let visit = UpstreamRequest {
                 target: goal.service.to_owned(),
@@ -159,6 +166,7 @@ impl UpstreamPool {
                 .find(&visit, goal.timeout_ms.max(HOLD_MS))
                 .await
                 .map_err(NoConnection::Unreachable)?;
+
             let line = UpstreamConnection::open(socket, goal, executor).await?;
             let open = Open {
                 line,
@@ -175,6 +183,8 @@ impl UpstreamPool {
         .await
     }
 
+    /// Connects to a task through `discod links`, retrying for `PATIENCE_MS`. While the service's
+    /// task is being replaced, holds the request for up to `hold_ms`.
     async fn find(
         &self,
         visit: &UpstreamRequest,
@@ -231,7 +241,7 @@ impl LeasedConnection {
         &mut self.open.line
     }
 
-    /// Keeps the connection for another request. Both bodies must have ended.
+    /// Returns the connection to the pool for another request. Both bodies must be complete.
     pub(super) fn give_back(self) {
         if self.is_wanted && now_ms() < self.open.opened_ms + USED_MS {
             self.pool.borrow_mut().push((self.open, now_ms()));
@@ -240,6 +250,7 @@ impl LeasedConnection {
 }
 
 impl UpstreamConnection {
+    /// Performs the TLS and HTTP/2 handshakes that the task's port needs.
     async fn open(
         socket: OwnedFd,
         goal: &UpstreamChoice<'_>,
@@ -256,10 +267,12 @@ impl UpstreamConnection {
                 .map_err(|_| NoConnection::WrongProtocol)?;
             poll_fn(|cx| wire.poll_handshake(cx)).await.map_err(|_| NoConnection::WrongProtocol)?;
         }
+
         let wire = Rc::new(wire);
         if !goal.upstream_port.is_http2 {
             return Ok(UpstreamConnection::Http1(wire));
         }
+
         let mut settings = h2::client::Builder::new();
         settings.enable_push(false).max_header_list_size(HEAD_BYTES_MAX as u32);
         settings.max_send_buffer_size(UNSENT_BYTES).data_frame_budget(SMALL_FRAMES_BYTES);
@@ -267,6 +280,7 @@ impl UpstreamConnection {
             .handshake(Frames(wire.clone()))
             .await
             .map_err(|_| NoConnection::WrongProtocol)?;
+
         let drive = poll_fn(move |cx| {
             let ended = connection.poll(cx).map(drop);
             // If this fails, so does the next read.
@@ -276,8 +290,8 @@ impl UpstreamConnection {
         Ok(UpstreamConnection::Http2(sender, executor.spawn(drive)))
     }
 
-    /// A task that has sent anything since its last answer has closed the connection, or is out of
-    /// step.
+    /// Returns whether a pooled connection can carry another request. A task that has sent anything
+    /// since its last response has closed the connection, or is out of sync.
     fn is_idle(&mut self, is_careful: bool) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         match self {

@@ -14,7 +14,8 @@ use rustls::{
 };
 use std::{io, sync::Arc};
 
-/// Older browsers and programs need TLS 1.2.
+/// Returns the TLS server settings for visitors. TLS 1.2 is allowed for older browsers and
+/// programs.
 ///
 /// # Errors
 /// The system's random number generator has failed.
@@ -25,6 +26,7 @@ pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<Serve
         .with_no_client_auth()
         .with_cert_resolver(certificates);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+
     // Sessions are resumed with tickets, which the visitors store. So this process needs no memory
     // for a session cache.
     config.ticketer = Ticketer::new().map_err(io::Error::other)?;
@@ -33,6 +35,8 @@ pub(super) fn for_visitors(certificates: Arc<LiveTable>) -> io::Result<Arc<Serve
     Ok(Arc::new(config))
 }
 
+/// Returns the TLS client settings for connections to tasks. `protocol` is the ALPN name.
+///
 /// # Errors
 /// ring lacks a version of TLS.
 pub(super) fn for_tasks(protocol: &[u8]) -> Result<Arc<ClientConfig>, Error> {
@@ -46,8 +50,8 @@ pub(super) fn for_tasks(protocol: &[u8]) -> Result<Arc<ClientConfig>, Error> {
     Ok(Arc::new(config))
 }
 
-/// Tasks sign their own certificates, often in forms that webpki cannot read. It is `discod links`
-/// that vouches for the way to a task.
+/// Accepts any certificate. Tasks sign their own certificates, often in forms that webpki cannot
+/// read. `discod links` already guarantees that the connection leads to the right task.
 #[derive(Debug)]
 struct AnyCertificate;
 

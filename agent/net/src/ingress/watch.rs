@@ -1,4 +1,4 @@
-//! In the daemon: notices when `discod ingress` refuses visitors, or has died.
+//! Runs in the daemon, and notices when `discod ingress` refuses visitors or has crashed.
 
 use super::messages::Message;
 use crate::lifecycle::ProcessSetup;
@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-/// How long a restart is reported, so that a leader hears of it.
+/// How long a restart stays in the report, so that the leader learns of it.
 const RESTART_TOLD: Duration = Duration::from_secs(60);
 
 pub(super) struct IngressWatch {
@@ -38,6 +38,7 @@ impl Default for IngressWatch {
 }
 
 impl IngressWatch {
+    /// Records whether the process has routes. If it has, wakes `follow` to subscribe to its load.
     pub(super) fn set_serving(&self, is_serving: bool) {
         self.is_serving.store(is_serving, Relaxed);
         if is_serving {
@@ -45,6 +46,7 @@ impl IngressWatch {
         }
     }
 
+    /// Notes that the process was started. If it should have been running, reports a crash.
     pub(super) fn handle_start(&self) {
         if self.is_serving.swap(false, Relaxed) {
             log::error!("`discod ingress` has died, and was started again");
@@ -52,7 +54,10 @@ impl IngressWatch {
         }
     }
 
+    /// Calls `report` whenever the list of problems changes: a recent crash, and the limits that
+    /// refuse visitors. Never returns.
     pub(super) async fn run(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorProblem>)) {
+        // The first list has the restart, and the second the limits.
         let lists = Mutex::new([Vec::new(), Vec::new()]);
         let set = |at: usize, list: Vec<VisitorProblem>| {
             let mut lists = lists.lock().unwrap_or_else(PoisonError::into_inner);
@@ -61,6 +66,7 @@ impl IngressWatch {
                 report(lists.concat());
             }
         };
+
         let restarts = async {
             while self.restarts.1.recv().await.is_ok() {
                 set(0, vec![VisitorProblem::Restart]);
@@ -69,6 +75,7 @@ impl IngressWatch {
                 set(0, Vec::new());
             }
         };
+
         restarts
             .or(self.follow(place, |limits| {
                 set(1, limits.into_iter().map(VisitorProblem::Limit).collect())
@@ -76,10 +83,12 @@ impl IngressWatch {
             .await;
     }
 
+    /// Subscribes to the load of each new process, and reports the limits that it has reached.
     async fn follow(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorLimit>)) {
         while self.fed.1.recv().await.is_ok() {
             let Ok(stream) = place.connect(ResidentProcess::Ingress).await else { continue };
-            // A process that ends, retires, or does not know the question closes the connection.
+            // The process closes the connection when it exits or retires, or if it is too old to
+            // know this message.
             let _ = frame::send(&mut &stream, &Message::Load { follow: true }).await;
             while let Ok(Some(VisitorLoad { reached, .. })) = frame::receive(&mut &stream).await {
                 report(reached);

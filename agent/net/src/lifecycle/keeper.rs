@@ -21,7 +21,7 @@ use std::{
 /// How long to wait before the process is started again.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// What differs between the two processes.
+/// The parts of supervision that differ between `discod links` and `discod ingress`.
 pub(crate) trait SupervisedProcess: Send + Sync + 'static {
     const ROLE: ResidentProcess;
     type Table: Send + Sync;
@@ -38,27 +38,29 @@ pub(crate) trait SupervisedProcess: Send + Sync + 'static {
         to: &Async<UnixStream>,
     ) -> impl Future<Output = io::Result<Option<Duration>>> + Send;
 
-    /// A process was started, because none answered.
+    /// Called after a new process was started because none answered.
     fn has_started(&self) {}
 
-    /// No process runs. `error`: why, if one is needed.
+    /// Called when no process is running. If a process is needed, `error` says why it failed.
     fn lacks_process(&self, error: Option<io::Error>);
 }
 
 pub(crate) struct ProcessSupervisor<C: SupervisedProcess> {
     pub place: Arc<ProcessSetup>,
+    /// The role-specific part of the supervision.
     pub charge: C,
-    /// `None`: the daemon has not got a table yet, and a process that it finds keeps the one that
-    /// it has.
+    /// The newest table, or `None` if the daemon has no table yet. Until then, a running process
+    /// keeps the table that it has.
     table: Mutex<Option<Arc<C::Table>>>,
     changed: Sender<()>,
-    /// Whether another process has become the current one.
+    /// Whether a successor has become the current process.
     has_moved: AtomicBool,
     /// Why the process could not be started or fed the last time.
     failure: Mutex<Option<String>>,
 }
 
 impl<C: SupervisedProcess> ProcessSupervisor<C> {
+    /// Creates a supervisor, and runs it in the background.
     pub(crate) fn spawn(
         place: Arc<ProcessSetup>,
         charge: C,
@@ -86,7 +88,7 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Connects to the current process anew.
+    /// Makes the supervisor reconnect, so that it talks to the process that is now current.
     pub(crate) fn follow_successor(&self) {
         self.has_moved.store(true, Relaxed);
         self.wake();
@@ -101,7 +103,8 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
                 .connect(C::ROLE)
                 .await
                 .map_err(|error| failure().map_or(error, io::Error::other))?;
-            // One that does not know the question closes the connection, which is an answer too.
+            // An older process that does not know this query closes the connection, which also
+            // shows that it is alive.
             let _ = super::ask::<ProcessInfo>(&stream, &ProcessQuery::About).await;
         }
         Ok(())
@@ -116,6 +119,8 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         self.table().is_some_and(|table| !C::is_empty(&table))
     }
 
+    /// Supervises the process for ever: restarts it after a pause whenever it exits while it is
+    /// still needed.
     async fn run(self: Arc<Self>, changes: Receiver<()>) {
         while changes.recv().await.is_ok() {
             while self.table().is_some() {
@@ -127,6 +132,7 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
                     self.charge.lacks_process(None);
                     break;
                 }
+
                 *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
                     talked.as_ref().err().map(io::Error::to_string);
                 if let Err(error) = talked {
@@ -137,8 +143,10 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         }
     }
 
-    /// Returns when the process closes the connection, or is no longer the current one. A process
-    /// that is not needed gets the empty table too, because an earlier daemon may have started it.
+    /// Connects to the process, starting it if needed, and sends it each new table. Returns when
+    /// the process closes the connection, or is no longer the current process.
+    ///
+    /// An unneeded process gets the empty table too, because an earlier daemon may have started it.
     async fn talk(&self, changes: &Receiver<()>) -> io::Result<()> {
         let stream = match self.place.connect(C::ROLE).await {
             Err(_) if self.is_needed() => {
@@ -148,6 +156,7 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
             }
             connected => connected?,
         };
+
         loop {
             let _ = changes.try_recv();
             let Some(table) = self.table() else { return Ok(()) };
@@ -156,7 +165,10 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
             }
             let again = self.charge.feed(&self.place, &table, &stream).await?;
             drop(table);
+
+            // Wait for a new table, a disconnect, or the time to retry.
             let change = async { changes.recv().await.is_ok() };
+
             // The process sends nothing at this point, so the read returns only when the connection
             // closes.
             let ended = async {
@@ -170,6 +182,7 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
                 }
                 true
             };
+
             if !change.or(ended).or(timer).await {
                 return Ok(());
             }

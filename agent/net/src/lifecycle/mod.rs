@@ -49,6 +49,8 @@ impl ProcessSetup {
         resident::connect(&self.home(role).current()).await
     }
 
+    /// Starts a process, either as the current process or as a successor. Under a service manager,
+    /// the runner starts it.
     pub(crate) async fn start(&self, role: ResidentProcess, rank: ProcessRole) -> io::Result<()> {
         if self.is_service {
             let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -63,6 +65,7 @@ impl ProcessSetup {
             };
             return runner::ask(&self.runner, request).await.map(drop);
         }
+
         let place = self.clone();
         // Use /proc/self/exe, not the program's path: the file at that path may have been replaced.
         helpers::unblock(move || {
@@ -78,8 +81,8 @@ impl ProcessSetup {
     }
 }
 
-/// The questions that both processes answer. Each has these two among its own messages, with the
-/// same numbers.
+/// The queries that both processes answer. Each process has the same two variants, with the same
+/// numbers, in its own message type.
 #[derive(Clone, Copy, Debug, Encode)]
 pub(crate) enum ProcessQuery {
     #[n(16)]
@@ -93,10 +96,10 @@ pub(crate) enum ProcessQuery {
 pub struct ProcessInfo {
     #[n(0)]
     pub pid: u32,
-    /// The SHA-256 of its program. Empty: it is too old to say so.
+    /// The SHA-256 of the process's program. Empty if the process is too old to report it.
     #[n(1)]
     pub program: String,
-    /// Whether it has got a table, and has opened what that asks for.
+    /// Whether the process has received a table and opened the ports that the table asks for.
     #[n(2)]
     pub is_ready: bool,
 }

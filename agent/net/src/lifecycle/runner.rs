@@ -9,7 +9,8 @@ use std::{
     path::Path,
 };
 
-/// Returns the answer, and the socket that comes with [`LinkAnswer::Socket`].
+/// Sends a request to the runner. Returns the answer, and the socket that comes with
+/// [`LinkAnswer::Socket`].
 ///
 /// # Errors
 /// The runner does not answer, or refuses. After a refusal, the error's text is the runner's
@@ -40,7 +41,7 @@ pub(crate) async fn begin(
     }
 }
 
-/// Returns the answer, also if it is a refusal, and the connection.
+/// Sends a request to the runner. Returns the answer, even a refusal, and the connection.
 ///
 /// # Errors
 /// The runner does not answer.

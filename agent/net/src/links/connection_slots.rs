@@ -1,5 +1,5 @@
-//! Limits how many connections the proxy carries, and shares these places so that no link can take
-//! them all.
+//! Limits how many connections the proxy carries. Each connection takes a slot, and no single link
+//! can take all slots.
 
 use crate::share::{self, is_within_share};
 use disco_model::network::table::NetworkLimit;
@@ -11,8 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// There is one place for this much memory. An idle connection needs about a quarter of it, the
-/// kernel's part included.
+/// The node gets one slot for this much memory. An idle connection needs about a quarter of it,
+/// including the kernel's part.
 const BYTES_PER_PLACE: u64 = 64 * 1024;
 const PLACES_MIN: u64 = 500;
 /// How long a limit is reported after it has refused a connection.
@@ -24,18 +24,22 @@ type Link = Rc<(String, String)>;
 pub(super) struct ConnectionSlots {
     max: usize,
     taken: Cell<usize>,
-    /// How many of them belong to visitors, or to connections between two other nodes.
+    /// How many of the taken slots belong to visitors, or to connections between two other nodes.
     foreign: Cell<usize>,
     by_link: RefCell<BTreeMap<Link, usize>>,
+    /// The limits that refused a connection, each with its value and the time. The key `None` is
+    /// the node's overall limit.
     reached: RefCell<BTreeMap<Option<Link>, (usize, Instant)>>,
 }
 
-/// Counts one connection until it is dropped.
+/// A taken slot. Dropping it frees the slot.
 pub(super) struct ConnectionSlot<'a>(&'a ConnectionSlots, Link);
 
 impl ConnectionSlots {
+    /// Derives the number of slots from this machine's memory and file descriptor limit.
     pub(super) fn of_this_machine() -> ConnectionSlots {
-        // A connection needs two descriptors. A fifth of them stay for lanes, listeners and DNS.
+        // A connection needs two descriptors. Reserve a fifth of all descriptors for lanes,
+        // listeners and DNS.
         let by_descriptors = share::files() / 5 * 2;
         ConnectionSlots::new(
             (share::memory_bytes() / BYTES_PER_PLACE).min(by_descriptors).max(PLACES_MIN) as usize,
@@ -56,9 +60,11 @@ impl ConnectionSlots {
         self.taken.get()
     }
 
-    /// `service` is empty for a visitor, and both names are for a connection between two other
-    /// nodes. These get at most half of the places, so that they cannot block the connections
-    /// between services.
+    /// Takes a slot for a connection from `service` to `target`.
+    ///
+    /// `service` is empty for a visitor, and both names are empty for a connection between two
+    /// other nodes. Together these kinds get at most half of the slots, so that they cannot block
+    /// the connections between services.
     ///
     /// # Errors
     /// `QuotaExceeded`: a limit is reached.
@@ -67,6 +73,7 @@ impl ConnectionSlots {
         let link = Rc::new((service.to_owned(), target.to_owned()));
         let (link, own) =
             by_link.get_key_value(&link).map_or((link, 0), |(link, own)| (link.clone(), *own));
+
         let free = (self.max - self.taken.get()).min(if service.is_empty() {
             self.max / 2 - self.foreign.get()
         } else {
@@ -82,6 +89,7 @@ impl ConnectionSlots {
                 format!("the node carries as many connections as it can{whose} ({max})"),
             ));
         }
+
         by_link.insert(link.clone(), own + 1);
         self.taken.update(|count| count + 1);
         self.foreign.update(|count| count + usize::from(service.is_empty()));

@@ -1,8 +1,9 @@
-//! Decides which of this node's tasks with `sleep` are idle, and when a connection may pass to one.
-//! No I/O.
+//! Scale to zero: decides which of this node's tasks with `sleep` are idle, and when a connection
+//! may pass to such a task. No I/O.
 //!
-//! Once a task was named as idle, the daemon may be stopping it, whatever it has last said. So no
-//! connection passes until the daemon has answered a later demand.
+//! This process sends the daemon a numbered demand, which lists the tasks to stop and to wake. Once
+//! a demand has named a task as idle, the daemon may be stopping that task, whatever it last
+//! reported. So no connection passes until the daemon has answered a later demand.
 
 use disco_model::services::{
     sleep::{SleepState, SleepStatus, SleepableTask, WakeDemand},
@@ -13,8 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a task stays awake after an errand at most. Nightly backups must not have all services
-/// awake at once.
+/// The longest time that an errand keeps a task awake afterwards. Nightly backups must not leave
+/// all services awake at once.
 const AFTER_ERRAND: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
@@ -27,22 +28,27 @@ pub(super) enum ConnectionPurpose {
 #[derive(Default)]
 pub(super) struct DemandTracker {
     accounts: BTreeMap<TaskNumber, Account>,
+    /// The latest demand.
     told: WakeDemand,
 }
 
 struct Account {
+    /// The number of connections and errands that use the task now.
     uses: usize,
+    /// How long the task must be unused to count as idle.
     after: Option<Duration>,
     last_request: Instant,
     last_errand: Instant,
-    /// What the daemon has last said, and since when the task is in that kind of state.
+    /// The state that the daemon last reported, and since when the task is in that kind of state.
     heard: Option<(SleepState, Instant)>,
-    /// The number of the last demand that named it as idle, until the daemon has answered a later
-    /// one.
+    /// The number of the last demand that named the task as idle. Cleared when the daemon answers a
+    /// later demand.
     named_idle: Option<u64>,
 }
 
 impl Account {
+    /// Returns when the task becomes idle, or `None` if it is in use, not awake, or has no idle
+    /// time.
     fn idle_at(&self) -> Option<Instant> {
         let after = self.after?;
         if self.uses != 0 || !matches!(self.heard, Some((SleepState::Awake { .. }, _))) {
@@ -57,7 +63,8 @@ impl Account {
 }
 
 impl DemandTracker {
-    /// Each process has numbers of its own, so an answer to its predecessor does not count.
+    /// Creates a tracker whose demand numbers start from the process id, so that an answer meant
+    /// for a predecessor is not mistaken for our own.
     pub(super) fn new(pid: u32) -> DemandTracker {
         DemandTracker {
             told: WakeDemand { number: u64::from(pid) << 32, ..WakeDemand::default() },
@@ -65,6 +72,8 @@ impl DemandTracker {
         }
     }
 
+    /// Tracks exactly the tasks in `sleepers`. A task that has just got an idle time starts
+    /// counting now.
     pub(super) fn handle_table(
         &mut self,
         sleepers: &BTreeMap<TaskNumber, SleepableTask>,
@@ -89,11 +98,14 @@ impl DemandTracker {
         }
     }
 
+    /// Records the task states that the daemon has reported.
     pub(super) fn handle_supply(&mut self, supply: &SleepStatus, now: Instant) {
         for (task, account) in &mut self.accounts {
+            // Trust the state of a task named as idle only once the daemon has seen a later demand.
             account
                 .named_idle
                 .take_if(|named| *named < supply.follows && supply.follows <= self.told.number);
+
             account.heard = supply.tasks.get(task).map(|state| {
                 let same = account.heard.as_ref().filter(|(known, _)| {
                     std::mem::discriminant(known) == std::mem::discriminant(state)
@@ -103,7 +115,7 @@ impl DemandTracker {
         }
     }
 
-    /// Returns whether the task is one with `sleep`.
+    /// Counts a new use of the task. Returns false if the task has no `sleep` option.
     pub(super) fn begin_use(&mut self, task: TaskNumber) -> bool {
         self.accounts.get_mut(&task).map(|account| account.uses += 1).is_some()
     }
@@ -117,7 +129,7 @@ impl DemandTracker {
         }
     }
 
-    /// How the task stands, and since when. `None`: that is not certain now.
+    /// Returns the task's state and since when it holds, or `None` if the state is uncertain now.
     pub(super) fn state_of(&self, task: TaskNumber) -> Option<&(SleepState, Instant)> {
         self.accounts.get(&task).filter(|account| account.named_idle.is_none())?.heard.as_ref()
     }
@@ -126,7 +138,8 @@ impl DemandTracker {
         self.accounts.get(&task).is_some_and(Account::is_asleep)
     }
 
-    /// Whether the services that the task needs must be awake.
+    /// Returns whether the task is in use, waking or awake, so that the services it needs must be
+    /// awake.
     pub(super) fn is_active(&self, task: TaskNumber) -> bool {
         let runs = |account: &Account| {
             matches!(account.heard, Some((SleepState::Waking | SleepState::Awake { .. }, _)))
@@ -134,8 +147,10 @@ impl DemandTracker {
         self.accounts.get(&task).is_some_and(|account| account.uses > 0 || runs(account))
     }
 
-    /// The demand that the daemon must have. `is_prepared`: whether the services that a task needs
-    /// have woken.
+    /// Returns the current demand: the idle tasks, and the sleeping tasks that have callers. Its
+    /// number grows with each change.
+    ///
+    /// `is_prepared` says whether the services that a task needs have woken.
     pub(super) fn poll_demand(
         &mut self,
         now: Instant,
@@ -148,6 +163,7 @@ impl DemandTracker {
                 (account.uses > 0 && account.is_asleep() && is_prepared(*task)).then_some(task),
             );
         }
+
         if demand != self.told {
             demand.number += 1;
             let idle = self.accounts.iter_mut().filter(|(task, _)| demand.idle.contains(task));

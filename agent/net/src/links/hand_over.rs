@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a successor tries to open all ports before it takes over without some. A task may not
-/// have started yet, for example.
+/// How long a successor tries to open all ports before it takes over with some still missing. A
+/// task may not have started yet, for example.
 const OPENS_WITHIN: Duration = Duration::from_secs(2);
 /// For this long after it got ready, a successor may lack the carriers that other nodes have
 /// offered to its predecessor.
@@ -22,11 +22,14 @@ pub(super) struct ProcessHandOver {
     /// When this process was made a successor, and later when it got ready.
     since: Cell<Option<Instant>>,
     is_ready: Cell<bool>,
+    /// The predecessor's listening sockets that this process has not used yet.
     inherited: RefCell<Vec<OwnedFd>>,
+    /// This process's listening sockets, for its own successor.
     open: RefCell<Vec<Weak<dyn AsFd>>>,
 }
 
 impl ProcessHandOver {
+    /// Marks this process as a successor that is not ready yet.
     pub(super) fn begin(&self) {
         self.since.set(Some(Instant::now()));
         self.is_ready.set(false);
@@ -36,6 +39,7 @@ impl ProcessHandOver {
         self.inherited.borrow_mut().push(listener);
     }
 
+    /// Takes the inherited socket with this address and type, if there is one.
     pub(crate) fn take_inherited(&self, address: SocketAddr, kind: SocketType) -> Option<OwnedFd> {
         let fits = |socket: &mut OwnedFd| {
             getsockname(&socket) == Ok(address.into()) && sockopt::socket_type(&socket) == Ok(kind)
@@ -43,16 +47,18 @@ impl ProcessHandOver {
         self.inherited.borrow_mut().extract_if(.., fits).next()
     }
 
-    /// `lacks_some`: not all ports could be opened.
+    /// Marks this process as ready after it has applied a table. If some ports could not be opened
+    /// (`lacks_some`), a successor stays unready for up to `OPENS_WITHIN`.
     pub(crate) fn has_followed_table(&self, lacks_some: bool) {
         if self.is_ready()
             || lacks_some && self.since.get().is_some_and(|since| since.elapsed() < OPENS_WITHIN)
         {
             return;
         }
+
         self.is_ready.set(true);
         self.since.update(|since| since.map(|_| Instant::now()));
-        // Connections would wait for ever at a socket that stays open unused.
+        // Close the unused inherited sockets, or connections would wait at them for ever.
         self.inherited.take();
     }
 
@@ -60,7 +66,7 @@ impl ProcessHandOver {
         self.is_ready.get()
     }
 
-    /// Whether a predecessor still does this process's work too, or did so a moment ago.
+    /// Returns whether a predecessor is still serving beside this process, or was a moment ago.
     pub(super) fn is_young(&self) -> bool {
         self.since.get().is_some_and(|since| !self.is_ready() || since.elapsed() < YOUNG)
     }

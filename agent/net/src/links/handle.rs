@@ -104,21 +104,23 @@ impl Links {
     /// Returns when the process has answered, or at once if none is needed.
     ///
     /// # Errors
-    /// It does not run.
+    /// The process is not running.
     pub async fn ping(&self) -> io::Result<()> {
         self.keeper.ping().await
     }
 
-    /// Runs for ever. `report` gets the first and each new list of the limits that the node has
-    /// reached.
+    /// Calls `report` with the network limits that the node has reached: first with an empty list,
+    /// then after each change. Never returns.
     pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
         report(Vec::new());
         while self.keeper.charge.fed.1.recv().await.is_ok() {
             let Ok(stream) = self.keeper.place.connect(ResidentProcess::Links).await else {
                 continue;
             };
-            // A process that has ended, or does not know the question, closes the connection.
+            // The process closes the connection when it exits, or if it is too old to know this
+            // message.
             let _ = frame::send(&mut &stream, &Message::Limits).await;
+
             let mut has_reported = false;
             while let Ok(Some(limits)) = frame::receive(&mut &stream).await {
                 has_reported = true;
@@ -144,7 +146,7 @@ impl Links {
 }
 
 pub(crate) struct Tables {
-    /// Gets a message when a process has got a table.
+    /// Notified each time a process has been sent a table.
     fed: (Sender<()>, Receiver<()>),
     has_warned: AtomicBool,
 }
@@ -194,9 +196,10 @@ pub(crate) async fn give_table(
     .await
 }
 
-/// The table for a predecessor. It counts as empty, so the process closes its ports and exits after
-/// its last connection. But a connection that was just accepted still finds its task. Another node
-/// is refused on a kept carrier, and tries again with a new one.
+/// Returns the table for a retiring predecessor. The table counts as empty, so the process closes
+/// its ports and exits after its last connection. But a connection that was just accepted still
+/// finds its task. Another node's request on an idle carrier is refused, and that node retries on a
+/// new carrier.
 pub(crate) fn without_duties(table: &LinkTable) -> LinkTable {
     LinkTable {
         targets: table.targets.clone(),

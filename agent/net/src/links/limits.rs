@@ -11,14 +11,17 @@ use std::{
     os::unix::{fs::FileExt, net::UnixStream},
 };
 
-/// A port is often taken for a moment, while a task that had it ends.
+/// A port is reported only after it has been unavailable for this long. A task that is stopping
+/// often holds its port for a moment.
 const CLOSED_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Sends each new list, until another daemon asks or this process has no duties any more.
+/// Sends the daemon the list of reached limits whenever it changes. Returns when another daemon
+/// subscribes, or when this process gets an empty table.
 pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io::Result<()> {
     let (look, looks) = async_channel::bounded(1);
     let mut told = Vec::new();
     shared.look_at_limits.replace(Some(look));
+
     while looks.recv().await.is_ok() {
         let mut limits = shared.places.reached();
         limits.extend(
@@ -42,6 +45,7 @@ pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io
                 .filter(|at| is_missing(at))
                 .map(|at| NetworkLimit::NoAddress { at: at.clone() }),
         );
+
         if limits != told {
             frame::send(&mut &*stream, &limits).await?;
             told = limits;
@@ -50,14 +54,15 @@ pub(super) async fn serve(shared: &LinksState, stream: &Async<UnixStream>) -> io
     Ok(())
 }
 
+/// Returns whether the IP address does not belong to this machine.
 fn is_missing(address: &str) -> bool {
     address.parse().is_ok_and(|address: IpAddr| {
         UdpSocket::bind((address, 0)).is_err_and(|error| is_foreign_address(&error))
     })
 }
 
-/// The kernel counts connections for each network namespace, and has one limit for each of them.
-/// Nine tenths count as full.
+/// Returns a limit if the conntrack table of the switch or of the machine is at least 90% full. The
+/// kernel counts connections for each network namespace, and applies the same limit to each.
 fn full_table(of_switch: &File) -> Option<NetworkLimit> {
     let of_machine = |path| number(&File::open(path).ok()?);
     let max = of_machine("/proc/sys/net/netfilter/nf_conntrack_max").filter(|max| *max > 0)?;
@@ -65,6 +70,7 @@ fn full_table(of_switch: &File) -> Option<NetworkLimit> {
     (count >= max - max / 10).then_some(NetworkLimit::Table { max })
 }
 
+/// Reads the number in a file of /proc, from its start.
 fn number(file: &File) -> Option<u64> {
     let mut text = [0; 24];
     let length = file.read_at(&mut text, 0).ok()?;

@@ -37,7 +37,7 @@ pub(crate) enum Message {
     /// The process sends the list of the `NetworkLimit`s that are reached, whenever it changes.
     #[n(6)]
     Limits,
-    /// From now on, the daemon sends each new `Supply`, and the process each new `Demand`.
+    /// From now on, the daemon sends each new `SleepStatus`, and the process each new `WakeDemand`.
     #[n(10)]
     Sleep,
     /// Wake this task, and keep it awake while the connection is open. The answer is an
@@ -50,9 +50,8 @@ pub(crate) enum Message {
     /// Asks for duplicates of the sockets that listen at addresses of the node.
     #[n(17)]
     Listeners,
-    /// From the relay that a release up to kind 9 has started beside a container without root: a
-    /// DNS question. The answer is an
-    /// `Option<ByteVec>`, with `None` for an outside name.
+    /// A DNS query from the relay that a release up to kind 9 has started beside a container
+    /// without root. The answer is an `Option<ByteVec>`, with `None` for an outside name.
     #[n(32)]
     Name {
         #[n(0)]
@@ -88,7 +87,7 @@ pub struct UpstreamRequest {
     pub wanted: Option<TaskNumber>,
 }
 
-/// The answer to [`UpstreamRequest`]. `task`: `None` if the service is outside the cluster.
+/// The answer to [`UpstreamRequest`]. `task` is `None` if the service is outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum UpstreamReply {
     /// The socket that is connected to the task is sent next (`disco_os::descriptor`).
@@ -106,8 +105,8 @@ pub enum UpstreamReply {
     /// The connection failed. Contains the reason, as a message for the user.
     #[n(2)]
     Refused(#[n(0)] String),
-    /// The connection would have to be relayed, and this node or the task's node has no place for
-    /// it.
+    /// The connection would have to be relayed, but this node or the task's node has no free
+    /// connection slot.
     #[n(3)]
     Full,
 }
@@ -137,7 +136,7 @@ pub(super) enum FrameKind {
     Opened = 3,
     /// The connection failed. Contains the reason, as a message for the user.
     Refused = 4,
-    /// Like `Refused`, because the sender has no place for the connection.
+    /// Like `Refused`, because the sender has no free connection slot.
     Full = 16,
     /// The sender accepts no incoming connections, so it has opened this carrier for the receiver
     /// to use. The receiver may send `OpenRequest` on it.
@@ -176,7 +175,7 @@ impl FrameKind {
     }
 }
 
-/// As `OpenRequest::port`: the task must only wake. No data follows `Opened`.
+/// A value for `OpenRequest::port` that only wakes the task. No data follows `Opened`.
 pub(super) const ONLY_WAKE: u16 = 0;
 
 /// Asks the process on the other node for a connection to one of its tasks.
@@ -192,10 +191,10 @@ pub(super) struct OpenRequest {
     /// The port to which the caller connected. The task may actually listen on a different port.
     #[n(3)]
     pub port: u16,
-    /// The ingress may be handed the socket. Never true for another node's request.
+    /// Whether the socket may be passed to the ingress. Never true for another node's request.
     #[cbor(skip)]
     pub for_ingress: bool,
-    /// The caller is the ingress, of whatever node.
+    /// Whether the caller is the ingress, of any node.
     #[n(4)]
     #[cbor(default)]
     pub is_request: bool,

@@ -2,8 +2,8 @@
 //! carriers. The kernel on each node talks to its own end at a loopback address.
 //!
 //! The volume's writes wait for this process, so it shares nothing with `discod links`, writes no
-//! file, and keeps its memory locked. It ends with the connection. So the kernel cannot connect
-//! again by itself, which would begin a resync that the leader does not know of.
+//! file, and keeps its memory locked. The process exits when the connection closes. So the kernel
+//! cannot reconnect by itself, which would start a resync that the leader does not know of.
 
 use super::{
     messages::FrameKind,
@@ -38,10 +38,11 @@ pub enum KernelEnd {
     Dials(SocketAddr),
 }
 
-/// `folder`: the daemon's data dir. `ready` is called when the other side may go on.
+/// Runs the tunnel for the volume with this `number`, until the connection closes. `folder` is the
+/// daemon's data dir. `ready` is called when the other side may proceed.
 ///
 /// # Errors
-/// The connection has not come about, or is broken.
+/// The connection could not be established, or is broken.
 pub async fn run(
     folder: &Path,
     number: u64,
@@ -50,6 +51,8 @@ pub async fn run(
     ready: impl FnOnce(),
 ) -> io::Result<()> {
     let keys = Keys::new(folder);
+
+    // DRBD needs two connections. The writer opens both carriers, and the mirror accepts them.
     let (first, second) = if let KernelEnd::Accepts(_) = kernel {
         let both = (call(&keys, number, peer).await?, call(&keys, number, peer).await?);
         ready();
@@ -66,12 +69,14 @@ pub async fn run(
             }
         };
         let both = within(BEGINS_WITHIN, async { Ok((answer().await?, answer().await?)) }).await?;
-        // A later tunnel replaces a socket that stays.
+        // If this fails, the next tunnel replaces the socket file.
         let _ = fs::remove_file(path);
         both
     };
+
     let buffers = RefCell::new(Buffers::default());
     syscall::lock_used_memory()?;
+
     let one = async |carrier: &Carrier| {
         let socket = within(BEGINS_WITHIN, open(&kernel, &buffers, carrier)).await?;
         relay::over_carrier(&buffers, &without_delay(socket)?, carrier).await
@@ -79,13 +84,15 @@ pub async fn run(
     one(&first).or(one(&second)).await
 }
 
+/// Opens a carrier to the peer's tunnel for the volume with this `number`.
 async fn call(keys: &Keys, number: u64, peer: &MirrorPeer) -> io::Result<Carrier> {
     let socket = dial(&peer.address).await?;
     (&socket).write_all(&[&[MIRROR_GREETING], &number.to_be_bytes()[..]].concat()).await?;
     Carrier::begin(keys, peer.node, socket).await
 }
 
-/// The mirror's kernel gets each socket when the writer's has opened it, as DRBD expects.
+/// Returns the socket to this node's kernel for one carrier. The mirror connects to its kernel only
+/// after the writer's kernel has connected, as DRBD expects.
 async fn open(
     kernel: &KernelEnd,
     buffers: &RefCell<Buffers>,

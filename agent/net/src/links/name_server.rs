@@ -1,6 +1,6 @@
-//! The name server of containers. Its sockets are in the switch, where the source of a question
-//! tells which task asks. `answers` decides about the cluster's names, and `resolver` asks for the
-//! others.
+//! The name server for containers. Its sockets are in the switch, where a query's source address
+//! identifies the task. `answers` resolves the cluster's names, and `resolver` forwards all other
+//! queries.
 
 use super::{
     dns::{
@@ -45,12 +45,13 @@ struct UpstreamServer {
     from_task: Option<TaskNumber>,
 }
 
-/// Counts what each asker has under way.
+/// Counts each client's pending queries or open connections.
 #[derive(Default)]
 struct Waiting(BTreeMap<IpAddr, Weak<()>>);
 
 impl Waiting {
-    /// The result counts until it is dropped. `None`: the asker has used up its share.
+    /// Returns a guard that counts against the client's share until it is dropped, or `None` if the
+    /// share is used up.
     fn admit(&mut self, asker: IpAddr) -> Option<Rc<()>> {
         self.0.retain(|_, own| own.strong_count() > 0);
         let free = WAITING_MAX - self.0.values().map(Weak::strong_count).sum::<usize>();
@@ -61,18 +62,21 @@ impl Waiting {
     }
 }
 
+/// Answers DNS queries over UDP for ever. Forwarded queries run in async tasks of their own.
 pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) {
     if rustix::net::sockopt::socket_recv_buffer_size(&socket)
         .is_ok_and(|bytes| bytes < SOCKET_BYTES)
     {
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BYTES);
     }
+
     let socket = Rc::new(socket);
     let mut waiting = Waiting::default();
     let receive = |socket: &UdpSocket| {
         let buffer = &mut shared.buffers.borrow_mut().plain[..QUESTION_BYTES_MAX.into()];
         socket.recv_from(buffer).map(|(length, from)| (buffer[..length].to_vec(), from))
     };
+
     loop {
         yield_now().await;
         let Some((question, from)) =
@@ -80,12 +84,14 @@ pub(super) async fn serve_udp(shared: Rc<LinksState>, socket: Async<UdpSocket>) 
         else {
             continue;
         };
-        // An asker repeats a question that gets no answer.
+
+        // Ignore send errors and drop excess queries: a client repeats an unanswered query.
         match decide(&shared, from.ip(), &question, true) {
             Decision::Answer(answer) => drop(socket.get_ref().send_to(&answer, from)),
             Decision::Ask(servers) => {
                 let Some(counted) = waiting.admit(from.ip()) else { continue };
-                // A socket that was replaced must close at once, or it would still get questions.
+                // Hold only a weak reference: a replaced socket must close at once, or it would
+                // still receive queries.
                 let asking = shared.clone();
                 let socket = Rc::downgrade(&socket);
                 let pass_on = async move {
@@ -117,6 +123,7 @@ pub(super) async fn serve_tcp(shared: Rc<LinksState>, listener: Async<TcpListene
     }
 }
 
+/// Answers DNS queries on one TCP connection, until it closes or stays idle for too long.
 async fn serve_connection(
     shared: Rc<LinksState>,
     stream: Async<TcpStream>,
@@ -126,10 +133,11 @@ async fn serve_connection(
     stream.get_ref().set_nodelay(true)?;
     loop {
         let question = within(IDLE, resolver::receive(&stream, QUESTION_BYTES_MAX)).await?;
-        // A predecessor knows no names any more.
+        // A retiring predecessor no longer knows any names.
         if !is_question(&question) || shared.setting().table.network.is_none() {
             return Err(ErrorKind::InvalidData.into());
         }
+
         let answer = match decide(&shared, from, &question, false) {
             Decision::Answer(answer) => answer,
             Decision::Ask(servers) => ask_outside(&shared, &servers, &question, false).await,
@@ -139,8 +147,8 @@ async fn serve_connection(
     }
 }
 
-/// Answers the relay of a container that a release up to kind 9 has started without root. `None`:
-/// the relay must ask an outside server.
+/// Answers a query from the relay of a container that a release up to kind 9 has started without
+/// root. Returns `None` if the relay must ask an outside server.
 pub(super) fn answer_relay(
     shared: &LinksState,
     task: TaskNumber,
@@ -153,15 +161,19 @@ pub(super) fn answer_relay(
     shared.answers.borrow_mut().answer(&asker, question, false, Instant::now())
 }
 
+/// Identifies the task at `from`, and either answers its query or chooses the servers to forward it
+/// to.
 fn decide(shared: &LinksState, from: IpAddr, question: &[u8], is_udp: bool) -> Decision {
     let way = if shared.switch.has_tun() { NetworkAccess::Packets } else { NetworkAccess::Proxy };
-    // A new task may ask before this process has read that the runner has applied its table.
+    // Try both tables: a new task may ask before this process has learned that the runner has
+    // applied the newest table.
     let settings = [shared.switch.applied(), shared.setting()];
     let asker = settings.iter().find_map(|setting| {
         DnsClient::find(setting.table.network.as_ref()?, way, |seat| {
             seat.address.ip() == from && seat.node == setting.node
         })
     });
+
     match asker.as_ref().and_then(|asker| {
         shared.answers.borrow_mut().answer(asker, question, is_udp, Instant::now())
     }) {
@@ -184,6 +196,7 @@ fn upstream_servers(shared: &LinksState, asker: Option<&DnsClient>) -> Vec<Upstr
     servers
 }
 
+/// Forwards a query to the servers. Returns SERVFAIL if none of them answers.
 async fn ask_outside(
     shared: &Rc<LinksState>,
     servers: &[UpstreamServer],

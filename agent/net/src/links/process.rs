@@ -51,12 +51,14 @@ pub fn run(
         LinksSettings { node: NodeId(0), host: String::new(), table: LinkTable::default() };
     let (changed, changes) = async_channel::bounded(1);
     let shared = Rc::new(LinksState::new(nothing, folder, runner, changed));
+
     let serving =
         shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
     let switching = shared.executor.spawn(switch_client::run(shared.clone()));
     let watched = shared.executor.spawn(disco_os::syscall::Watchdog::keep_fed());
-    // This thread waits for events itself. With another `block_on`, a second thread would hand each
-    // one over.
+
+    // With async-io's `block_on`, this thread waits for events itself. With any other, a second
+    // thread would have to hand over each event.
     async_io::block_on(shared.executor.run(follow(&shared, &changes, || permit.holds())));
     drop((serving, switching, watched));
     Ok(())
@@ -71,7 +73,9 @@ async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl F
     let mut pause = AGAIN_FIRST;
     let mut rested = begun;
     let mut public = PublicPorts::default();
+
     loop {
+        // Apply the table.
         offers.follow(shared);
         let has_table = !shared.setting().table.is_empty();
         let lacks_ports = public.follow(shared).await | listeners.follow(shared).await;
@@ -80,6 +84,8 @@ async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl F
         if has_table {
             shared.succession.has_followed_table(again);
         }
+
+        // Wait for a change. If a port or the switch is not ready yet, retry with backoff.
         let wait = if again { pause } else { LOOK };
         pause = if again { (pause * 2).min(AGAIN_MAX) } else { AGAIN_FIRST };
         let timer = async {
@@ -88,13 +94,16 @@ async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl F
         };
         let change = async { changes.recv().await.is_ok() };
         let has_changed = change.or(timer).await;
+
+        // Do the periodic housekeeping.
         if rested.elapsed() >= LOOK {
             rested = Instant::now();
             routing::rest(shared);
             shared.tell_limits();
-            // Let that run now, so that the pages of its code are given back below.
+            // Let the limit check run now, so that its code pages are released below.
             yield_now().await;
         }
+
         if has_changed {
             pause = AGAIN_FIRST;
             continue;
@@ -103,6 +112,8 @@ async fn follow(shared: &Rc<LinksState>, changes: &Receiver<()>, is_ours: impl F
             shared.close_unused();
             syscall::give_back_memory();
         }
+
+        // Exit once there is neither a table nor an open connection.
         let is_needed = !shared.setting().table.is_empty()
             || shared.places.taken() > 0
             || begun.elapsed() < FIRST_TABLE;
@@ -133,6 +144,7 @@ async fn serve(
     while let Some(message) = frame::receive(&mut &stream).await? {
         match message {
             Message::Table(setting) => {
+                // Forget the statistics of links that the new table lacks.
                 let exists = |service: &str, target: &str| {
                     let calls = setting
                         .table
@@ -149,6 +161,7 @@ async fn serve(
                         || service.is_empty() && setting.table.targets.contains_key(target)
                 };
                 shared.facts.borrow_mut().keep_only(exists);
+
                 shared.follow(*setting);
             }
             Message::Carrier => {
@@ -188,10 +201,13 @@ async fn serve(
             }
             Message::Call { task, to, port } => {
                 let caller = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
+
+                // Wait briefly for the table that has the task's address.
                 let begun = Instant::now();
                 while !has_address(&shared, task) && begun.elapsed() < TABLES_DIFFER {
                     async_io::Timer::after(AGAIN_FIRST).await;
                 }
+
                 entry::serve_member(&shared, caller, |seat| seat.task == task, to, port);
                 return Ok(());
             }
@@ -213,7 +229,8 @@ async fn serve(
     Ok(())
 }
 
-/// A task without a switch may start a moment before the table with its address arrives.
+/// Returns whether the current table has an address for the task. A task without a switch may start
+/// a moment before that table arrives.
 fn has_address(shared: &LinksState, task: TaskNumber) -> bool {
     shared
         .setting()

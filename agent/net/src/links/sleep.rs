@@ -1,5 +1,5 @@
 //! Tells the daemon which tasks must sleep or wake (`model::services::sleep`), and keeps the
-//! services that they need awake, on any node.
+//! services that awake tasks depend on awake too, on any node.
 
 use super::{
     demand::ConnectionPurpose,
@@ -34,12 +34,14 @@ pub(super) async fn serve(shared: &Rc<LinksState>, stream: &Async<UnixStream>) -
     hear.or(tell(shared, stream)).await
 }
 
+/// Sends the daemon each new demand, and keeps the dependencies of active tasks awake.
 async fn tell(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Result<()> {
     let (look, looks) = async_channel::bounded(1);
     let mut told = None;
     let mut keepers = BTreeMap::new();
     let book = &shared.sleepers.book;
     shared.sleepers.look.replace(Some(look));
+
     while !shared.setting().table.sleepers.is_empty() && !looks.is_closed() {
         keep_needed_awake(shared, &mut keepers);
         let is_prepared =
@@ -48,27 +50,31 @@ async fn tell(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -> io::Re
         if told.replace(demand.number) != Some(demand.number) {
             frame::send(&mut stream, &demand).await?;
         }
+
         let due = book.borrow().poll_deadline().map_or_else(Timer::never, Timer::at);
         async { _ = looks.recv().await }.or(async { _ = due.await }).await;
     }
     Ok(())
 }
 
-/// Wakes a needed task again and again, so that it never becomes idle. Nothing has to be undone if
+/// Wakes a dependency again and again, so that it never becomes idle. Nothing has to be undone if
 /// this node fails.
 struct KeepAwake {
-    /// A failure counts too: a site without its cache is better than none.
+    /// Whether the first attempt is over. A failed attempt counts too: a site without its cache is
+    /// better than no site.
     has_tried: Rc<Cell<bool>>,
     _waking: Task<()>,
 }
 
-/// `keepers`: by the task here, the task that it needs, and the `sleep` of that one.
+/// Updates `keepers` so that each active task has a [`KeepAwake`] for every task it depends on. The
+/// key is the local task, the dependency's task, and the dependency's idle time.
 fn keep_needed_awake(
     shared: &Rc<LinksState>,
     keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), KeepAwake>,
 ) {
     let setting = shared.setting();
     let mut before = std::mem::take(keepers);
+
     for (task, sleeper) in setting
         .table
         .sleepers
@@ -100,6 +106,8 @@ fn keep_needed_awake(
                     let impatience = stop_waiting(shared.clone(), has_tried.clone());
                     KeepAwake { has_tried, _waking: shared.executor.spawn(waking.or(impatience)) }
                 };
+
+                // Reuse a running keeper. Those left in `before` are dropped, which stops them.
                 let key = (*task, endpoint.task, *after_ms);
                 keepers.insert(key, before.remove(&key).unwrap_or_else(new));
             }
@@ -107,6 +115,7 @@ fn keep_needed_awake(
     }
 }
 
+/// Wakes the task at `endpoint` at the given interval, for ever.
 async fn keep_awake(
     shared: Rc<LinksState>,
     endpoint: TaskEndpoint,
@@ -126,14 +135,15 @@ async fn keep_awake(
             let why = format!("cannot wake task {}.{}: {error}", open.target, open.task.0);
             shared.facts.borrow_mut().failed(&open.service, &open.target, &why, false);
         }
+
         has_tried.set(true);
         shared.sleepers.has_changed();
         Timer::after(every).await;
     }
 }
 
-/// Lets the caller start without a service that does not come up, while its visitor still waits.
-/// Never ends.
+/// Sets `has_tried` after 30 s, so that a task can start without a dependency that does not come
+/// up, while its visitor is still waiting. Never returns.
 async fn stop_waiting(shared: Rc<LinksState>, has_tried: Rc<Cell<bool>>) {
     Timer::after(Duration::from_secs(30)).await;
     has_tried.set(true);
@@ -141,7 +151,8 @@ async fn stop_waiting(shared: Rc<LinksState>, has_tried: Rc<Cell<bool>>) {
     std::future::pending().await
 }
 
-/// Serves `Message::Errand`.
+/// Serves `Message::Errand`: wakes the task, and keeps it awake until the daemon closes the
+/// connection.
 pub(super) async fn serve_errand(
     shared: &LinksState,
     mut stream: &Async<UnixStream>,

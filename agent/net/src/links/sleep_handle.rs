@@ -1,4 +1,4 @@
-//! The daemon's end of its talk with `discod links` about sleep (`model::services::sleep`).
+//! The daemon's side of its exchange with `discod links` about sleep (`model::services::sleep`).
 
 use super::{Links, messages::Message};
 use crate::lifecycle::ProcessSetup;
@@ -28,6 +28,7 @@ pub struct SleepHandle {
 }
 
 impl SleepHandle {
+    /// Sends the tasks' current sleep states to `discod links`, replacing any unsent update.
     pub fn tell(&self, supply: SleepStatus) {
         // The receiver lives as long as `self`.
         let _ = self.supplies.force_send(supply);
@@ -35,6 +36,8 @@ impl SleepHandle {
 }
 
 impl Links {
+    /// Starts exchanging sleep states with `discod links`, and calls `report` with each demand.
+    /// Reconnects as needed until the handle is dropped.
     pub fn talk_about_sleep(
         &self,
         report: impl Fn(WakeDemand) + Send + Sync + 'static,
@@ -57,6 +60,7 @@ impl Links {
                     // The next process does not know which tasks this one has named as idle.
                     report(WakeDemand::default());
                 }
+
                 pause = if has_heard { AGAIN_MIN } else { (pause * 2).min(AGAIN_MAX) };
                 async_io::Timer::after(pause).await;
             }
@@ -64,8 +68,8 @@ impl Links {
         SleepHandle { supplies, _talking: self.spawner.0.spawn(talking) }
     }
 
-    /// Wakes a task of this node. It stays awake until the result is dropped. `None`: the task
-    /// never sleeps.
+    /// Wakes a task of this node, and keeps it awake until the result is dropped. Returns `None` if
+    /// the task never sleeps.
     ///
     /// # Errors
     /// Why the task does not wake, as a message for the user.
@@ -73,6 +77,7 @@ impl Links {
         if !self.keeper.table().is_some_and(|table| table.sleepers.contains_key(&task)) {
             return Ok(None);
         }
+
         let stream = self.keeper.place.connect(ResidentProcess::Links).await?;
         frame::send(&mut &stream, &Message::Errand(task)).await?;
         let failure: Option<String> =
@@ -81,6 +86,7 @@ impl Links {
     }
 }
 
+/// Runs one connection to `discod links`: sends each sleep status, and reports each demand.
 async fn talk(
     place: &ProcessSetup,
     supply: &mut SleepStatus,
@@ -92,6 +98,7 @@ async fn talk(
     if let Ok(newer) = newer.try_recv() {
         *supply = newer;
     }
+
     let tell = async {
         loop {
             frame::send(&mut &stream, &*supply).await?;

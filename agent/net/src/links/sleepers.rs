@@ -1,5 +1,5 @@
-//! What this process knows about the node's tasks with `sleep`. A connection to one waits here
-//! until the task is awake.
+//! What this process knows about the node's tasks with `sleep`. A connection to such a task waits
+//! here until the task is awake.
 
 use super::{
     demand::{ConnectionPurpose, DemandTracker},
@@ -30,7 +30,7 @@ pub(super) struct SleepableTasks {
     pub book: RefCell<DemandTracker>,
     /// Wakes `sleep::serve`.
     pub look: RefCell<Option<Sender<()>>>,
-    /// The daemon may tell of a task before the table with it arrives.
+    /// The daemon's latest report. It is kept because it may mention a task before the table does.
     supply: RefCell<SleepStatus>,
     /// Dropping these wakes the waiting connections.
     waiting: RefCell<Vec<Sender<()>>>,
@@ -59,6 +59,7 @@ impl SleepableTasks {
         self.handle_supply(self.supply.take());
     }
 
+    /// Records the task states that the daemon has reported, and wakes the waiting connections.
     pub(super) fn handle_supply(&self, supply: SleepStatus) {
         self.book.borrow_mut().handle_supply(&supply, Instant::now());
         self.supply.replace(supply);
@@ -66,12 +67,13 @@ impl SleepableTasks {
         self.has_changed();
     }
 
+    /// Wakes `sleep::serve`, so that it recomputes the demand.
     pub(super) fn has_changed(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.look.borrow().as_ref().map(|look| look.try_send(()));
     }
 
-    /// `None`: the task never sleeps.
+    /// Returns a guard that wakes the task and keeps it awake, or `None` if the task never sleeps.
     pub(super) fn begin_use(
         self: &Rc<Self>,
         task: TaskNumber,
@@ -83,7 +85,8 @@ impl SleepableTasks {
         })
     }
 
-    /// The node's port for a declared one. It may be another than before the task slept.
+    /// Returns the node's port for one of the task's declared ports. It may differ after each
+    /// sleep.
     pub(super) fn port_on_node(&self, task: TaskNumber, declared: u16) -> Option<u16> {
         if let SleepState::Awake { ports, .. } = self.supply.borrow().tasks.get(&task)? {
             ports.get(&declared).copied()
@@ -94,8 +97,8 @@ impl SleepableTasks {
 }
 
 impl AwakeGuard {
-    /// Waits until the task is awake, and a container also listens on `port`. Returns since when it
-    /// is awake.
+    /// Waits until the task is awake and, if it is a container, listens on `port`. Returns the time
+    /// at which the task woke.
     pub(super) async fn until_awake(&self, port: Option<u16>) -> io::Result<Instant> {
         loop {
             let state = self.sleepers.book.borrow().state_of(self.task).cloned();
@@ -110,6 +113,8 @@ impl AwakeGuard {
                 None if !self.sleepers.book.borrow().is_active(self.task) => break,
                 _ => {}
             }
+
+            // Wait for the daemon's next report.
             let (waiting, news) = async_channel::bounded(1);
             self.sleepers.waiting.borrow_mut().push(waiting);
             let _ = news.recv().await;
@@ -130,8 +135,8 @@ impl AwakeGuard {
             loop {
                 let since = self.until_awake(Some(port)).await?;
                 match dial().await {
-                    // `NotFound`: its first start has failed, and the table does not have it again
-                    // yet.
+                    // `NotFound` means that the task's first start failed, and the table does not
+                    // list the task again yet.
                     Err(error)
                         if matches!(
                             error.kind(),
@@ -151,7 +156,7 @@ impl AwakeGuard {
 impl Drop for AwakeGuard {
     fn drop(&mut self) {
         self.sleepers.book.borrow_mut().end_use(self.task, self.purpose, Instant::now());
-        // Nothing else removes those that have given up while the daemon is away.
+        // Remove the waiters that have given up. While the daemon is away, nothing else does.
         let mut waiting = self.sleepers.waiting.borrow_mut();
         if waiting.first().is_some_and(Sender::is_closed) {
             waiting.retain(|waiting| !waiting.is_closed());

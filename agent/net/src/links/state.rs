@@ -79,7 +79,7 @@ pub(super) struct LinksState {
 }
 
 impl LinksState {
-    /// `changed`: gets a message when the listeners may have to change.
+    /// Creates the state. `changed` is notified whenever the listeners may have to change.
     pub(super) fn new(
         setting: LinksSettings,
         folder: &Path,
@@ -125,10 +125,12 @@ impl LinksState {
     /// request to the runner, and the runner does not answer while it waits for the port.
     pub(super) fn follow(&self, setting: LinksSettings) {
         if setting.table.is_empty() {
-            // A node whose offered carrier is closed offers a new one, which a successor gets.
+            // Close the idle carriers. A node that offered one then offers a new carrier, which the
+            // successor gets.
             self.kept.take();
             self.look_at_limits.take();
         }
+
         self.sleepers.handle_table(&setting.table.sleepers);
         *self.setting.borrow_mut() = Rc::new(setting);
         self.close_unwanted_ports();
@@ -144,6 +146,7 @@ impl LinksState {
         self.published_6.borrow_mut().retain(|port, _| table.published_6.contains(port));
     }
 
+    /// Wakes `limits::serve`, so that it rechecks the limits.
     pub(super) fn tell_limits(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
@@ -167,8 +170,8 @@ impl LinksState {
         let begun = Instant::now();
         loop {
             let kept = self.take_kept(node);
-            // Offers come one after the other. As long as they come, one of the next is for this
-            // connection.
+            // Offers arrive one at a time, and other connections may take them. Keep waiting as
+            // long as offers keep arriving.
             let last_offer = self.offered.borrow().get(&node).map_or(begun, |at| begun.max(*at));
             if kept.is_some()
                 || !self.gets_offers(node)
@@ -181,6 +184,7 @@ impl LinksState {
         }
     }
 
+    /// Stores an idle carrier for reuse.
     pub(super) fn keep(&self, node: NodeId, carrier: Rc<Carrier>) {
         let mut kept = self.kept.borrow_mut();
         let of_node = kept.entry(node).or_default();
@@ -220,6 +224,7 @@ impl LinksState {
         self.kept.borrow_mut().remove(&node);
     }
 
+    /// Makes new connections try this node's tasks last, for the time `AVOIDED`.
     pub(super) fn avoid(&self, node: NodeId) {
         let mut avoided = self.avoided.borrow_mut();
         avoided.retain(|_, since| since.elapsed() < AVOIDED);

@@ -92,8 +92,11 @@ impl ProxyStatistics {
         self.0.retain(|(service, target), counts| counts.open > 0 || exists(service, target));
     }
 
-    /// The facts about each link in the table, even if it was never used. Two members of a network
-    /// are listed once one has called the other. `failure_of`: why no lane leads to a node.
+    /// Returns the statistics of each link in the table, even an unused link. Two members of a
+    /// network are listed once one has called the other.
+    ///
+    /// `traffic` has the connections that the switch has counted. `failure_of` says why no lane
+    /// leads to a node.
     pub(super) fn list(
         &self,
         setting: &LinksSettings,
@@ -107,6 +110,8 @@ impl ProxyStatistics {
             members()
                 .filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node))
         };
+
+        // Add the declared links and public ports.
         let links = table.links.iter().map(|link| (link.service.as_str(), &link.target));
         let of_members = here().flat_map(|(service, member)| {
             member.links.values().map(|target| (service.as_str(), target))
@@ -119,6 +124,8 @@ impl ProxyStatistics {
         for (service, target) in links.chain(of_members).chain(published) {
             all.of(service, target);
         }
+
+        // Add the connections that went through the switch.
         for traffic in traffic {
             let service = traffic.from.map_or(Some(""), |from| owner(here(), from));
             let (Some(service), Some(target), Some(network)) =
@@ -130,6 +137,8 @@ impl ProxyStatistics {
                 all.of(service, target).add(traffic, target);
             }
         }
+
+        // Add the failures of lanes to the targets' nodes.
         for ((_, target), counts) in &mut all.0 {
             if let Some(member) = table
                 .network
@@ -140,6 +149,7 @@ impl ProxyStatistics {
                 counts.add_lanes(target, member, &failure_of);
             }
         }
+
         let endpoints = |target: &str| {
             table.targets.get(target).into_iter().flat_map(|target| &target.endpoints)
         };
@@ -164,6 +174,7 @@ impl ProxyStatistics {
     }
 }
 
+/// Returns the name of the service whose address blocks contain `address`.
 fn owner<'a>(
     mut members: impl Iterator<Item = (&'a String, &'a NetworkService)>,
     address: Ipv4Address,
@@ -181,7 +192,8 @@ impl Counts {
         }
     }
 
-    /// Adds what the switch has seen. A link fails only if it does so on each way that it has used.
+    /// Adds the connections that the switch has counted. A link is failing only if it fails on
+    /// every path that it has used.
     fn add(&mut self, traffic: &ConnectionCounts, target: &str) {
         let before = |ms| Instant::now().checked_sub(Duration::from_millis(ms));
         if let Some((port, Some(at))) = traffic.last_refusal.map(|(port, ms)| (port, before(ms))) {
@@ -190,13 +202,16 @@ impl Counts {
                 at,
             );
         }
+
         let works = self.opened > 0 && self.failing_since.is_none();
         self.failing_since = if works { None } else { traffic.refused_for_ms.and_then(before) };
         (self.open, self.opened, self.failed) =
             (self.open + traffic.open, self.opened + traffic.opened, self.failed + traffic.refused);
     }
 
-    /// Packets without a lane are lost, so the switch sees no refusal.
+    /// Records the failures of the lanes to the target's tasks. The link is failing if none of
+    /// those tasks is reachable. The switch cannot see this, because packets without a lane are
+    /// simply lost.
     fn add_lanes(
         &mut self,
         target: &str,
@@ -212,6 +227,7 @@ impl Counts {
                 failure.last,
             );
         }
+
         if failed.len() == member.takers.len() {
             self.failing_since =
                 self.failing_since.or(failed.iter().map(|(_, failure)| failure.since).max());

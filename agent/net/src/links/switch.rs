@@ -37,8 +37,8 @@ const SOCKETS: u8 = 32;
 pub(super) const AWAY: Duration = Duration::from_secs(2);
 
 pub(super) struct Switch {
-    /// The table that the runner has applied, or that it was away for. At rest, this is the newest
-    /// one.
+    /// The table that the runner has applied, or that took effect while the runner was away. At
+    /// rest, this is the newest table.
     pub applied: RefCell<Rc<LinksSettings>>,
     pub owners: RefCell<AddressOwners>,
     /// Whether the runner has taken an order, or cannot.
@@ -60,9 +60,9 @@ pub(super) struct Switch {
     changes: (Sender<()>, Receiver<()>),
 }
 
-/// A packet with an address that the next table may explain.
+/// A packet that the current table cannot route, but the next table might.
 pub(super) struct HeldPacket {
-    /// `None`: it leaves this node, and has its length in front.
+    /// The node that sent the packet. `None` for an outgoing packet, which has its length in front.
     pub sender: Option<NodeId>,
     pub bytes: Vec<u8>,
     pub since: Instant,
@@ -99,7 +99,7 @@ impl Switch {
         self.lanes.borrow().get(&node)?.failure.clone()
     }
 
-    /// The runner may need a new order.
+    /// Wakes `switch_client`, because the runner may need a new order.
     pub(super) fn has_changed(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.changes.0.try_send(());
@@ -110,7 +110,8 @@ impl Switch {
         let _ = self.changes.1.recv().await;
     }
 
-    /// Empty if there is no switch, or the runner is away.
+    /// Asks the runner for the switch's connection counts. Returns an empty list if there is no
+    /// switch, or if the runner is away.
     pub(super) async fn traffic(&self, runner: &Path) -> Vec<ConnectionCounts> {
         if self.tracked.borrow().is_none() {
             return Vec::new();
@@ -140,10 +141,11 @@ impl Switch {
         socket.ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
-    /// A TCP socket in the switch. See `LinkRequest::Sockets`.
+    /// Returns a TCP socket in the switch, from a pool that the runner refills. See
+    /// `LinkRequest::Sockets`.
     ///
     /// # Errors
-    /// None is left, and the runner does not answer.
+    /// The pool is empty, and the runner does not answer.
     pub(super) async fn socket(&self, runner: &Path, for_visitors: bool) -> io::Result<OwnedFd> {
         let _turn = self.asks_for_sockets.lock().await;
         let pool = usize::from(for_visitors);

@@ -1,7 +1,7 @@
 //! Gets the switch's descriptors from the runner, and sends it an order for each change.
 //!
-//! The switch outlives the runner. So while the runner is away, packets and names go on with the
-//! descriptors that it has given before.
+//! The switch outlives the runner. So while the runner is away, routing and DNS continue with the
+//! descriptors that the runner passed earlier.
 
 use super::{
     hand_over::YOUNG,
@@ -37,7 +37,8 @@ use std::{
 const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_secs(5);
 
-/// The name of a node at home may get another address each day.
+/// How often the nodes' host names are resolved again. A node on a home connection may get a new
+/// address each day.
 const NAMES_AGAIN: Duration = Duration::from_secs(60);
 
 struct Client {
@@ -46,13 +47,13 @@ struct Client {
     serving: Vec<Task<()>>,
     /// See `divert_proxied`.
     diverting: Option<Task<()>>,
-    /// `None`: until the next change.
+    /// The pause before the next attempt. `None` means to wait for the next change.
     pause: Option<Duration>,
     /// `LinkTable::node_hosts`, and the async task that looks them up.
     hosts: Option<(Vec<String>, Task<()>)>,
 }
 
-/// Runs for ever.
+/// Keeps the switch in sync with the table, and reconnects to the runner as needed. Never returns.
 pub(super) async fn run(shared: Rc<LinksState>) {
     let switch = &shared.switch;
     let mut client = Client {
@@ -62,6 +63,7 @@ pub(super) async fn run(shared: Rc<LinksState>) {
         pause: None,
         hosts: None,
     };
+
     loop {
         until_changed(&shared, client.pause).await;
         client.slow_down();
@@ -70,6 +72,7 @@ pub(super) async fn run(shared: Rc<LinksState>) {
         {
             log::debug!("the runner does not keep the switch: {error}");
         }
+
         if own_address(&shared).is_none() {
             client.give_up();
         }
@@ -89,7 +92,7 @@ async fn until_changed(shared: &LinksState, at_most: Option<Duration>) {
     shared.switch.until_changed().or(late).await;
 }
 
-/// Waits for the runner's answer. If that takes long, new tables are used without it.
+/// Waits for the runner's answer. If that takes long, routes by new tables meanwhile.
 async fn patiently<T>(
     shared: &Rc<LinksState>,
     answer: impl Future<Output = io::Result<T>>,
@@ -105,10 +108,12 @@ async fn patiently<T>(
 }
 
 impl Client {
+    /// Doubles the pause before the next attempt.
     fn slow_down(&mut self) {
         self.pause = Some(self.pause.map_or(AGAIN_FIRST, |pause| (pause * 2).min(AGAIN_MAX)));
     }
 
+    /// Stops serving the switch, and closes its descriptors.
     fn give_up(&mut self) {
         let switch = &self.shared.switch;
         (self.serving, self.pause) = (Vec::new(), None);
@@ -121,13 +126,15 @@ impl Client {
         ));
     }
 
+    /// Stores the runner's reason for a refusal, and logs it if it is new.
     fn note_refusal(&self, why: String) {
         if self.shared.switch.refusal.replace(Some(why.clone())).as_ref() != Some(&why) {
             log::error!("cannot set up the network of containers: {why}");
         }
     }
 
-    /// Returns when the connection ends, or this node's address is no longer `own`.
+    /// Asks the runner for the switch, and then sends it orders. Returns when the connection
+    /// closes, or when this node's address is no longer `own`.
     async fn talk(&mut self, own: Ipv4Address) -> io::Result<()> {
         let shared = self.shared.clone();
         let request = LinkRequest::Switch { own, host: shared.setting().host.clone() };
@@ -142,6 +149,8 @@ impl Client {
         Ok(())
     }
 
+    /// Receives the switch's descriptors from the runner, and starts serving DNS, the proxy and the
+    /// TUN device on them.
     async fn take_descriptors(
         &mut self,
         stream: &Async<UnixStream>,
@@ -156,6 +165,7 @@ impl Client {
         let tracked = File::from(next().await?);
         let tun =
             if has_tun { Some(Rc::new(Async::new(Tun::new(next().await?.into()))?)) } else { None };
+
         self.serving = vec![
             shared.executor.spawn(name_server::serve_udp(shared.clone(), udp)),
             shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),
@@ -164,10 +174,12 @@ impl Client {
         self.serving.extend(
             tun.clone().map(|tun| shared.executor.spawn(routing::send_all(shared.clone(), tun))),
         );
+
         shared.switch.tun.replace(tun);
         shared.switch.tracked.replace(Some(tracked));
-        // They may belong to an earlier switch.
+        // The pooled sockets may belong to an earlier switch.
         shared.switch.sockets.take();
+
         if shared.succession.is_young() && self.diverting.is_none() {
             match divert_proxied(shared, proxy_address).await {
                 Ok(diverting) => self.diverting = Some(diverting),
@@ -177,15 +189,18 @@ impl Client {
         Ok(())
     }
 
+    /// Sends the runner a new order whenever the switch's configuration changes. Returns when this
+    /// node's address is no longer `own`.
     async fn give_orders(
         &mut self,
         mut stream: &Async<UnixStream>,
         own: Ipv4Address,
     ) -> io::Result<()> {
         let shared = self.shared.clone();
-        // Keep only the digest of the applied order, which is as large as the table.
+        // `applied` is only a digest, because an order is as large as the table.
         let switch = &shared.switch;
         let mut applied = None::<Digest>;
+
         while own_address(&shared) == Some(own) {
             let setting = shared.setting();
             if self.hosts.as_ref().is_none_or(|(hosts, _)| *hosts != setting.table.node_hosts) {
@@ -195,6 +210,7 @@ impl Client {
                     shared.executor.spawn(look_up_nodes(shared.clone(), hosts)),
                 ));
             }
+
             let order = {
                 let published = shared.published.borrow();
                 let bound = published.iter().map(|(port, (at, _))| (port, *at));
@@ -206,6 +222,8 @@ impl Client {
                     ..order.ok_or(ErrorKind::NotFound)?
                 })?
             };
+
+            // Send the order unless the runner has already applied it.
             let wanted = digest(&SHA256, &order);
             if applied.is_none_or(|applied| applied.as_ref() != wanted.as_ref()) {
                 let answer = async {
@@ -224,8 +242,11 @@ impl Client {
                 }
             }
             drop(order);
+
             routing::follow(&shared, setting);
             switch.is_settled.set(true);
+
+            // Wait for the next change, or for the time to retry a refused order.
             let changed = async {
                 let pause = if applied.is_none() { self.pause } else { None };
                 until_changed(&shared, pause).await;
@@ -239,7 +260,8 @@ impl Client {
     }
 }
 
-/// Keeps `Switch::nodes` up to date. No order waits for a name server.
+/// Resolves the nodes' host names regularly, and stores the addresses in `Switch::nodes`. This runs
+/// in the background, so that no order waits for a name server.
 async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
     loop {
         let mut nodes = Vec::new();
@@ -252,11 +274,13 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
                     .map(|address| AddressRange::of(address.ip(), u8::MAX)),
             );
         }
+
         // Name servers change the order of their answers.
         nodes.sort_by_key(AddressRange::first);
         if shared.switch.nodes.replace(nodes) != *shared.switch.nodes.borrow() {
             shared.switch.has_changed();
         }
+
         if hosts.iter().all(|host| host.parse::<std::net::IpAddr>().is_ok()) {
             return;
         }
@@ -264,8 +288,9 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
     }
 }
 
-/// Takes all new connections of the proxy at a second socket, while the predecessor retires. One of
-/// 5608299a or earlier would reset a connection that arrives together with its empty table.
+/// Diverts all new proxy connections to a second socket while the predecessor retires. A
+/// predecessor of 5608299a or earlier would reset a connection that arrives together with its empty
+/// table.
 ///
 /// # Errors
 /// Only root and the owner of the switch may open the proxy's port.
@@ -277,8 +302,9 @@ async fn divert_proxied(shared: &Rc<LinksState>, address: SocketAddr) -> io::Res
     net::bind(&socket, &address)?;
     net::listen(&socket, i32::MAX)?;
     syscall::prefer_second_listener(&socket)?;
+
     let accepting = accept_proxied(shared.clone(), Async::new(TcpListener::from(socket))?);
-    // Only the runner's socket lets callers wait while this process restarts.
+    // Divert only briefly: only the runner's socket lets callers wait while this process restarts.
     let retired = async {
         Timer::after(YOUNG).await;
     };

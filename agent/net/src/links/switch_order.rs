@@ -11,8 +11,10 @@ use disco_model::{
 };
 use std::{collections::BTreeSet, net::IpAddr};
 
-/// `bound`: the public ports that this process holds, with their addresses. `has_failed`: whether
-/// no lane to a node lives or opens.
+/// Builds the runner's order for the switch. Returns `None` if the table has no network.
+///
+/// `bound` lists the public ports that this process holds, with their addresses. `has_failed` says
+/// whether a node has no open lane and none can be opened.
 pub(super) fn order<'a>(
     setting: &LinksSettings,
     has_tun: bool,
@@ -22,6 +24,7 @@ pub(super) fn order<'a>(
     let mut table = setting.table.network.clone()?;
     let is_gone =
         |node| table.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
+
     // A routed task of a proxied service may sleep. Its packets would then be dropped, so the proxy
     // must see all of them.
     let sleeps = |name: &str| {
@@ -32,6 +35,8 @@ pub(super) fn order<'a>(
             .flat_map(|table| table.members.get(name))
             .any(NetworkService::may_sleep)
     };
+
+    // Remove the tasks on lost, unreachable nodes. Without a TUN device, proxy every service.
     for member in table.members.values_mut() {
         for gone in member.seats.extract_if(.., |seat| is_gone(seat.node)) {
             member.takers.retain(|taker| *taker != gone.address);
@@ -39,6 +44,8 @@ pub(super) fn order<'a>(
         member.is_proxied |= !has_tun;
         member.seats.iter_mut().for_each(|seat| seat.is_direct &= has_tun);
     }
+
+    // List the ports that must be redirected to the proxy.
     let ports = |name: &str| {
         Vec::from_iter(
             setting
@@ -54,6 +61,8 @@ pub(super) fn order<'a>(
         .filter(|(_, member)| member.is_proxied)
         .map(|(name, _)| (name.clone(), ports(name)))
         .collect();
+
+    // The kernel forwards the public IPv4 ports of services that are not proxied.
     let forwarded = bound.filter_map(|(port, at)| {
         table.members.get(&port.target).filter(|member| !member.is_proxied)?;
         let at = match at {
@@ -69,6 +78,7 @@ pub(super) fn order<'a>(
             port: port.port,
         })
     });
+
     let closed_ports = setting.table.closed_ports.clone();
     Some(SwitchOrder {
         node: setting.node,

@@ -42,7 +42,8 @@ const BIND_AGAIN: Duration = Duration::from_millis(1);
 const ERRANDS_BEGUN: Duration = Duration::from_millis(500);
 const STEPS_BACK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Such a process closes the connection if it gets an unknown message.
+/// Returns the `ProcessInfo` of an old process. Such a process closes the connection on an unknown
+/// message, so this sends a message that it knows.
 pub(super) async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> {
     let stream = resident::connect(socket).await?;
     let pid = match role {
@@ -58,7 +59,7 @@ fn inspect(pid: u32) -> io::Result<InspectedProcess> {
     InspectedProcess::open(pid, &[syscall::effective_uid(), USER_INGRESS])
 }
 
-/// Takes duplicates of the process's listening sockets. `None`: the kernel does not allow it.
+/// Takes duplicates of the process's listening sockets. Returns `None` if the kernel forbids that.
 pub(super) async fn listeners(place: &ProcessSetup, pid: u32) -> Option<Vec<TcpListener>> {
     let taken = async {
         if !place.is_service {
@@ -73,6 +74,7 @@ pub(super) async fn listeners(place: &ProcessSetup, pid: u32) -> Option<Vec<TcpL
             _ => Err(ErrorKind::InvalidData.into()),
         }
     };
+
     taken
         .await
         .inspect_err(|error| {
@@ -84,6 +86,7 @@ pub(super) async fn listeners(place: &ProcessSetup, pid: u32) -> Option<Vec<TcpL
         .ok()
 }
 
+/// Counts the TCP sockets of a process.
 async fn tcp_sockets(place: &ProcessSetup, pid: u32) -> io::Result<usize> {
     if !place.is_service {
         return helpers::unblock(move || Ok(inspect(pid)?.tcp_sockets()?.len())).await;
@@ -94,9 +97,11 @@ async fn tcp_sockets(place: &ProcessSetup, pid: u32) -> io::Result<usize> {
     }
 }
 
-/// An empty table would close the ports and let the process exit, but it would also answer the next
-/// request on an open connection with 404. So the process gets that table only when it has no
-/// connection left.
+/// Retires an old ingress: closes its ports, and sends it an empty table once it has no
+/// connections.
+///
+/// The empty table lets the process exit. But sent earlier, it would make the process answer the
+/// next request on an open connection with 404.
 pub(super) async fn retire_ingress(
     place: &ProcessSetup,
     to: &Async<UnixStream>,
@@ -112,13 +117,14 @@ pub(super) async fn retire_ingress(
     Ok(())
 }
 
+/// Lists the ingress's listening addresses, each with whether it is for HTTPS.
 fn ports(seen: &ReceivedSockets) -> impl Iterator<Item = (bool, SocketAddr)> + use<> {
     let parse = |secure, address: &Option<String>| Some((secure, address.as_ref()?.parse().ok()?));
     [parse(false, &seen.http), parse(true, &seen.https)].into_iter().flatten()
 }
 
-/// The process closes a port when it gets another socket for it. It gets a UDP socket, which
-/// accepts no connection.
+/// Makes an old ingress close a port, by replacing its listener with a UDP socket, which accepts no
+/// connections.
 async fn close_port(to: &Async<UnixStream>, secure: bool, address: SocketAddr) -> io::Result<()> {
     let socket =
         net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
@@ -127,7 +133,7 @@ async fn close_port(to: &Async<UnixStream>, secure: bool, address: SocketAddr) -
         && ![0, 443].contains(&address.port())
         && net::bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, address.port()))).is_err()
     {
-        // It has such a socket already.
+        // The process already has such a UDP socket.
         return Ok(());
     }
     ingress::give_listener(to, secure, socket).await
@@ -153,9 +159,11 @@ pub(super) async fn move_ports(
     Ok(())
 }
 
-/// A node that accepts no connections offers a new carrier only when its last one was used, and
-/// that one is in the retired `discod links`. So let that process ask each node for a task that
-/// does not exist. The next offer then reaches the current process.
+/// Makes a retired `discod links` use up the carriers that other nodes have offered to it.
+///
+/// A node that accepts no connections offers a new carrier only after its last carrier was used. So
+/// the retired process is made to ask each node for a task that does not exist. The next offer then
+/// reaches the current process.
 pub(super) async fn use_up_carriers(
     place: &ProcessSetup,
     socket: &Path,
@@ -165,6 +173,8 @@ pub(super) async fn use_up_carriers(
         table.targets.values().flat_map(|target| &target.endpoints).map(|endpoint| endpoint.node);
     let nodes: BTreeSet<_> =
         called.chain(table.connects.iter().copied()).filter(|node| *node != place.node).collect();
+
+    // Build a table with a fake public service on each node.
     let mut errands = links::without_duties(table);
     for node in nodes {
         let ports = BTreeMap::from([(0, 0)]);
@@ -184,6 +194,8 @@ pub(super) async fn use_up_carriers(
         );
         errands.ingress.push(name);
     }
+
+    // Request each fake service, as the ingress would.
     let to = resident::connect(socket).await?;
     let names = errands.ingress.clone();
     links::give_table(place, &to, errands).await?;
@@ -196,14 +208,18 @@ pub(super) async fn use_up_carriers(
         )
         .await?;
     }
+
+    // Give the requests time to start, then restore the empty table.
     async_io::Timer::after(ERRANDS_BEGUN).await;
     links::give_table(place, &resident::connect(socket).await?, links::without_duties(table)).await
 }
 
 impl ResidentProcesses {
-    /// Call this before the daemon changes to a program that knows the log commands up to
-    /// `kinds_known`. A daemon of that release finds only the `discod links` at the usual socket.
-    /// If that is a predecessor, it becomes the current process again.
+    /// Prepares a downgrade. Call this before the daemon changes to a program that knows the log
+    /// commands up to `kinds_known`.
+    ///
+    /// A daemon of the old release finds only the `discod links` at the usual socket. If that
+    /// process is a predecessor, it becomes the current process again.
     ///
     /// # Errors
     /// A process does not answer.
@@ -216,11 +232,14 @@ impl ResidentProcesses {
         let Some(table) = self.links.keeper.table() else {
             return Ok(());
         };
+
         home.predecessors()?;
         let Some(socket) = resident::compat::stand_in(&home) else { return Ok(()) };
         let pid = super::about(ResidentProcess::Links, &socket).await?.pid;
         let newer = resident::connect(&socket).await?;
         resident::compat::demote(&home, pid)?;
+
+        // Move the work back to the older process.
         let step_back = async {
             let older = place.connect(ResidentProcess::Links).await?;
             links::give_table(place, &older, (*table).clone()).await?;
@@ -229,14 +248,16 @@ impl ResidentProcesses {
             io::Result::Ok(())
         };
         let stepped = within(STEPS_BACK_WITHIN, step_back).await;
-        // The older process cannot be given sockets. It opens the public ports when these are
-        // closed.
+
+        // The older process cannot be given sockets. It opens the public ports once the newer
+        // process has closed them.
         links::give_table(place, &newer, links::without_duties(&table)).await?;
         let closed = within(
             STEPS_BACK_WITHIN,
             ask::<Vec<links::LinkStatistics>>(&newer, &links::Message::Facts),
         )
         .await;
+
         self.links.keeper.follow_successor();
         stepped.and(closed.map(drop))
     }

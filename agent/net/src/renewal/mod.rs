@@ -1,11 +1,11 @@
-//! Replaces `discod links` and `discod ingress` by processes of another program, without closing a
-//! port or cutting a connection.
+//! Upgrades `discod links` and `discod ingress` with zero downtime: replaces each by a process of
+//! another program, without closing a port or cutting a connection.
 //!
 //! 1. A successor starts, and gets the table and duplicates of the listening sockets. Now both
 //!    processes accept connections.
 //! 2. When the successor is ready, it becomes the current process. If it fails before that, nothing
 //!    has changed.
-//! 3. The predecessor closes its listening sockets. It exits when its last connection has ended.
+//! 3. The predecessor closes its listening sockets. It exits when its last connection has closed.
 //!
 //! Each step may be repeated, and the sockets in the data dir show how far a renewal has come. So
 //! the next daemon completes it.
@@ -68,7 +68,7 @@ impl ResidentProcesses {
         &self.links.keeper.place
     }
 
-    /// Whether one of the processes runs.
+    /// Returns whether any process of either role is running.
     pub async fn exist(&self) -> bool {
         for home in
             [ResidentProcess::Links, ResidentProcess::Ingress].map(|role| self.place().home(role))
@@ -82,11 +82,11 @@ impl ResidentProcesses {
         false
     }
 
-    /// Renews what needs it, and looks after the predecessors. Returns those, and the processes
-    /// that do not run `own`, the daemon's program. Call it again every few seconds as long as
-    /// there are any.
+    /// Replaces outdated processes, and retires their predecessors. Returns the predecessors, and
+    /// the processes that do not run `own`, the daemon's program. Call this again every few seconds
+    /// until the list is empty.
     ///
-    /// `available`: the program that a successor would get. `None`: renew nothing now.
+    /// `available` is the program that a successor would run. With `None`, nothing is replaced now.
     pub async fn tend(&mut self, own: &str, available: Option<&str>) -> Vec<OldProcess> {
         let mut old = Vec::new();
         for role in [ResidentProcess::Ingress, ResidentProcess::Links] {
@@ -109,6 +109,7 @@ impl ResidentProcesses {
                 });
             }
         }
+
         self.retired.retain(|socket| {
             socket.exists()
                 && *socket != self.links.keeper.place.home(ResidentProcess::Links).current()
@@ -116,6 +117,8 @@ impl ResidentProcesses {
         old
     }
 
+    /// Replaces the current process of one role if it is outdated. If it stays outdated, returns
+    /// the process and the reason.
     async fn tend_current(
         &mut self,
         role: ResidentProcess,
@@ -139,15 +142,18 @@ impl ResidentProcesses {
                 });
             }
         };
-        // Never go from the daemon's program to another one: the runner may be the one that is
-        // behind.
+
+        // Decide whether to replace the process. Never replace the daemon's own program by another:
+        // the runner may be the outdated part.
         let wanted =
             available.filter(|program| ![own, *program].contains(&current.program.as_str()));
-        // An earlier daemon may have left one.
+        // An earlier daemon may have left a successor with another program.
         dismiss_successor(home, wanted).await;
+
         let old =
             |why| (current.program != own).then_some(OldProcess { role, pid: current.pid, why });
-        // A successor must not get a program that is as old, as on a node whose runner is behind.
+        // Wait if the successor would be outdated too, as on a node whose runner is not upgraded
+        // yet.
         let Some(wanted) = wanted.filter(|program| *program == own) else {
             return old(if available.is_some() {
                 OldProcessCause::FollowsRunner
@@ -155,6 +161,8 @@ impl ResidentProcesses {
                 OldProcessCause::Pending
             });
         };
+
+        // Do not retry a recent failure, nor replace a process that is about to exit.
         self.failures.retain(|failure| failure.program == wanted && failure.at.elapsed() < AGAIN);
         if let Some(failure) = self.failures.iter().find(|failure| failure.role == role) {
             return old(OldProcessCause::Failed(failure.why.clone()));
@@ -164,6 +172,7 @@ impl ResidentProcesses {
             Some(false) => return old(OldProcessCause::HasConnections),
             Some(true) => {}
         }
+
         let Err(error) = Box::pin(self.renew(role, &current)).await else {
             log::info!(
                 "`discod {}` has a successor; process {} ends with its last connection",
@@ -172,6 +181,7 @@ impl ResidentProcesses {
             );
             return None;
         };
+
         log::error!("`discod {}` keeps its program: {error}", role.name());
         dismiss_successor(self.place().home(role), None).await;
         self.failures.push(Failure {
@@ -183,7 +193,8 @@ impl ResidentProcesses {
         old(OldProcessCause::Failed(error.to_string()))
     }
 
-    /// `None`: the daemon has no table yet.
+    /// Returns whether the node needs a process of this role, or `None` if the daemon has no table
+    /// yet.
     fn is_needed(&self, role: ResidentProcess) -> Option<bool> {
         match role {
             ResidentProcess::Ingress => {
@@ -193,12 +204,16 @@ impl ResidentProcesses {
         }
     }
 
+    /// Starts a successor, hands it the table and the listening sockets, and makes it the current
+    /// process.
     async fn renew(&self, role: ResidentProcess, current: &ProcessInfo) -> io::Result<()> {
         let place = self.place();
         let home = self.place().home(role);
         place.start(role, ProcessRole::Successor).await?;
         // The successor must show that it works before it gets sockets at which connections wait.
         about(role, &home.next()).await?;
+
+        // Get the listening sockets of the current process.
         let from = place.connect(role).await?;
         let to = resident::connect(&home.next()).await?;
         let listeners = match current.program.is_empty() {
@@ -206,6 +221,7 @@ impl ResidentProcesses {
             false => Some(within(ANSWERS_WITHIN, listeners(&from)).await?),
         };
         let is_handed_over = listeners.is_some();
+
         if role == ResidentProcess::Ingress {
             let seen: ReceivedSockets =
                 within(ANSWERS_WITHIN, ask(&from, &ingress::Message::Look)).await?;
@@ -221,6 +237,7 @@ impl ResidentProcesses {
             self.ingress.keeper.follow_successor();
             return moved;
         }
+
         within(READY_WITHIN, self.prepare_links(&to, listeners.unwrap_or_default())).await?;
         if current.program.is_empty() {
             resident::compat::promote_beside(&home)?
@@ -231,6 +248,7 @@ impl ResidentProcesses {
         Ok(())
     }
 
+    /// Gives a successor ingress its table and listening sockets, and waits until it has them.
     async fn prepare_ingress(
         &self,
         to: &Async<UnixStream>,
@@ -260,6 +278,8 @@ impl ResidentProcesses {
         Ok(seen)
     }
 
+    /// Gives a successor `discod links` the listening sockets and the table, and waits until it is
+    /// ready.
     async fn prepare_links(
         &self,
         to: &Async<UnixStream>,
@@ -270,6 +290,7 @@ impl ResidentProcesses {
             frame::send(&mut &*to, &links::Message::Listener).await?;
             descriptor::send(to, listener).await?;
         }
+
         let table = self.links.keeper.table().ok_or(ErrorKind::NotFound)?;
         links::give_table(self.place(), to, (*table).clone()).await?;
         while !ask::<ProcessInfo>(to, &ProcessQuery::About).await?.is_ready {
@@ -279,14 +300,15 @@ impl ResidentProcesses {
     }
 
     /// Makes a predecessor stop accepting connections, and gives it what it needs for its open
-    /// ones. Returns its id.
+    /// connections. Returns its process id.
     async fn retire(&self, role: ResidentProcess, socket: &Path) -> io::Result<u32> {
         let process = about(role, socket).await?;
         let to = resident::connect(socket).await?;
         let is_unaware = process.program.is_empty();
+
         if role == ResidentProcess::Ingress {
-            // Requests still arrive on its connections, and they must follow the routes and
-            // passwords of today.
+            // Requests still arrive on the predecessor's connections, and they must follow the
+            // current routes and passwords.
             let seen = self.feed_ingress(&to).await?;
             match is_unaware {
                 true => compat::retire_ingress(self.place(), &to, &seen, process.pid).await?,
@@ -294,17 +316,20 @@ impl ResidentProcesses {
             }
             return Ok(process.pid);
         }
-        // It checks whether it may exit only after five seconds without a new table, so it must be
-        // left alone.
+
+        // Leave a retired `discod links` alone: it checks whether it may exit only after five
+        // seconds without a new table.
         if self.retired.iter().any(|retired| retired == socket) {
             return Ok(process.pid);
         }
+
         let table = self.links.keeper.table().ok_or(ErrorKind::NotFound)?;
         self.lead_visitors_to_current_links().await;
         async_io::Timer::after(ACCEPTED).await;
         links::give_table(self.place(), &to, links::without_duties(&table)).await?;
-        // The answer shows that it has closed its ports. The current process tries at once to open
-        // those that it could not take over.
+
+        // The answer shows that the predecessor has closed its ports. The current process then
+        // tries at once to open the ports that it could not take over.
         ask::<Vec<links::LinkStatistics>>(&to, &links::Message::Facts).await?;
         self.links.keeper.follow_successor();
         if is_unaware {
@@ -337,7 +362,7 @@ fn all_sockets(home: ProcessFiles<'_>) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Makes the successor a predecessor, if there is one and it does not run the program `wanted`.
+/// Retires the successor, if there is one and it does not run the program `wanted`.
 async fn dismiss_successor(home: ProcessFiles<'_>, wanted: Option<&str>) {
     if let Ok(next) = about(home.role, &home.next()).await
         && wanted != Some(next.program.as_str())
@@ -346,6 +371,7 @@ async fn dismiss_successor(home: ProcessFiles<'_>, wanted: Option<&str>) {
     }
 }
 
+/// Asks the process at `socket` about itself, with a fallback for old releases.
 async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> {
     let asked = async {
         match ask(&resident::connect(socket).await?, &ProcessQuery::About).await {
@@ -358,6 +384,7 @@ async fn about(role: ResidentProcess, socket: &Path) -> io::Result<ProcessInfo> 
     within(ANSWERS_WITHIN, asked).await
 }
 
+/// Asks a process for duplicates of its listening sockets.
 async fn listeners(from: &Async<UnixStream>) -> io::Result<Vec<TcpListener>> {
     receive_listeners(from, ask(from, &ProcessQuery::Listeners).await?).await
 }

@@ -1,5 +1,5 @@
-//! Passes on a body as it arrives. The next piece is read only when the last one is sent, so a slow
-//! reader slows the sender.
+//! Streams a body from a source to a sink. The next piece is read only when the previous piece is
+//! sent, so a slow reader slows the sender (backpressure).
 
 use super::{
     fields::{HeaderFields, is_reserved},
@@ -32,13 +32,15 @@ impl BodySource {
         }
     }
 
-    /// Drops the part that has arrived. If that is all, the connection can carry another request.
+    /// Discards the part of the body that has arrived. If that was the whole body, the connection
+    /// can carry another request.
     pub(crate) fn discard(&mut self) {
         if let BodySource::Http1(wire, framing) = self {
             let _ = framing.take(&mut wire.input.borrow_mut());
         }
     }
 
+    /// Reads and discards the rest of the body.
     pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.has_ended() && matches!(ready!(self.poll_piece(cx)), Ok(BodyPiece::Data(_))) {}
         Poll::Ready(())
@@ -78,7 +80,7 @@ impl BodySource {
 }
 
 pub(crate) enum BodySink {
-    /// With what the head has promised, less what is written.
+    /// A connection, and the declared length of the body minus the bytes already written.
     Http1(Rc<WireStream>, BodyLength),
     Http2(SendStream<Buffer>),
 }
@@ -88,9 +90,11 @@ impl BodySink {
         if let BodySink::Http1(wire, _) = self { wire.poll_flush(cx) } else { Poll::Ready(Ok(())) }
     }
 
+    /// Waits until the sink can accept another piece.
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let BodySink::Http2(stream) = self else { return self.poll_flush(cx) };
-        // What a stream reserves is missing for the others, however long its sender is silent.
+        // Reserve only one byte: other streams cannot use reserved capacity, however long this
+        // stream's sender is silent.
         stream.reserve_capacity(1);
         while stream.capacity() == 0 {
             ready!(stream.poll_capacity(cx))
@@ -100,7 +104,8 @@ impl BodySink {
         Poll::Ready(Ok(()))
     }
 
-    /// `end` has the trailers, if this is the last piece.
+    /// Queues a piece of the body in the sink's framing. For the last piece, `end` holds the
+    /// trailers.
     fn put(&mut self, data: Buffer, end: Option<HeaderFields>) -> io::Result<()> {
         match self {
             BodySink::Http1(wire, BodyLength::Streamed) => {
@@ -149,13 +154,13 @@ pub(crate) enum BodyStage {
     SinkBroke,
 }
 
-/// Moves one body from a source to a sink that has got the head.
+/// Moves one body from a source to a sink. The head must already be written to the sink.
 pub(crate) struct BodyPump {
     sink: BodySink,
     pub gzip: Option<Box<Gzip>>,
     pub stage: BodyStage,
     pub sent_bytes: u64,
-    /// A longer body is broken off, and `sent_bytes` is then above this.
+    /// The size limit. A longer body is aborted, and `sent_bytes` then exceeds this limit.
     pub bytes_max: u64,
 }
 
@@ -170,7 +175,8 @@ impl BodyPump {
         }
     }
 
-    /// Gives the last stage. It may be polled again after that.
+    /// Moves data until the body is complete or one side fails, and returns that final stage.
+    /// Polling again returns the same stage.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -190,12 +196,12 @@ impl BodyPump {
                     }
                     Poll::Ready(Ok(BodyPiece::End(mut trailers))) => {
                         trailers.leave_connection();
-                        // Some servers add trailers to the headers.
+                        // Some servers merge trailers into the headers, so remove reserved names.
                         trailers.retain(|name| !is_reserved(name, false));
                         self.put(Buffer::default(), Some(trailers))
                     }
                     Poll::Ready(Err(_)) => Ok(self.break_off(cx)),
-                    // The head must not wait for the body.
+                    // Flush, so that the head does not wait for the body.
                     Poll::Pending => match self.sink.poll_flush(cx) {
                         Poll::Ready(Err(error)) => Err(error),
                         _ => return Poll::Pending,
@@ -216,8 +222,8 @@ impl BodyPump {
         }
     }
 
-    /// Ready when the receiver has left. With HTTP/1, that counts only once all that it has sent is
-    /// read.
+    /// Waits until the receiver disconnects. With HTTP/1, a disconnect counts only if
+    /// `is_all_read`, which means that everything from the receiver has been read.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>, is_all_read: bool) -> Poll<()> {
         match &mut self.sink {
             BodySink::Http1(wire, _) if is_all_read => wire.socket.poll_end(cx),
@@ -226,6 +232,7 @@ impl BodyPump {
         }
     }
 
+    /// Compresses a piece if needed, hands it to the sink, and returns the next stage.
     fn put(&mut self, mut data: Buffer, end: Option<HeaderFields>) -> io::Result<BodyStage> {
         if let Some(gzip) = &mut self.gzip {
             data = gzip.pack(&data, end.is_some())?;
@@ -235,7 +242,7 @@ impl BodyPump {
         self.sink.put(data, end).map(|()| next)
     }
 
-    /// Makes sure that the receiver does not take the part for the whole.
+    /// Aborts the body, so that the receiver cannot mistake the part it got for the whole.
     fn break_off(&mut self, cx: &Context<'_>) -> BodyStage {
         let _ = self.sink.poll_flush(cx);
         match &mut self.sink {

@@ -66,12 +66,14 @@ impl HeaderFields {
         self.all(name).flat_map(|value| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
     }
 
+    /// Returns whether the comma-separated header `name` contains `item`, ignoring case.
     #[inline]
     pub(crate) fn lists(&self, name: &str, item: &str) -> bool {
         self.items(name).any(|known| known.eq_ignore_ascii_case(item.as_bytes()))
     }
 
-    /// The value of a cookie. Browsers send the one with the longest path first.
+    /// Returns the value of the first cookie with this name. Browsers send the cookie with the
+    /// longest path first.
     pub(crate) fn cookie(&self, name: &str) -> Option<&[u8]> {
         let mut cookies = self.all("cookie").flat_map(|value| value.split(|byte| *byte == b';'));
         cookies.find_map(|cookie| {
@@ -94,7 +96,8 @@ impl HeaderFields {
         self.0.truncate(written);
     }
 
-    /// Removes the lines that describe one connection (RFC 9110, 7.6.1), or how the body ends.
+    /// Removes the hop-by-hop headers (RFC 9110, 7.6.1), and the headers that give the body's
+    /// length.
     pub(crate) fn leave_connection(&mut self) {
         // `Connection: cookie` must not remove a header on which the task relies.
         let is_ignored = |name: &[u8]| {
@@ -108,6 +111,7 @@ impl HeaderFields {
             .filter(|name| !is_ignored(name))
             .map(<[u8]>::to_ascii_lowercase)
             .collect();
+
         self.retain(|name| match name {
             b"connection"
             | b"keep-alive"
@@ -121,7 +125,7 @@ impl HeaderFields {
         });
     }
 
-    /// Writes the lines as HTTP/1.1 has them.
+    /// Writes the lines in HTTP/1.1 format.
     pub(super) fn write(&self, to: &mut Buffer) {
         for (name, value) in self.iter() {
             to.push(name).push(b": ").push(value).push(b"\r\n");
@@ -146,6 +150,7 @@ impl From<&[httparse::Header<'_>]> for HeaderFields {
     }
 }
 
+/// Decodes the name and value of the first line in the buffer of a [`HeaderFields`].
 #[inline]
 fn first(lines: &[u8]) -> Option<(&[u8], &[u8])> {
     let (lengths, rest) = lines.split_first_chunk()?;
@@ -166,14 +171,15 @@ const OURS: [&str; 7] = [
 ];
 const FORWARDED: &str = "x-forwarded-";
 
-/// Whether a client must not send this field. A trusted proxy may add others of `X-Forwarded-*`.
+/// Returns whether a client is forbidden to send this header. A trusted proxy may send
+/// `X-Forwarded-*` headers other than those in `OURS`.
 pub(crate) fn is_reserved(name: &[u8], is_from_proxy: bool) -> bool {
     let is_forwarded = name.get(..FORWARDED.len()).is_some_and(|start| is_alike(start, FORWARDED));
     OURS.iter().any(|ours| is_alike(name, ours)) || (is_forwarded && !is_from_proxy)
 }
 
-/// Whether a task may take one name for the other. Many frameworks read `X_Real_IP` as `X-Real-IP`,
-/// and PHP also `X.Real.IP`.
+/// Returns whether a task might treat the two header names as the same. Many frameworks read
+/// `X_Real_IP` as `X-Real-IP`, and PHP also `X.Real.IP`.
 pub(crate) fn is_alike(name: &[u8], other: &str) -> bool {
     let plain =
         |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte.to_ascii_lowercase() };

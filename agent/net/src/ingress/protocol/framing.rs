@@ -11,11 +11,11 @@ const TRAILERS_MAX: usize = 100;
 
 pub(crate) enum BodyPiece {
     Data(Buffer),
-    /// With the trailers.
+    /// The end of the body, with its trailers.
     End(HeaderFields),
 }
 
-/// What comes next.
+/// The state of the body parser: what it expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Framing {
     /// This many bytes, and then the end.
@@ -28,7 +28,8 @@ pub(crate) enum Framing {
 }
 
 impl Framing {
-    /// Takes all of the body that has arrived. `None`: more must arrive first.
+    /// Removes from `input` and returns as much of the body as has arrived. Returns `None` if more
+    /// input is needed.
     ///
     /// # Errors
     /// A chunk is malformed.
@@ -64,6 +65,7 @@ impl Framing {
             input.skip(used);
             *self = next;
         }
+
         Ok(if data.is_empty() {
             (*self == Framing::Length(0)).then(|| BodyPiece::End(HeaderFields::default()))
         } else {

@@ -17,6 +17,7 @@ const BYTES_MIN: u64 = 1024;
 /// One thread serves all visitors, and higher levels gain little for much time.
 const LEVEL: u32 = 2;
 
+/// Returns whether the request's `Accept-Encoding` allows gzip.
 pub(crate) fn is_accepted(request: &HeaderFields) -> bool {
     request.items("accept-encoding").any(|item| {
         let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
@@ -28,10 +29,13 @@ pub(crate) fn is_accepted(request: &HeaderFields) -> bool {
     })
 }
 
+/// Returns whether the response should be compressed: it is text-like, complete, not yet encoded,
+/// not a long-lived stream, and not known to be tiny.
 pub(crate) fn is_worthwhile(answer: &ResponseHead) -> bool {
     let kind = String::from_utf8_lossy(answer.fields.get("content-type").unwrap_or_default())
         .to_ascii_lowercase();
     let kind = kind.split(';').next().unwrap_or_default().trim();
+
     let is_text = kind.starts_with("text/")
         || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"]
             .iter()
@@ -42,6 +46,7 @@ pub(crate) fn is_worthwhile(answer: &ResponseHead) -> bool {
         || answer.fields.lists("cache-control", "no-transform");
     let is_whole =
         !matches!(answer.status, StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS);
+
     is_text
         && is_whole
         && !is_stream
@@ -52,19 +57,20 @@ pub(crate) fn is_worthwhile(answer: &ResponseHead) -> bool {
 pub(crate) struct Gzip(GzEncoder<Buffer>);
 
 impl Gzip {
-    /// Also changes the head to that of the compressed answer.
+    /// Starts compressing a response, and changes its head to describe the compressed body.
     pub(crate) fn begin(answer: &mut ResponseHead) -> Box<Gzip> {
         answer.length = BodyLength::Streamed;
         answer.fields.add("content-encoding", "gzip");
         answer.fields.set("accept-ranges", "");
-        // A strong tag promises the same bytes (RFC 9110, 8.8.3).
+        // Make the ETag weak: a strong ETag promises identical bytes (RFC 9110, 8.8.3).
         if let Some(tag) = answer.fields.get("etag").filter(|tag| !tag.starts_with(b"W/")) {
             answer.fields.set("etag", [b"W/", tag].concat());
         }
         Box::new(Gzip(GzEncoder::new(Buffer::default(), Compression::new(LEVEL))))
     }
 
-    /// Holds nothing back, since the task may send its next piece much later.
+    /// Compresses one piece and flushes the encoder, because the task may send its next piece much
+    /// later.
     pub(super) fn pack(&mut self, piece: &[u8], is_last: bool) -> io::Result<Buffer> {
         self.0.write_all(piece)?;
         if is_last { self.0.try_finish() } else { self.0.flush() }?;

@@ -19,7 +19,7 @@ pub(crate) struct RequestHead {
 
 pub(crate) struct ResponseHead {
     pub status: StatusCode,
-    /// The words after the status, unless they are the usual ones.
+    /// The reason phrase after the status code, or `None` for the standard phrase.
     pub reason: Option<Box<str>>,
     pub fields: HeaderFields,
     pub length: BodyLength,
@@ -28,6 +28,7 @@ pub(crate) struct ResponseHead {
 /// What a head says about its body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BodyLength {
+    /// The head declares no length.
     Unsaid,
     Bytes(u64),
     /// In chunks, or in the frames of HTTP/2.
@@ -38,17 +39,19 @@ pub(crate) enum BodyLength {
 pub(crate) enum HeadError {
     TooLarge,
     Malformed,
-    /// Another program could find another end of the body. Attackers smuggle requests that way (RFC
-    /// 9112, 6.1 and 11.2).
+    /// Another program could disagree about where the body ends, which allows request smuggling
+    /// (RFC 9112, 6.1 and 11.2).
     AmbiguousEnd,
 }
 
-/// Remembers how much of a head has been looked at, so that one that arrives byte by byte is not
-/// parsed for each byte.
+/// Remembers how much of a head has been scanned, so that a head that arrives byte by byte is not
+/// parsed again for each byte.
 #[derive(Default)]
 pub(crate) struct HeadScanner(usize);
 
 impl HeadScanner {
+    /// Returns whether parsing is worth trying: the input is new, too large, or has gained an empty
+    /// line.
     fn may_be_whole(&mut self, input: &[u8]) -> bool {
         let seen = std::mem::replace(&mut self.0, input.len());
         let has_end = || {
@@ -62,16 +65,16 @@ impl HeadScanner {
     /// Takes a request's head from the input, if all of it is there.
     ///
     /// # Errors
-    /// It cannot be passed on.
+    /// The head is malformed, too large or ambiguous.
     pub(crate) fn request(&mut self, input: &mut Buffer) -> Result<Option<RequestHead>, HeadError> {
         if self.may_be_whole(input) { RequestHead::take(input) } else { Ok(None) }
     }
 
-    /// Takes a final answer's head from the input, and says whether the task keeps the connection
-    /// open.
+    /// Takes the head of the final response from the input, skipping interim (1xx) responses other
+    /// than 101. Also returns whether the task keeps the connection open.
     ///
     /// # Errors
-    /// It cannot be passed on.
+    /// The head is malformed, too large or ambiguous.
     pub(crate) fn answer(
         &mut self,
         input: &mut Buffer,
@@ -92,6 +95,7 @@ impl HeadScanner {
 }
 
 impl RequestHead {
+    /// Parses a request head and removes it from `input`. Returns `None` if the head is incomplete.
     #[inline(never)]
     fn take(input: &mut Buffer) -> Result<Option<RequestHead>, HeadError> {
         let mut lines = [const { MaybeUninit::uninit() }; HEAD_LINES_MAX];
@@ -103,6 +107,8 @@ impl RequestHead {
             .map_err(|_| HeadError::Malformed)?;
         let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
         let fields = HeaderFields::from(&*parsed.headers);
+
+        // Accept either `Content-Length` or plain chunked encoding, never both.
         let length = match (declared_length(&fields)?, fields.items("transfer-encoding").count()) {
             (length, 0) => length,
             (BodyLength::Unsaid, 1)
@@ -112,9 +118,11 @@ impl RequestHead {
             }
             _ => return Err(HeadError::AmbiguousEnd),
         };
+
         let target = parsed.path.and_then(|target| target.split('#').next()).unwrap_or_default();
         let mut request =
             RequestHead { method, target: target.to_owned(), version, fields, length };
+
         // The form for proxies, `GET http://host/path` (RFC 9112, 3.2.2).
         if !target.starts_with('/')
             && let Some((_, rest)) = target.split_once("://")
@@ -123,12 +131,13 @@ impl RequestHead {
             request.target = format!("/{}", path.strip_prefix('/').unwrap_or(path));
             request.name_host(host);
         }
+
         input.skip(used);
         Ok(Some(request))
     }
 
-    /// Adds a host that the request names outside its header lines. If that differs from `Host`,
-    /// the request has two, and is refused.
+    /// Sets the host from outside the headers: from an absolute URL or HTTP/2's `:authority`. If a
+    /// different `Host` header exists, the request then has two, and is refused later.
     pub(super) fn name_host(&mut self, host: &str) {
         let is_same = |known: &[u8]| {
             [host, host.strip_suffix(":80").unwrap_or(host)]
@@ -172,11 +181,13 @@ impl ResponseHead {
         }
     }
 
+    /// Parses a response head and removes it from `input`. Also returns whether the task keeps the
+    /// connection open. Returns `None` if the head is incomplete.
     #[inline(never)]
     fn take(input: &mut Buffer) -> Result<Option<(ResponseHead, bool)>, HeadError> {
         let mut lines = [const { MaybeUninit::uninit() }; HEAD_LINES_MAX];
         let mut parsed = httparse::Response::new(&mut []);
-        // The head is written anew, so no other program reads these sloppy forms.
+        // Be lenient. The head is rewritten, so no other program sees these sloppy forms.
         let status = ParserConfig::default()
             .allow_multiple_spaces_in_response_status_delimiters(true)
             .allow_spaces_after_header_name_in_responses(true)
@@ -184,12 +195,14 @@ impl ResponseHead {
             .ignore_invalid_headers_in_responses(true)
             .parse_response_with_uninit_headers(&mut parsed, input, &mut lines);
         let Some(used) = size(status, input)? else { return Ok(None) };
+
         let status = StatusCode::from_u16(parsed.code.unwrap_or_default())
             .map_err(|_| HeadError::Malformed)?;
         let reason = parsed
             .reason
             .filter(|reason| Some(*reason) != status.canonical_reason())
             .map(Box::from);
+
         let fields = HeaderFields::from(&*parsed.headers);
         let length = match fields.items("transfer-encoding").last() {
             None => declared_length(&fields)?,
@@ -197,11 +210,13 @@ impl ResponseHead {
             Some(_) => BodyLength::Unsaid,
         };
         let stays = keeps_connection(parsed.version == Some(1), &fields);
+
         input.skip(used);
         Ok(Some((ResponseHead { status, reason, fields, length }, stays)))
     }
 
-    /// Some answers have no body, whatever their head says (RFC 9112, 6.3).
+    /// Returns false for responses that never have a body, whatever their head says (RFC 9112,
+    /// 6.3).
     pub(crate) fn may_have_body(&self, is_for_head: bool) -> bool {
         !is_for_head && !matches!(self.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
     }
@@ -218,6 +233,7 @@ impl ResponseHead {
 }
 
 impl BodyLength {
+    /// Returns the body parser's initial state. `if_unsaid` applies if the head declares no length.
     pub(crate) fn framing(self, if_unsaid: Framing) -> Framing {
         match self {
             BodyLength::Unsaid => if_unsaid,
@@ -227,8 +243,10 @@ impl BodyLength {
     }
 }
 
+/// Parses `Content-Length`.
+///
 /// # Errors
-/// `Content-Length` is no number, or has different ones.
+/// The value is not a number, or there are several different values.
 pub(super) fn declared_length(fields: &HeaderFields) -> Result<BodyLength, HeadError> {
     fields.items("content-length").try_fold(BodyLength::Unsaid, |known, digits| {
         let number = digits.iter().try_fold(0_u64, |sum, digit| {
@@ -241,6 +259,8 @@ pub(super) fn declared_length(fields: &HeaderFields) -> Result<BodyLength, HeadE
     })
 }
 
+/// Turns httparse's result into the size of the head, or `None` if the head is incomplete. Enforces
+/// the size limit.
 fn size(parsed: httparse::Result<usize>, input: &[u8]) -> Result<Option<usize>, HeadError> {
     match parsed {
         Ok(Status::Complete(used)) if used <= HEAD_BYTES_MAX => Ok(Some(used)),
@@ -254,6 +274,7 @@ fn keeps_connection(is_http11: bool, fields: &HeaderFields) -> bool {
     !fields.lists("connection", "close") && (is_http11 || fields.lists("connection", "keep-alive"))
 }
 
+/// Writes the header lines, the header for the body's length, and the final empty line.
 fn write_lines(fields: &HeaderFields, length: BodyLength, to: &mut Buffer) {
     fields.write(to);
     match length {

@@ -15,14 +15,16 @@ use std::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream gets its next piece only when less than this of the last one is unsent.
+/// A stream gets its next piece only when fewer bytes than this are still unsent.
 pub(crate) const UNSENT_BYTES: usize = 1024;
-/// h2 counts 256 bytes for each small frame that waits, and ends the connection above this. A
-/// stream of gRPC has thousands in a window.
+/// h2 counts 256 bytes for each small frame that waits, and closes the connection above this total.
+/// A gRPC stream can have thousands of such frames in one window.
 pub(crate) const SMALL_FRAMES_BYTES: usize = 4 << 20;
 
-/// h2 flushes after nearly each frame. This only collects them: who polls the connection must flush
-/// the wire afterwards.
+/// Lets h2 read and write a `WireStream`.
+///
+/// h2 flushes after nearly every frame, so `poll_flush` does nothing here and the frames are
+/// batched. Whoever polls the connection must flush the wire afterwards.
 pub(crate) struct Frames(pub Rc<WireStream>);
 
 impl AsyncRead for Frames {
@@ -80,8 +82,10 @@ impl AsyncWrite for Frames {
     }
 }
 
+/// Converts h2's request head into a [`RequestHead`]. `has_ended` means that no body follows.
+///
 /// # Errors
-/// The request cannot be passed on.
+/// The request has too many headers, or an invalid `Content-Length`.
 pub(crate) fn read_request(
     parts: http::request::Parts,
     has_ended: bool,
@@ -89,6 +93,7 @@ pub(crate) fn read_request(
     if parts.headers.len() > HEAD_LINES_MAX {
         return Err(HeadError::TooLarge);
     }
+
     let fields = read_fields(&parts.headers);
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let mut request = RequestHead {
@@ -98,14 +103,17 @@ pub(crate) fn read_request(
         length: length(&fields, has_ended)?,
         fields,
     };
+
     if let Some(authority) = parts.uri.authority() {
         request.name_host(authority.as_str());
     }
     Ok(request)
 }
 
+/// Converts h2's response head into a [`ResponseHead`]. `has_ended` means that no body follows.
+///
 /// # Errors
-/// The answer cannot be passed on.
+/// The response has an invalid `Content-Length`.
 pub(crate) fn read_answer(
     parts: &http::response::Parts,
     has_ended: bool,
@@ -131,7 +139,7 @@ pub(super) fn read_fields(headers: &HeaderMap) -> HeaderFields {
     fields
 }
 
-/// `None`: HTTP/2 cannot carry its host or path.
+/// Converts a request head for h2. Returns `None` if HTTP/2 cannot carry its host or path.
 pub(crate) fn write_request(request: &RequestHead, is_secure: bool) -> Option<http::Request<()>> {
     let target = request
         .target
@@ -143,11 +151,12 @@ pub(crate) fn write_request(request: &RequestHead, is_secure: bool) -> Option<ht
         .scheme(if is_secure { "https" } else { "http" })
         .authority(request.fields.get("host")?)
         .path_and_query(target);
+
     let mut written =
         http::Request::builder().method(&request.method).uri(uri.build().ok()?).body(()).ok()?;
     *written.headers_mut() = write_fields(&request.fields, request.length);
     written.headers_mut().remove("host");
-    // gRPC servers insist on it.
+    // gRPC servers require this header.
     written.headers_mut().insert("te", HeaderValue::from_static("trailers"));
     Some(written)
 }

@@ -1,6 +1,6 @@
-//! HTTP/1.1 and HTTP/2, in one form for both. httparse and h2 do the parsing. No bytes of a head or
-//! a chunk's frame are passed on as they came: all is written anew, so that a task cannot find
-//! another end of a request than this process did.
+//! HTTP/1.1 and HTTP/2 behind common types. httparse and h2 do the parsing. Heads and chunk framing
+//! are always rewritten, never forwarded verbatim, so that a task cannot disagree with this process
+//! about where a request ends.
 
 pub(super) mod body;
 pub(super) mod fields;

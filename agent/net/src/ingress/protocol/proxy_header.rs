@@ -11,12 +11,14 @@ const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 pub(crate) enum ProxyHeader {
     Partial,
     Malformed,
-    /// The length of the header, 0 if there is none. A proxy names nobody for its own health
-    /// checks.
+    /// The length of the header (0 if there is none), and the visitor's address. A proxy sends no
+    /// address for its own health checks.
     Whole(usize, Option<IpAddr>),
 }
 
+/// Parses the PROXY header at the start of a connection's input.
 pub(crate) fn read(input: &[u8]) -> ProxyHeader {
+    // Version 2 is binary.
     if let Some(rest) = input.strip_prefix(BINARY) {
         let [command, family, high, low, rest @ ..] = rest else { return ProxyHeader::Partial };
         let Some(block) = rest.get(..u16::from_be_bytes([*high, *low]).into()) else {
@@ -30,6 +32,8 @@ pub(crate) fn read(input: &[u8]) -> ProxyHeader {
         };
         return ProxyHeader::Whole(BINARY.len() + 4 + block.len(), visitor);
     }
+
+    // Version 1 is a line of text.
     if !input.starts_with(TEXT) {
         return if TEXT.starts_with(input) || BINARY.starts_with(input) {
             ProxyHeader::Partial
@@ -44,6 +48,7 @@ pub(crate) fn read(input: &[u8]) -> ProxyHeader {
             ProxyHeader::Malformed
         };
     };
+
     let mut words =
         str::from_utf8(&input[TEXT.len()..end]).unwrap_or_default().split_ascii_whitespace();
     match (words.next(), words.next().map(str::parse)) {

@@ -31,7 +31,7 @@ enum ResponseChannel {
 }
 
 impl Responder {
-    /// Without a request, the head was unreadable.
+    /// Creates the responder for an HTTP/1 request. `request` is `None` if the head was unreadable.
     pub(crate) fn http1(wire: &Rc<WireStream>, request: Option<&RequestHead>) -> Responder {
         let framing = request
             .map_or(Framing::UntilClosed, |request| request.length.framing(Framing::Length(0)));
@@ -66,11 +66,12 @@ impl Responder {
         }
     }
 
-    /// Asks for the body, if the visitor waits for that.
+    /// Sends `100 Continue`, if the visitor is waiting for it before sending the body.
     pub(crate) async fn invite(&mut self) {
         if !std::mem::take(&mut self.awaits_invitation) {
             return;
         }
+
         // If this fails, so does the upload.
         match &mut self.way {
             ResponseChannel::Http1(wire, _) => {
@@ -85,8 +86,8 @@ impl Responder {
         }
     }
 
-    /// Ready when the visitor has left before `begin`. An upload that is on its way still reaches
-    /// the task, or breaks by itself.
+    /// Waits until the visitor disconnects. For use before `begin`. An HTTP/1 upload in progress is
+    /// not watched: it either still reaches the task or fails by itself.
     pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.way {
             ResponseChannel::Http1(wire, _) if self.upload.has_ended() => wire.socket.poll_end(cx),
@@ -95,8 +96,8 @@ impl Responder {
         }
     }
 
-    /// Writes the head. After status 101, `upload` is all that the visitor still sends. `None`: the
-    /// visitor is gone.
+    /// Writes the response head, and returns the pump for the body, or `None` if the visitor has
+    /// disconnected. After status 101, `upload` yields everything that the visitor still sends.
     pub(crate) fn begin(
         &mut self,
         mut answer: ResponseHead,
@@ -108,6 +109,7 @@ impl Responder {
         if answer.status == StatusCode::NO_CONTENT {
             answer.length = BodyLength::Unsaid;
         }
+
         let may_have_body = answer.may_have_body(self.is_for_head);
         let has_body = may_have_body && !body.has_ended();
         let (wire, version) = match &mut self.way {
@@ -121,6 +123,8 @@ impl Responder {
                 ));
             }
         };
+
+        // HTTP/1: choose how the end of the body is marked, and whether the connection stays open.
         if answer.status == StatusCode::SWITCHING_PROTOCOLS {
             (answer.length, self.upload, self.stays) =
                 (BodyLength::Unsaid, BodySource::Http1(wire.clone(), Framing::UntilClosed), false);
@@ -137,6 +141,7 @@ impl Responder {
                 answer.fields.add("connection", if self.stays { "keep-alive" } else { "close" });
             }
         }
+
         answer.write(&mut wire.output.borrow_mut());
         Some(BodyPump::new(BodySink::Http1(wire.clone(), answer.length), has_body))
     }

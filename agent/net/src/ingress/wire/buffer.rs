@@ -1,8 +1,8 @@
-//! Bytes on their way. An empty buffer holds no memory, so an idle connection has none.
+//! Buffers for bytes in transit. An empty buffer holds no memory, so idle connections need none.
 //!
-//! Blocks are used again, because musl's allocator is slow and maps large blocks anew each time.
-//! They are counted too: the more bytes wait for slow readers, the smaller are the pieces that the
-//! process reads.
+//! Memory blocks are pooled, because musl's allocator is slow and maps each large block anew. The
+//! blocks in use are also counted: the more bytes wait for slow readers, the smaller are the pieces
+//! that the process reads.
 
 use std::{
     cell::RefCell,
@@ -11,11 +11,11 @@ use std::{
 };
 
 const BLOCK_BYTES_MIN: usize = 512;
-/// Blocks have the powers of two up to 128 KiB as their sizes.
+/// The number of block sizes: the powers of two from 512 bytes to 128 KiB.
 const SIZES: usize = 9;
 const FREE_BYTES_PER_SIZE: usize = 256 * 1024;
-/// Each is a little below a block's size, so that a piece still fits with the framing of HTTP and
-/// TLS.
+/// The sizes of a read. Each is a little below a block size, so that a piece still fits into the
+/// block together with its HTTP and TLS framing.
 pub(crate) const PIECE_BYTES: [usize; 3] = [63 * 1024, 15 * 1024, 3 * 1024];
 /// The largest pieces are read only while fewer bytes than this wait.
 const FEW_BYTES: usize = 4 << 20;
@@ -31,17 +31,18 @@ thread_local! {
         const { RefCell::new(Blocks { free: [const { Vec::new() }; SIZES], held_bytes: 0, allowed_bytes: FEW_BYTES }) };
 }
 
-/// While more than this waits in buffers, only the smallest pieces are read. The price of a request
-/// includes one of those.
+/// Sets the memory allowance of all buffers. Above the allowance, only the smallest pieces are
+/// read. The cost of a request already includes one such piece.
 pub(crate) fn allow(bytes: usize) {
     BLOCKS.with_borrow_mut(|blocks| blocks.allowed_bytes = bytes);
 }
 
+/// Returns how far the buffers exceed their allowance.
 pub(crate) fn excess_bytes() -> usize {
     BLOCKS.with_borrow(|blocks| blocks.held_bytes.saturating_sub(blocks.allowed_bytes))
 }
 
-/// How much to read at once now.
+/// Returns how many bytes to read at once, given the buffers' current memory use.
 pub(crate) fn piece_bytes() -> usize {
     BLOCKS.with_borrow(|blocks| {
         PIECE_BYTES[usize::from(blocks.held_bytes > FEW_BYTES)
@@ -49,16 +50,19 @@ pub(crate) fn piece_bytes() -> usize {
     })
 }
 
+/// Frees the pooled blocks.
 pub(super) fn shrink() {
     BLOCKS.with_borrow_mut(|blocks| blocks.free = Default::default());
 }
 
 impl Blocks {
+    /// Returns the pool for blocks of this size, or `None` if the size is too large to be pooled.
     fn free(&mut self, size: usize) -> Option<&mut Vec<Vec<u8>>> {
         self.free.get_mut((size / BLOCK_BYTES_MIN).ilog2() as usize)
     }
 }
 
+/// A byte queue whose memory comes from this thread's pool of blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Buffer {
     block: Vec<u8>,
@@ -104,7 +108,7 @@ impl Buffer {
         }
     }
 
-    /// Forgets the first bytes.
+    /// Discards the first `count` bytes, and releases the block if the buffer is then empty.
     pub(crate) fn skip(&mut self, count: usize) {
         self.start += count;
         if self.is_empty() {
@@ -112,7 +116,7 @@ impl Buffer {
         }
     }
 
-    /// Takes out the first bytes, at most `count`.
+    /// Removes and returns up to `count` bytes from the front.
     pub(crate) fn split(&mut self, count: u64) -> Buffer {
         if count >= self.len() as u64 {
             return mem::take(self);
@@ -133,6 +137,7 @@ impl Drop for Buffer {
         if size == 0 {
             return;
         }
+
         let _ = BLOCKS.try_with(|blocks| {
             let mut blocks = blocks.borrow_mut();
             blocks.held_bytes -= size;

@@ -1,10 +1,10 @@
-//! Waits for the sockets of visitors and tasks, and for their deadlines. smol's executor runs on
-//! top of it.
+//! The ingress's event loop: waits for the sockets of visitors and tasks, and for their deadlines.
+//! smol's executor runs on top of it.
 //!
 //! async-io registers a socket again for each wait, and makes system calls for each timer. Here a
 //! socket is registered once, edge-triggered, and a deadline is a number. After a short read the
 //! socket counts as empty. That needs `EPOLLRDHUP`, which `polling` does not report: without it, an
-//! end that arrives with the last bytes would be missed.
+//! end of stream that arrives with the last bytes would be missed.
 
 use rustix::{
     buffer::spare_capacity,
@@ -33,9 +33,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// After this many reads, a socket lets all others have their turn.
+/// After this many reads in a row, a socket yields to the other sockets.
 const READS_PER_TURN: u8 = 8;
-/// Deadlines are looked at no more often than this, because each look reads all of them.
+/// Deadlines are checked at most this often, because each check scans all of them.
 const LOOK_MS: u64 = 100;
 const READING: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 const NEVER: u64 = u64::MAX;
@@ -45,20 +45,23 @@ struct Events {
     epoll: OnceCell<OwnedFd>,
     sockets: RefCell<Slab<Rc<Readiness>>>,
     alarms: RefCell<Slab<(u64, Waker)>>,
-    /// No alarm is earlier.
+    /// A lower bound for the deadlines of all alarms.
     earliest_ms: Cell<u64>,
     now_ms: Cell<u64>,
+    /// The async tasks that have yielded, and that run again after the next `epoll_wait`.
     next_turn: RefCell<Vec<Waker>>,
 }
 
 thread_local!(static EVENTS: Events = Events::default());
 
-/// When this turn began, in milliseconds since the start of [`run`].
+/// Returns when the current iteration of the loop began, in milliseconds since the start of
+/// [`run`].
 pub(crate) fn now_ms() -> u64 {
     EVENTS.with(|events| events.now_ms.get())
 }
 
-/// Runs the future on this thread. Sockets and alarms work only inside it.
+/// Runs the event loop on this thread until the future completes. Sockets and alarms work only
+/// inside this loop.
 ///
 /// # Errors
 /// epoll(7) fails.
@@ -72,15 +75,19 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let begun = Instant::now();
     let mut list = Vec::with_capacity(256);
     let mut looked_ms = 0;
+
     EVENTS.with(|events| {
         let created = epoll::create(CreateFlags::CLOEXEC)?;
         let epoll = events.epoll.get_or_init(|| created);
         epoll::add(epoll, &bell.file, EventData::new_u64(u64::MAX), READING)?;
+
         loop {
             bell.state.store(AWAKE, SeqCst);
             if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return Ok(result);
             }
+
+            // Sleep until a socket is ready or a deadline is due, unless work is already waiting.
             let look_ms = events.earliest_ms.get().max(looked_ms + LOOK_MS);
             let has_work =
                 !events.next_turn.borrow().is_empty() || bell.state.swap(ASLEEP, SeqCst) == RUNG;
@@ -98,6 +105,9 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
                 Err(error) => return Err(error.into()),
             }
             events.now_ms.set(begun.elapsed().as_millis() as u64);
+
+            // Wake the async tasks whose socket is ready, that have yielded, or whose deadline is
+            // due.
             for event in list.drain(..) {
                 if let Some(socket) = events.sockets.borrow().get(event.data.u64() as usize) {
                     socket.note(event.flags);
@@ -112,12 +122,12 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
     })
 }
 
-/// Makes all who wait for a deadline work it out again.
+/// Wakes all async tasks that wait for a deadline, so that they recompute it.
 pub(crate) fn review_deadlines() {
     EVENTS.with(|events| events.ring(NEVER));
 }
 
-/// Frees the places of sockets and alarms that are gone.
+/// Frees the unused slots in the tables of sockets and alarms.
 pub(crate) fn shrink() {
     EVENTS.with(|events| {
         events.sockets.borrow_mut().shrink_to_fit();
@@ -126,6 +136,7 @@ pub(crate) fn shrink() {
 }
 
 impl Events {
+    /// Wakes the alarms that are due at `up_to_ms`, and recomputes `earliest_ms`.
     fn ring(&self, up_to_ms: u64) {
         let mut earliest_ms = NEVER;
         for (_, (at_ms, waker)) in self.alarms.borrow_mut().iter_mut() {
@@ -147,8 +158,8 @@ const AWAKE: u8 = 0;
 const RUNG: u8 = 1;
 const ASLEEP: u8 = 2;
 
-/// Wakes the loop. Only another thread finds it asleep: that of async-io, which watches the daemon
-/// and `discod links`.
+/// Wakes the event loop. Only another thread can find the loop asleep: async-io's thread, which
+/// watches the connections to the daemon and to `discod links`.
 struct LoopWaker {
     state: AtomicU8,
     file: OwnedFd,
@@ -163,7 +174,7 @@ impl Wake for LoopWaker {
     }
 }
 
-/// A deadline that may move. It belongs to one async task.
+/// A timer whose deadline may change with each poll. It belongs to one async task.
 #[derive(Default)]
 pub(crate) struct DeadlineTimer(Option<usize>);
 
@@ -190,7 +201,7 @@ impl Drop for DeadlineTimer {
     }
 }
 
-/// Polls for at most this long.
+/// Calls `poll` until it is ready, or yields `None` after `ms` milliseconds.
 pub(crate) fn within<T>(
     ms: u64,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
@@ -207,17 +218,20 @@ pub(crate) async fn pause(ms: u64) {
     within(ms, |_| Poll::<()>::Pending).await;
 }
 
+/// What epoll and the latest system calls have revealed about one socket.
 #[derive(Default)]
 struct Readiness {
     is_empty: Cell<bool>,
     is_full: Cell<bool>,
     has_ended: Cell<bool>,
+    /// Whether the socket is registered for `EPOLLOUT`.
     watches_room: Cell<bool>,
     reads: Cell<u8>,
     waker: RefCell<Option<Waker>>,
 }
 
 impl Readiness {
+    /// Applies an epoll event, and wakes the async task that waits for the socket.
     fn note(&self, flags: EventFlags) {
         let broken = EventFlags::HUP | EventFlags::ERR;
         self.has_ended.set(self.has_ended.get() || flags.intersects(broken | EventFlags::RDHUP));
@@ -227,13 +241,14 @@ impl Readiness {
         self.waker.borrow().iter().for_each(Waker::wake_by_ref);
     }
 
+    /// Registers the async task for the socket's next event, and returns `Pending`.
     fn wait<T>(&self, cx: &Context<'_>) -> Poll<T> {
         self.waker.borrow_mut().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
         Poll::Pending
     }
 }
 
-/// A stream socket, or a listening one that does not block. One async task uses it at a time.
+/// A stream socket, or a non-blocking listening socket. One async task uses it at a time.
 pub(crate) struct Socket {
     file: OwnedFd,
     key: usize,
@@ -241,11 +256,13 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
+    /// Registers the socket with the event loop.
+    ///
     /// # Errors
     /// The kernel cannot watch another socket.
     pub(crate) fn new(file: OwnedFd) -> io::Result<Socket> {
         EVENTS.with(|events| {
-            // What has arrived already is the first event.
+            // Start as empty: epoll reports data that has already arrived as the first event.
             let state = Rc::new(Readiness { is_empty: Cell::new(true), ..Readiness::default() });
             let mut sockets = events.sockets.borrow_mut();
             epoll::add(
@@ -273,6 +290,8 @@ impl Socket {
         Poll::Ready(Ok(count))
     }
 
+    /// Runs `take`, a read or an accept, once the socket is readable. Yields to other sockets after
+    /// `READS_PER_TURN` calls.
     fn poll_take<T>(
         &self,
         cx: &Context<'_>,
@@ -281,11 +300,13 @@ impl Socket {
         if self.state.is_empty.get() {
             return self.state.wait(cx);
         }
+
         if self.state.reads.replace(self.state.reads.get() + 1) == READS_PER_TURN {
             self.state.reads.set(0);
             EVENTS.with(|events| events.next_turn.borrow_mut().push(cx.waker().clone()));
             return Poll::Pending;
         }
+
         match take() {
             Err(Errno::AGAIN) => {
                 self.state.is_empty.set(true);
@@ -302,8 +323,9 @@ impl Socket {
                 sent => return Poll::Ready(Ok(sent?)),
             }
         }
-        // Most sockets are never full, and a Unix socket would report room after each read of its
-        // peer.
+
+        // Ask for `EPOLLOUT` only now. Most sockets never fill up, and a Unix socket would report
+        // free space after each read by its peer.
         if !self.state.watches_room.replace(true) {
             EVENTS.with(|events| {
                 epoll::modify(
@@ -314,16 +336,17 @@ impl Socket {
                 )
             })?;
         }
+
         self.state.wait(cx)
     }
 
-    /// Ready once the peer has closed its side, even if its last bytes are still unread.
+    /// Waits until the peer has closed its side, even if its last bytes are still unread.
     pub(crate) fn poll_end(&self, cx: &Context<'_>) -> Poll<()> {
         if self.state.has_ended.get() { Poll::Ready(()) } else { self.state.wait(cx) }
     }
 
-    /// Lets the next read go ahead in this turn. `asks_kernel`: even if the socket counts as empty,
-    /// since its next event may be on the way.
+    /// Lets the next read proceed without yielding. With `asks_kernel`, the read happens even if
+    /// the socket counts as empty, because an event may be on its way.
     pub(crate) fn look_again(&self, asks_kernel: bool) {
         self.state.is_empty.set(self.state.is_empty.get() && !asks_kernel);
         self.state.reads.set(0);
@@ -339,7 +362,7 @@ impl AsFd for Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         let _ = EVENTS.try_with(|events| {
-            // Closing would not end the events while another process has the same socket.
+            // Closing alone would not stop the events while another process has the same socket.
             let _ = epoll::delete(events.epoll(), &self.file);
             events.sockets.borrow_mut().remove(self.key)
         });

@@ -15,38 +15,42 @@ use std::{
     time::Duration,
 };
 
-/// The most that a record of TLS holds.
+/// The maximum payload of a TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
-/// How long `close` waits for the peer's next bytes, and in all.
+/// How long `close` waits for the peer's next bytes, and how long it waits in total.
 const LINGER_MS: u64 = 5_000;
 const LINGER_MS_MAX: u64 = 30_000;
 
 // Each read goes here first, so that a connection gets a buffer only as large as what has arrived.
 thread_local!(static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) });
 
-/// Frees what was kept for the next requests.
+/// Frees the memory that was cached for later requests.
 pub(super) fn shrink() {
     SCRATCH.take();
     buffer::shrink();
     events::shrink();
 }
 
+/// A socket with buffered input and output, and optionally TLS.
 pub(super) struct WireStream {
     pub socket: Socket,
-    /// What has arrived, and nobody has taken yet.
+    /// Received plaintext that has not been consumed yet.
     pub input: RefCell<Buffer>,
     /// What `poll_flush` will send.
     pub output: RefCell<Buffer>,
     pub tls: Option<Box<RefCell<Connection>>>,
-    /// Output as the socket gets it.
+    /// Output that is ready for the socket, encrypted if TLS is on.
     sealed: RefCell<Buffer>,
-    /// As with nginx, TLS may end without `close_notify`: many servers send none.
+    /// Whether the peer has finished sending. As in nginx, TLS may close without `close_notify`,
+    /// because many servers send none.
     has_ended: Cell<bool>,
     pub received_bytes: Cell<usize>,
     is_broken: Cell<bool>,
 }
 
 impl WireStream {
+    /// Wraps a connected socket, at first without TLS.
+    ///
     /// # Errors
     /// The kernel cannot watch another socket.
     pub(super) fn new(file: OwnedFd) -> io::Result<WireStream> {
@@ -63,10 +67,10 @@ impl WireStream {
         })
     }
 
-    /// Begins TLS. What has been read already belongs to the handshake.
+    /// Starts TLS. Any input that was already read is treated as the start of the handshake.
     ///
     /// # Errors
-    /// That is no TLS.
+    /// That input is not valid TLS.
     pub(super) fn secure(&mut self, session: Connection) -> io::Result<()> {
         self.tls = Some(Box::new(RefCell::new(session)));
         self.receive(&self.input.take())
@@ -81,12 +85,12 @@ impl WireStream {
             if self.has_ended.get() {
                 return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
             }
-            // An alert tells the peer what was wrong.
+            // After an error, flush the TLS alert that tells the peer what was wrong.
             ready!(self.poll_read(cx)).inspect_err(|_| drop(self.poll_flush(cx)))?;
         }
     }
 
-    /// Adds to `input`. `false`: the peer sends no more.
+    /// Reads until `input` has grown. Returns `false` at the end of the stream.
     pub(super) fn poll_fill(&self, cx: &Context<'_>) -> Poll<io::Result<bool>> {
         let before = self.input.borrow().len();
         while !self.has_ended.get() {
@@ -108,9 +112,11 @@ impl WireStream {
         })
     }
 
+    /// Appends bytes from the socket to `input`, decrypting them if TLS is on.
     fn receive(&self, mut bytes: &[u8]) -> io::Result<()> {
         let mut input = self.input.borrow_mut();
         let Some(tls) = &self.tls else { return input.write_all(bytes) };
+
         let mut tls = tls.borrow_mut();
         while !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
             self.has_ended
@@ -143,14 +149,14 @@ impl WireStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Where only the connection's end marks the end of a body, a reset is the only way to say that
-    /// a part is missing.
+    /// Makes the connection close with a TCP reset. If only the close marks the end of a body, a
+    /// reset is the only way to signal that the body is incomplete.
     pub(super) fn reset_when_closed(&self) {
         self.is_broken.set(true);
         let _ = sockopt::set_socket_linger(&self.socket, Some(Duration::ZERO));
     }
 
-    /// Closes only this side's direction. Call it when all output is sent.
+    /// Shuts down the sending direction only. Call this after all output is sent.
     pub(super) fn close_output(&self, cx: &Context<'_>) {
         if let Some(tls) = &self.tls {
             tls.borrow_mut().send_close_notify();
@@ -159,8 +165,9 @@ impl WireStream {
         let _ = shutdown(&self.socket, Shutdown::Write);
     }
 
-    /// Sends the rest. If the peer may still send, reads until it closes too: closing a socket at
-    /// which bytes arrive resets it, and the peer loses the end of its answer (RFC 9112, 9.6).
+    /// Flushes the output and prepares to close. If the peer may still send, discards its input
+    /// until the peer closes too (a lingering close). Closing a socket that still receives data
+    /// sends a reset, and the peer would lose the end of its response (RFC 9112, 9.6).
     pub(super) async fn close(&self, may_still_send: bool) {
         if self.is_broken.get()
             || !matches!(within(LINGER_MS_MAX, |cx| self.poll_flush(cx)).await, Some(Ok(())))
@@ -171,6 +178,7 @@ impl WireStream {
             tls.borrow_mut().send_close_notify();
             within(LINGER_MS_MAX, |cx| self.poll_flush(cx)).await;
         }
+
         if !may_still_send {
             return;
         }
@@ -184,6 +192,7 @@ impl WireStream {
     }
 }
 
+/// Encrypts `plain` into `sealed`, together with any pending TLS messages.
 fn seal(tls: &mut Connection, plain: &[u8], sealed: &mut Buffer) -> io::Result<()> {
     sealed.reserve(plain.len());
     let mut records = plain.chunks(RECORD_BYTES);

@@ -23,18 +23,19 @@ pub(in crate::links) const QUESTION_BYTES_MAX: u16 = 4096;
 const HEADER_BYTES: usize = 12;
 /// The size of an A record whose name is a pointer to the question.
 const RECORD_BYTES: usize = 16;
-/// How long, and for how many names, an asker is taken to be going through its `search` list.
+/// For how long, and for how many names, we assume that a client is walking its `search` list.
 const SEARCHES_FOR: Duration = Duration::from_secs(1);
 const SEARCHES_MAX: usize = 32;
 
-/// How a task reaches others.
+/// How a task reaches other tasks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::links) enum NetworkAccess {
     Packets,
-    /// Its node lacks root or a TUN device.
+    /// Only through the proxy, because the task's node lacks root or a TUN device.
     Proxy,
 }
 
+/// The task that sent a DNS query, and its view of the network.
 pub(in crate::links) struct DnsClient<'a> {
     table: &'a NetworkTable,
     service: &'a str,
@@ -43,16 +44,18 @@ pub(in crate::links) struct DnsClient<'a> {
     way: NetworkAccess,
 }
 
-/// What one answer leaves for the next.
+/// Answers queries for the cluster's names, and keeps the state needed between queries.
 #[derive(Default)]
 pub(in crate::links) struct DnsResponder {
+    /// Decides which address comes first in the next answer.
     turn: u32,
-    /// Who has just learned that a name of the cluster has no IPv6 address.
+    /// The tasks that have just learned that a cluster name has no IPv6 address, with that name.
     searches: VecDeque<(TaskNumber, String, Instant)>,
 }
 
 impl DnsResponder {
-    /// `None`: the question is for an outside server.
+    /// Answers a query, or returns `None` if it must be forwarded to an outside server. An internal
+    /// service without a name server in the cluster gets NXDOMAIN for outside names.
     pub(in crate::links) fn answer(
         &mut self,
         asker: &DnsClient,
@@ -65,6 +68,7 @@ impl DnsResponder {
         inside.or_else(|| has_no_server().then(|| failure(question, RCODE::NameError)))
     }
 
+    /// Answers a query for a name or address of the cluster. Returns `None` for any other query.
     fn of_cluster(
         &mut self,
         asker: &DnsClient,
@@ -78,10 +82,13 @@ impl DnsResponder {
         let name = String::from_utf8(asked.qname.as_bytes().collect::<Vec<_>>().join(&b'.'))
             .ok()?
             .to_ascii_lowercase();
+
         let wants = |kind| asked.qtype == QTYPE::TYPE(kind) || asked.qtype == QTYPE::ANY;
         let record = |data| ResourceRecord::new(asked.qname.clone(), CLASS::IN, TTL_S, data);
         let mut reply = reply_to(&query);
         reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+
+        // Answer a reverse lookup of an address in the cluster's range.
         if let Some(address) =
             reversed(&name).filter(|address| address.range() == asker.table.own.range())
         {
@@ -93,16 +100,19 @@ impl DnsResponder {
             );
             return reply.build_bytes_vec_compressed().ok();
         }
+
+        // Answer a forward lookup. Only A queries get records.
         let found = asker.addresses_of(&name);
         let is_searching = asked.qtype == QTYPE::TYPE(TYPE::AAAA)
             && self.is_searching(asker.seat.task, name, found.is_some(), now);
         let mut addresses = found.or(is_searching.then(Vec::new))?;
         if wants(TYPE::A) && !addresses.is_empty() {
-            // Not in equal steps: a task that asks for two names in turn would get each in the same
-            // order every time.
+            // Rotate the addresses to spread the load. The step is irregular: with equal steps, a
+            // task that alternates between two names would always get the same order.
             self.turn = self.turn.wrapping_add(0x9e37_79b9);
             let first = (u64::from(self.turn) * addresses.len() as u64) >> 32;
             addresses.rotate_left(first as usize);
+
             let bytes_max = if is_udp {
                 query.opt().map_or(0, |opt| opt.udp_packet_size).max(UDP_BYTES)
             } else {
@@ -119,12 +129,16 @@ impl DnsResponder {
                     .map(|address| record(RData::A(A { address: address.0 }))),
             );
         }
+
         reply.build_bytes_vec_compressed().ok()
     }
 
+    /// Returns whether an AAAA query only appends a `search` domain to a cluster name that the task
+    /// has just asked for. If `is_of_cluster`, remembers the name for that purpose instead.
+    ///
     /// After an empty answer for `db`, glibc asks for `db.example.org`, and so on through its
-    /// `search` list. An outside server would delay the service's name, or even give a stranger's
-    /// IPv6 address for it.
+    /// `search` list. An outside server would delay the lookup, or even return a stranger's IPv6
+    /// address.
     fn is_searching(
         &mut self,
         task: TaskNumber,
@@ -143,6 +157,7 @@ impl DnsResponder {
 }
 
 impl<'a> DnsClient<'a> {
+    /// Finds the task for whose address entry `is_asker` returns true.
     pub(in crate::links) fn find(
         table: &'a NetworkTable,
         way: NetworkAccess,
@@ -163,7 +178,8 @@ impl<'a> DnsClient<'a> {
             .collect()
     }
 
-    /// `None`: it is not a name of the cluster.
+    /// Resolves `host`, `host.network` or `tasks.service`. Returns `None` if the name does not
+    /// belong to the cluster.
     fn addresses_of(&self, name: &str) -> Option<Vec<Ipv4Address>> {
         let in_network = |network: &'a String| {
             let hosts = [network.replace('/', "_"), short(network).to_owned()];
@@ -172,6 +188,7 @@ impl<'a> DnsClient<'a> {
             })?;
             self.of_host(host, Some(network))
         };
+
         let tasks = || {
             let members = self.members_named(name.strip_prefix("tasks.")?, None)?.into_iter();
             Some(
@@ -186,6 +203,7 @@ impl<'a> DnsClient<'a> {
                     .collect(),
             )
         };
+
         let mut found = self
             .of_host(name, None)
             .or_else(|| self.member.networks.keys().find_map(in_network))
@@ -195,11 +213,13 @@ impl<'a> DnsClient<'a> {
         Some(found)
     }
 
-    /// `only`: look in this network alone.
+    /// Resolves the name of a service, or else of a single task. With `only`, looks in that network
+    /// alone.
     fn of_host(&self, name: &str, only: Option<&str>) -> Option<Vec<Ipv4Address>> {
         if let Some(members) = self.members_named(name, only) {
             return Some(members.into_iter().flat_map(|member| self.of_member(member)).collect());
         }
+
         let mut found = Vec::new();
         for (service, member) in self
             .table
@@ -211,7 +231,9 @@ impl<'a> DnsClient<'a> {
                 .seats
                 .iter()
                 .filter(|seat| has(&seat.names, name) && self.table.allows(self.service, service));
-            // A task and its predecessor may have the same name.
+
+            // A task and its predecessor may have the same name. Prefer the asking task itself,
+            // then a directly reachable task, then a running task.
             let rank =
                 |seat: &TaskAddress| (seat.task == self.seat.task, seat.is_direct, seat.runs);
             let best = named.clone().map(rank).max();
@@ -224,6 +246,9 @@ impl<'a> DnsClient<'a> {
         unless_empty(found)
     }
 
+    /// Returns the services that `name` refers to. In order of precedence, it is a link alias, a
+    /// service's first name in a shared network, any of its names there, or the asking service's
+    /// own name.
     fn members_named(&self, name: &str, only: Option<&str>) -> Option<Vec<&'a NetworkService>> {
         if let Some((_, target)) = self
             .member
@@ -234,6 +259,7 @@ impl<'a> DnsClient<'a> {
             // If the target does not exist, the name must not lead to an outside host either.
             return Some(Vec::from_iter(self.table.members.get(target)));
         }
+
         let is_common = |network: &str| {
             self.member.networks.contains_key(network) && only.is_none_or(|only| only == network)
         };
@@ -244,7 +270,7 @@ impl<'a> DnsClient<'a> {
             let named = || {
                 self.table.members.iter().filter(|(_, member)| member.networks.iter().any(is_named))
             };
-            // Two projects in one network often both have a `db`.
+            // Prefer the client's own project: two projects in one network often both have a `db`.
             let own = ProjectName::of(self.service);
             let has_own = named().any(|(service, _)| own.owns(service));
             unless_empty(
@@ -254,10 +280,12 @@ impl<'a> DnsClient<'a> {
                     .collect(),
             )
         };
+
         let own = || short(self.service).eq_ignore_ascii_case(name).then(|| vec![self.member]);
         among_first(1).or_else(|| among_first(usize::MAX)).or_else(own)
     }
 
+    /// Returns the addresses to give this client for a service.
     fn of_member(&self, member: &NetworkService) -> Vec<Ipv4Address> {
         if member.has_one_task && std::ptr::eq(member, self.member) {
             Vec::from_iter(self.of_seat(member, self.seat))
@@ -268,6 +296,8 @@ impl<'a> DnsClient<'a> {
         }
     }
 
+    /// Returns the address to give this client for one task. A client behind the proxy gets the
+    /// service's address instead, except for itself.
     fn of_seat(&self, member: &NetworkService, seat: &TaskAddress) -> Option<Ipv4Address> {
         if self.way == NetworkAccess::Packets || seat.task == self.seat.task {
             Some(seat.address)
@@ -276,7 +306,8 @@ impl<'a> DnsClient<'a> {
         }
     }
 
-    /// A task also learns the names of its callers.
+    /// Returns the name for a reverse lookup. A task may learn the names of the services that it
+    /// may call, and of those that may call it.
     fn name_of(&self, address: Ipv4Address) -> Option<&'a str> {
         let (service, member) = self
             .table
@@ -289,6 +320,7 @@ impl<'a> DnsClient<'a> {
             .find(|seat| seat.address == address)
             .and_then(|seat| seat.names.first());
         let name = of_seat.map_or(short(service), String::as_str);
+
         let is_known =
             self.table.allows(self.service, service) || self.table.allows(service, self.service);
         (is_known && name.split('.').all(|label| label.len() < 64)).then_some(name)
@@ -299,13 +331,13 @@ pub(in crate::links) fn is_question(message: &[u8]) -> bool {
     message.len() >= HEADER_BYTES && message[2] & 0x80 == 0
 }
 
-/// The code of `message`, if it answers `question`.
+/// Returns the response code of `message`, or `None` if it is not a response to `question`.
 pub(super) fn code_of(message: &[u8], question: &[u8]) -> Option<RCODE> {
     (message.len() >= HEADER_BYTES && !is_question(message) && question.starts_with(&message[..2]))
         .then(|| u16::from(message[3] & 0xf).into())
 }
 
-/// An answer without records.
+/// Builds a response with this code and no records.
 pub(in crate::links) fn failure(question: &[u8], code: RCODE) -> Vec<u8> {
     let id = question.first_chunk().map_or(0, |id| u16::from_be_bytes(*id));
     let mut reply = reply_to(&Packet::parse(question).unwrap_or_else(|_| Packet::new_query(id)));
@@ -316,7 +348,7 @@ pub(in crate::links) fn failure(question: &[u8], code: RCODE) -> Vec<u8> {
 fn reply_to<'a>(query: &Packet<'a>) -> Packet<'a> {
     let mut reply = Packet::new_reply(query.id());
     reply.questions.extend(query.questions.first().cloned());
-    // Go takes an empty answer without this flag for a failure of the server.
+    // Without this flag, Go treats an empty answer as a server failure.
     reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);

@@ -1,4 +1,4 @@
-//! Passes the questions of containers for outside names to other name servers.
+//! Forwards containers' DNS queries for outside names to other name servers.
 
 use super::answers::code_of;
 use crate::links::transport::carrier::within;
@@ -23,7 +23,7 @@ const FILE: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
 /// Docker's choice for a machine that names no server.
 const FALLBACK: [&str; 4] = ["8.8.8.8", "8.8.4.4", "2001:4860:4860::8888", "2001:4860:4860::8844"];
-/// Askers give up after 5 s.
+/// How long to wait for any server. Clients give up after 5 s.
 const PATIENCE: Duration = Duration::from_secs(4);
 /// After this long, the next server is asked too.
 const HEAD_START: Duration = Duration::from_secs(1);
@@ -31,16 +31,18 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// A file's inode, and the time of its last change.
 type Version = (u64, i64, i64);
 
-/// The servers of the node.
+/// The node's name servers, cached from `/etc/resolv.conf`.
 #[derive(Default)]
 pub(in crate::links) struct Resolver(RefCell<(Option<Version>, Vec<SocketAddr>)>);
 
 impl Resolver {
-    /// The servers that a service has `chosen`, or else the node's.
+    /// Returns the servers that a service has `chosen`, or else the node's servers.
     pub(in crate::links) fn servers(&self, chosen: &[String]) -> Vec<SocketAddr> {
         if !chosen.is_empty() {
             return chosen.iter().filter_map(|server| address(server)).collect();
         }
+
+        // Reread the file if it has changed.
         let mut known = self.0.borrow_mut();
         let version =
             fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
@@ -61,6 +63,7 @@ impl Resolver {
     }
 }
 
+/// Parses the `nameserver` lines of resolv.conf. Returns `FALLBACK` if there are none.
 fn servers_in(text: &str) -> Vec<SocketAddr> {
     let named = text.lines().filter_map(|line| {
         line.trim_start()
@@ -73,6 +76,7 @@ fn servers_in(text: &str) -> Vec<SocketAddr> {
     if named.is_empty() { FALLBACK.into_iter().filter_map(address).collect() } else { named }
 }
 
+/// Parses a server's IP address, which for IPv6 may end in `%interface`.
 fn address(server: &str) -> Option<SocketAddr> {
     let Some((ip, interface)) = server.split_once('%') else {
         return Some(SocketAddr::new(server.parse().ok()?, PORT));
@@ -102,6 +106,7 @@ pub(in crate::links) async fn ask<S: Copy, F: Future<Output = io::Result<Vec<u8>
     let mut asking = Vec::new();
     let mut failed = 0;
     let mut refusal = None;
+
     let useful = async {
         while failed < servers.len() {
             if let Some(&server) = servers.get(asking.len()) {
@@ -109,11 +114,15 @@ pub(in crate::links) async fn ask<S: Copy, F: Future<Output = io::Result<Vec<u8>
                 let answer = ask_one(server, question.to_vec());
                 asking.push(executor.spawn(async move { answered.send(answer.await).await }));
             }
+
+            // Wait for any answer, but only until the next server's turn.
             let late = async {
                 Timer::after(HEAD_START.min(PATIENCE / servers.len() as u32)).await;
                 None
             };
             let Some(answer) = async { answers.recv().await.ok() }.or(late).await else { continue };
+
+            // Keep a refusal as the last resort: another server may still know the name.
             match answer {
                 Ok(answer)
                     if matches!(
@@ -130,6 +139,7 @@ pub(in crate::links) async fn ask<S: Copy, F: Future<Output = io::Result<Vec<u8>
         }
         Err(ErrorKind::NotFound.into())
     };
+
     within(PATIENCE, useful).await.ok().or(refusal)
 }
 
@@ -144,6 +154,7 @@ pub(in crate::links) async fn ask_from_node(
         send(&stream, question).await?;
         return receive(&stream, u16::MAX).await;
     }
+
     // Each question has a socket of its own, so that a forger must guess its port (RFC 5452, 9.2).
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -172,6 +183,7 @@ pub(in crate::links) async fn ask_through(
     receive(&stream, u16::MAX).await
 }
 
+/// Sends the query, and returns the first datagram that is a response to it.
 async fn ask_over_udp(
     socket: Async<UdpSocket>,
     server: SocketAddr,
@@ -179,7 +191,9 @@ async fn ask_over_udp(
 ) -> io::Result<Vec<u8>> {
     socket.get_ref().connect(server)?;
     socket.send(question).await?;
+
     loop {
+        // Peek at the datagram's length, to allocate no more than it needs.
         let (_, length) = socket
             .read_with(|socket| Ok(recv(socket, &mut [0; 0], RecvFlags::PEEK | RecvFlags::TRUNC)?))
             .await?;
@@ -191,7 +205,7 @@ async fn ask_over_udp(
     }
 }
 
-/// Over TCP, its length precedes a message (RFC 1035, 4.2.2).
+/// Sends a DNS message over TCP, preceded by its length (RFC 1035, 4.2.2).
 pub(in crate::links) async fn send(
     mut stream: &Async<TcpStream>,
     message: &[u8],
@@ -204,6 +218,7 @@ pub(in crate::links) async fn send(
         .await
 }
 
+/// Receives a DNS message over TCP. Fails if it is longer than `bytes_max`.
 pub(in crate::links) async fn receive(
     mut stream: &Async<TcpStream>,
     bytes_max: u16,
@@ -213,6 +228,7 @@ pub(in crate::links) async fn receive(
     let length = Some(u16::from_be_bytes(length))
         .filter(|length| *length <= bytes_max)
         .ok_or(ErrorKind::InvalidData)?;
+
     let mut message = vec![0; length.into()];
     stream.read_exact(&mut message).await?;
     Ok(message)

@@ -45,12 +45,13 @@ const PROBED: Duration = Duration::from_secs(15);
 pub(crate) enum Upstream {
     Socket(Async<TcpStream>),
     Carrier(Rc<Carrier>),
-    /// To a task of this node that sleeps without connections. This process must relay it, to see
-    /// its end.
+    /// A socket to a task on this node that sleeps when it has no connections. This process must
+    /// relay the connection, to see when it closes.
     Sleeper(Async<TcpStream>, AwakeGuard),
 }
 
-/// Connects the task of a seat to the service that has the address `to`, if it may call that.
+/// Forwards a container's connection to the service that owns the address `to`. `is_caller`
+/// identifies the calling task. Resets the connection if the task may not call that service.
 pub(in crate::links) fn serve_member(
     shared: &Rc<LinksState>,
     caller: Async<TcpStream>,
@@ -62,6 +63,7 @@ pub(in crate::links) fn serve_member(
     let setting = Some(shared.setting())
         .filter(|setting| setting.table.network.is_some())
         .unwrap_or_else(|| shared.switch.applied());
+
     let found = setting.table.network.as_ref().and_then(|network| {
         let (service, _) = network.members.iter().find(|(_, member)| {
             member.seats.iter().any(|seat| seat.node == setting.node && is_caller(seat))
@@ -72,6 +74,7 @@ pub(in crate::links) fn serve_member(
         let wanted = member.seats.iter().find(|seat| seat.address == to).map(|seat| seat.task);
         network.allows(service, target).then(|| (service.clone(), target.clone(), wanted))
     });
+
     let Some((service, target, wanted)) = found else { return reset(&caller) };
     let serving = shared.clone();
     shared
@@ -104,6 +107,7 @@ fn reset(caller: &Async<TcpStream>) {
     let _ = sockopt::set_socket_linger(caller, Some(Duration::ZERO));
 }
 
+/// Connects to a task of `target`, and relays bytes until both sides have finished.
 async fn connect(
     shared: &Rc<LinksState>,
     caller: &Async<TcpStream>,
@@ -115,10 +119,13 @@ async fn connect(
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    // A future keeps the memory of its largest step until it ends. Most connections stay open much
-    // longer than it takes to connect, so box this step to free its memory as soon as it is done.
+
+    // A future keeps the memory of its largest step until it completes. Most connections stay open
+    // much longer than it takes to connect, so box this step to free its memory as soon as it is
+    // done.
     let (_, upstream, _) =
         Box::pin(connect_upstream(shared, Some(service), target, port, wanted)).await?;
+
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
         Upstream::Socket(socket) | Upstream::Sleeper(socket, _) => {
@@ -127,6 +134,8 @@ async fn connect(
         Upstream::Carrier(carrier) => relay::over_carrier(&shared.buffers, caller, carrier).await,
     };
     shared.facts.borrow_mut().closed(service, target);
+
+    // Pass a failure on to the task as a reset, or keep a healthy carrier for reuse.
     match upstream {
         Upstream::Socket(socket) | Upstream::Sleeper(socket, _) if relayed.is_err() => {
             sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?
@@ -141,11 +150,11 @@ async fn connect(
 /// the caller's data has been forwarded yet, so the caller does not notice a failed attempt. Also
 /// returns the task that was reached. The task is `None` if the service is outside the cluster.
 ///
-/// Without `service`, the caller is the ingress. It has no place yet, and gets one if this process
-/// must relay.
+/// Without `service`, the caller is the ingress. The ingress has no connection slot yet, and gets a
+/// slot only if this process must relay.
 ///
 /// # Errors
-/// No task has accepted the connection. `QuotaExceeded`: one might have, if there were a place.
+/// No task has accepted the connection. `QuotaExceeded` means that a connection slot was lacking.
 pub(super) async fn connect_upstream<'a>(
     shared: &'a Rc<LinksState>,
     service: Option<&str>,
@@ -157,6 +166,7 @@ pub(super) async fn connect_upstream<'a>(
     let begun = Instant::now();
     let failed =
         |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
+
     loop {
         let setting = shared.setting();
         let LinkDestination { endpoints, external, container, .. } =
@@ -167,9 +177,11 @@ pub(super) async fn connect_upstream<'a>(
                 .map(|socket| (None, Upstream::Socket(socket), None))
                 .inspect_err(|error| failed(&format!("{address}: {error}"), true));
         }
+
+        // Find the tasks that have the port.
         let mut open: Vec<&TaskEndpoint> =
             endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
-        // A task may open a port that it did not have before its sleep.
+        // A sleeping task may open a port after waking that it did not have before.
         if open.is_empty()
             && setting
                 .table
@@ -181,6 +193,8 @@ pub(super) async fn connect_upstream<'a>(
             open.extend(endpoints.iter().filter(|endpoint| endpoint.own_network));
         }
         let has_task = !open.is_empty();
+
+        // Try the tasks in turn. Keep the last error, but prefer `QuotaExceeded`.
         let mut last = io::Error::new(
             ErrorKind::ConnectionRefused,
             format!("no task of {target} listens on port {port}"),
@@ -204,6 +218,7 @@ pub(super) async fn connect_upstream<'a>(
             } else {
                 to_other_node(shared, endpoint, &open, has_choice).await
             };
+
             match upstream {
                 Ok((upstream, place)) => return Ok((Some(endpoint.task), upstream, place)),
                 Err(error) => {
@@ -218,14 +233,17 @@ pub(super) async fn connect_upstream<'a>(
                     }
                 }
             }
+
+            // When time is up, try only local tasks.
             if begun.elapsed() >= PATIENCE {
                 if endpoint.node == setting.node {
                     break;
                 }
-                // A slow node must not use up the chance of a task here.
+                // A slow remote node must not cost a local task its chance.
                 left.retain(|other| other.node == setting.node);
             }
         }
+
         // If the calling task has only just started, the other node may not know about it yet and
         // may refuse its connections. So retry after a refusal, for up to `TABLES_DIFFER`.
         let was_refused =
@@ -260,6 +278,8 @@ fn take_next<'a>(
     Some(left.remove(next))
 }
 
+/// Connects to a task on this node. If the ingress calls a task that can sleep, this process must
+/// relay, and so also takes a connection slot.
 async fn to_this_node(
     shared: &Rc<LinksState>,
     mut open: OpenRequest,
@@ -267,6 +287,7 @@ async fn to_this_node(
     let is_relayed = open.for_ingress && shared.setting().table.sleepers.contains_key(&open.task);
     let place = is_relayed.then(|| shared.places.take("", &open.target)).transpose()?;
     open.for_ingress &= !is_relayed;
+
     match exit::connect(shared, &open).await? {
         (socket, Some(used)) => Ok((Upstream::Sleeper(socket, used), place)),
         // The ingress must not get a socket of the proxy, which can reach all tasks.
@@ -277,7 +298,8 @@ async fn to_this_node(
     }
 }
 
-/// A visitor goes straight to a routed task if packets reach it. All others need a carrier.
+/// Connects to a task on another node. A visitor's connection goes directly to a routed task if
+/// packets reach that task. All other connections use a carrier.
 async fn to_other_node<'a>(
     shared: &'a Rc<LinksState>,
     endpoint: &TaskEndpoint,
@@ -297,10 +319,13 @@ async fn to_other_node<'a>(
             Err(error) => log::debug!("packets do not reach {address}: {error}"),
         }
     }
+
     let place = open.for_ingress.then(|| shared.places.take("", &open.target)).transpose()?;
     Ok((Upstream::Carrier(over_carrier(shared, endpoint, open, has_choice).await?), place))
 }
 
+/// Connects to a remote task's address from inside the switch, so that the connection travels as
+/// packets over the lanes.
 async fn over_lanes(
     shared: &Rc<LinksState>,
     node: NodeId,
@@ -309,6 +334,7 @@ async fn over_lanes(
 ) -> io::Result<Async<TcpStream>> {
     within(CONNECT, routing::reach(shared, node)).await?;
     let socket = exit::dial_in_switch(shared, address, open.port, open).await?;
+
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, PROBED)?;
     sockopt::set_tcp_keepintvl(&socket, PROBED)?;
@@ -341,27 +367,33 @@ pub(in crate::links) async fn over_carrier(
             Err(_) => {}
         }
     }
+
     let connected = join::new_carrier(shared, endpoint.node, &endpoint.address, false).await;
     let carrier = Rc::new(connected.inspect_err(|_| shared.avoid(endpoint.node))?);
     ask(shared, &carrier, open).await?;
     Ok(carrier)
 }
 
+/// Asks the other node to connect the carrier to a task, and waits for its answer.
+///
 /// # Errors
 /// `ConnectionRefused` or `QuotaExceeded`: the other node has refused the connection, and the
 /// error's text gives its reason.
 async fn ask(shared: &LinksState, carrier: &Rc<Carrier>, open: &OpenRequest) -> io::Result<()> {
     carrier.tell(&shared.buffers, FrameKind::Open, &codec::encode(open)).await?;
+
     let answer = loop {
         match within(OPENED, carrier.next(&shared.buffers)).await {
             Ok((FrameKind::Waking, _)) => {}
             answer => break answer,
         }
     };
+
     if answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
         shared.close_kept(carrier.node);
         shared.avoid(carrier.node);
     }
+
     match answer? {
         (FrameKind::Opened, _) => Ok(()),
         (FrameKind::Refused, why) => Err(io::Error::new(
@@ -369,7 +401,7 @@ async fn ask(shared: &LinksState, carrier: &Rc<Carrier>, open: &OpenRequest) -> 
             String::from_utf8_lossy(&why).into_owned(),
         )),
         (FrameKind::Full, why) => {
-            // A full node must not pay for a handshake with each refusal.
+            // Keep the carrier, so that a full node need not do a handshake for each refusal.
             shared.keep(carrier.node, carrier.clone());
             Err(io::Error::new(
                 ErrorKind::QuotaExceeded,

@@ -51,7 +51,7 @@ const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 /// Serves a carrier that another node has opened, until that node closes it.
 ///
 /// # Errors
-/// The carrier is broken. This is normal when a node or a task ends.
+/// The carrier is broken. This is normal when a node or a task stops.
 pub(in crate::links) async fn serve(
     shared: Rc<LinksState>,
     socket: Async<TcpStream>,
@@ -92,6 +92,8 @@ pub(in crate::links) async fn answer(
         };
         let open: OpenRequest = codec::decode(&open)
             .map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
+
+        // Check the caller's permission, then wake the task or connect to it.
         let connected = async {
             if !may_connect(&shared.setting().table, carrier.node, &open) {
                 return Err(io::Error::other(format!(
@@ -113,6 +115,8 @@ pub(in crate::links) async fn answer(
         };
         let connected =
             Box::pin(while_waking(shared, &carrier, open.task, Box::pin(connected))).await?;
+
+        // Report the result, and relay the connection if there is one.
         match connected {
             Ok(None) => carrier.tell(&shared.buffers, FrameKind::Opened, &[]).await?,
             Ok(Some((_place, (task, _use)))) => {
@@ -132,10 +136,12 @@ pub(in crate::links) async fn answer(
                 carrier.tell(&shared.buffers, kind, error.to_string().as_bytes()).await?;
             }
         }
+
         message = within(UNUSED, carrier.next(&shared.buffers)).await?;
     }
 }
 
+/// Returns whether the request is for a task of this node that has the `sleep` option.
 fn is_sleeper(shared: &LinksState, open: &OpenRequest) -> bool {
     shared
         .setting()
@@ -145,8 +151,8 @@ fn is_sleeper(shared: &LinksState, open: &OpenRequest) -> bool {
         .is_some_and(|sleeper| sleeper.service == open.target)
 }
 
-/// Awaits `work`. If the task is one that sleeps, tells the other node meanwhile that this one is
-/// still there.
+/// Awaits `work`. If the task can sleep, sends `Waking` regularly meanwhile, so that the other node
+/// does not time out.
 async fn while_waking<T>(
     shared: &LinksState,
     carrier: &Carrier,
@@ -166,7 +172,8 @@ async fn while_waking<T>(
     Ok(work.await)
 }
 
-/// Waits until a task of this node is awake and listens. `None`: it never sleeps.
+/// Wakes a task of this node, and waits until it listens. Returns a guard that keeps the task
+/// awake, or `None` if the task never sleeps.
 pub(in crate::links) async fn wake(
     shared: &LinksState,
     task: TaskNumber,
@@ -178,6 +185,7 @@ pub(in crate::links) async fn wake(
     else {
         return Ok(None);
     };
+
     let begun = Instant::now();
     let target = sleeper.service.clone();
     let wake = async {
@@ -185,6 +193,8 @@ pub(in crate::links) async fn wake(
         if !has_slept {
             return Ok(());
         }
+
+        // The task has only just woken, so wait for its port too.
         match sleeper.port {
             Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
             // Only a connection shows whether a program in the node's network listens.
@@ -202,6 +212,7 @@ pub(in crate::links) async fn wake(
             None => Ok(()),
         }
     };
+
     within(WAKES_WITHIN, wake).await?;
     Ok(Some(used))
 }
@@ -216,8 +227,8 @@ pub(in crate::links) async fn connect(
         .then(|| shared.sleepers.begin_use(open.task, ConnectionPurpose::Request))
         .flatten()
     {
-        // Nothing says that it will ever listen there, so the caller waits only for the ports that
-        // it is known to have.
+        // The task may never listen on this unknown port. So wait only for a known port, and then
+        // try once.
         Some(used)
             if !shared.setting().table.ports_of(&open.target).any(|port| port == open.port) =>
         {
@@ -234,6 +245,8 @@ pub(in crate::links) async fn connect(
     }
 }
 
+/// Returns whether `node` may make this request.
+///
 /// A node may connect only on behalf of its own tasks, and only if their service may call the
 /// target. So a compromised node can reach only the services that its tasks may reach.
 fn may_connect(table: &LinkTable, node: NodeId, open: &OpenRequest) -> bool {
@@ -251,6 +264,7 @@ fn may_connect(table: &LinkTable, node: NodeId, open: &OpenRequest) -> bool {
         network.allows(&open.service, &open.target)
             && network.members[&open.service].seats.iter().any(|seat| seat.node == node)
     };
+
     table.network.as_ref().is_some_and(is_member)
         || declared.is_some_and(|caller| {
             if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) }
@@ -271,11 +285,16 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
         .find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
     let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
     let endpoint = endpoint.ok_or_else(missing)?;
+
+    // Find the actual port. A task that can sleep may have opened a port that the table lacks.
     let unseen = (endpoint.own_network && is_sleeper(shared, open)).then_some(open.port);
     let port = endpoint.ports.get(&open.port).copied().or(unseen).ok_or_else(missing)?;
+
     if let Some(address) = endpoint.routed {
         return dial_in_switch(shared, address, port, open).await;
     }
+
+    // Dial a container at its own address, or else find the task's port in the node's network.
     let port = if let Some(name) =
         setting.table.targets.get(&open.target).and_then(|target| target.container.as_ref())
     {
@@ -305,7 +324,7 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
             (LinkAnswer::InSwitch(address), _) => {
                 return dial_in_switch(shared, address, port, open).await;
             }
-            // Its own relay has only the declared ports, but the runner reaches all of them.
+            // The task's own relay forwards only declared ports, but the runner reaches all ports.
             (LinkAnswer::Ports(_), _) => {
                 let request = LinkRequest::Connect { task: open.task, port };
                 let (_, socket) = runner::ask(&shared.runner, request).await?;
@@ -316,7 +335,10 @@ async fn connect_now(shared: &LinksState, open: &OpenRequest) -> io::Result<Asyn
     } else {
         shared.sleepers.port_on_node(open.task, open.port).unwrap_or(port)
     };
+
+    // Connect to the node's own address.
     let mut last = missing();
+
     // Behind NAT, the node's address is on none of its interfaces, and the router's firewall would
     // drop the call.
     for own in
@@ -337,7 +359,7 @@ async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStrea
     dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
 }
 
-/// Connects to a container of this node. If the container has just ended, the node has no route to
+/// Connects to a container of this node. If the container has just exited, the node has no route to
 /// its address any more. The kernel would then send the packets to the default gateway, where they
 /// could reach another machine with the same address. So this socket is set to use no gateway.
 async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
@@ -375,13 +397,15 @@ pub(super) async fn dial_in_switch(
     // It is not the called node's fault if the runner is slow, so this error must not be
     // `TimedOut`.
     let socket = within(OPENED, once_more_if_dropped(socket)).await.map_err(io::Error::other)?;
+
     if open.is_request {
         sockopt::set_ip_ttl(&socket, INGRESS_HOPS.into())?;
     }
     within(CONNECT, connect_socket(socket, (address.ip(), port).into())).await
 }
 
-/// The runner drops its connections when it changes its program.
+/// Calls `ask`, and retries once if the connection was dropped. The runner drops its connections
+/// when it is upgraded.
 async fn once_more_if_dropped<T, F: Future<Output = io::Result<T>>>(
     ask: impl Fn() -> F,
 ) -> io::Result<T> {
@@ -398,11 +422,13 @@ async fn once_more_if_dropped<T, F: Future<Output = io::Result<T>>>(
     }
 }
 
+/// Connects a non-blocking socket, and waits for the result.
 async fn connect_socket(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<TcpStream>> {
     match net::connect(&socket, &address) {
         Ok(()) | Err(Errno::INPROGRESS) => {}
         Err(error) => return Err(error.into()),
     }
+
     let stream = Async::new_nonblocking(TcpStream::from(socket))?;
     stream.writable().await?;
     match stream.get_ref().take_error()? {

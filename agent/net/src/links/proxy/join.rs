@@ -40,6 +40,7 @@ pub(super) async fn new_carrier(
 ) -> io::Result<Carrier> {
     let third = shared.setting().table.relay.clone().filter(|relay| relay.leads_to.contains(&node));
     let Some(third) = third else { return Carrier::connect(&shared.keys, node, address).await };
+
     let through = |kind| Box::pin(connect(shared, &third, node, kind));
     match through(if for_lane { FrameKind::LaneThrough } else { FrameKind::Through }).await {
         // The third node's process may be older than lanes.
@@ -72,7 +73,7 @@ async fn connect(
 }
 
 /// On the third node: copies bytes between the caller's connection and a connection from the wanted
-/// node, until both have ended. `message`: the content of `Through`.
+/// node, until both have closed. `message` is the content of `Through`.
 ///
 /// # Errors
 /// The caller's connection is broken.
@@ -83,8 +84,9 @@ pub(in crate::links) async fn serve(
     for_lane: bool,
 ) -> io::Result<()> {
     let wanted: NodeId = codec::decode(message).map_err(|_| ErrorKind::InvalidData)?;
-    // A lane takes no place. It never ends by itself, so it would keep a predecessor running, and
-    // another lane can replace it.
+
+    // A lane takes no connection slot. A lane never closes by itself, so its slot would keep a
+    // predecessor running, and another lane can replace it.
     let place = (!for_lane).then(|| shared.places.take("", ""));
     let found = if matches!(place, Some(Err(_))) {
         Err(io::Error::other("the relay node already carries as many connections as it can"))
@@ -96,6 +98,7 @@ pub(in crate::links) async fn serve(
     } else {
         Err(io::Error::other("this node is not a relay for these two nodes"))
     };
+
     match found {
         Ok(called) => {
             caller.tell(&shared.buffers, FrameKind::Opened, &[]).await?;

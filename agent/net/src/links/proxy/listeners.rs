@@ -61,11 +61,15 @@ impl Listeners {
                 .or_default()
                 .extend(setting.table.ports_of(&link.target).map(|port| (link.index, port)));
         }
+
+        // Close the ports of tasks that have exited or have no links any more.
         self.tasks.retain(|task, opened| {
             let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) =
                 opened;
             wanted.contains_key(task) && !ending.is_finished()
         });
+
+        // Open the missing ports, except for sleeping tasks.
         let mut again = false;
         wanted.retain(|task, _| !shared.sleepers.book.borrow().is_asleep(*task));
         for (task, ports) in wanted {
@@ -77,6 +81,8 @@ impl Listeners {
         again
     }
 
+    /// Makes `wanted` the open link ports of one task. For a new task, the runner says whether it
+    /// has its own network or shares the node's.
     async fn open(
         &mut self,
         shared: &Rc<LinksState>,
@@ -86,12 +92,15 @@ impl Listeners {
         if let Some(Opened::NodeNetwork(open, _)) = self.tasks.get_mut(&task) {
             return open_on_node(shared, task, open, &wanted).await;
         }
+
+        // Ask the runner to update the redirects. Only a new task also needs a listening socket.
         let listen = match self.tasks.get(&task) {
             Some(Opened::OwnNetwork { ports, .. }) if *ports == wanted => return Ok(()),
             known => known.is_none(),
         };
         let request = LinkRequest::Open { task, ports: wanted.iter().copied().collect(), listen };
         let (answer, socket, asked) = runner::begin(&shared.runner, request).await?;
+
         match (answer, socket) {
             (LinkAnswer::NodeNetwork { pid, started }, _) => {
                 let ending =
@@ -105,8 +114,8 @@ impl Listeners {
                 opened
             }
             (LinkAnswer::Socket { pid, started }, Some(socket)) => {
-                // The predecessor has a socket of its own here. The connections that wait there
-                // would be reset when it closes that.
+                // Take all new connections away from the predecessor's own socket. Connections that
+                // wait there would be reset when the predecessor closes it.
                 if shared.succession.is_young()
                     && let Err(error) = syscall::prefer_second_listener(&socket)
                 {
@@ -115,6 +124,7 @@ impl Listeners {
                         task.0
                     );
                 }
+
                 let accepting =
                     accept_redirected(shared.clone(), socket, task, process(pid, started)?);
                 let accepting = shared.executor.spawn(accepting);
@@ -131,13 +141,15 @@ impl Listeners {
     }
 }
 
+/// Opens a handle that becomes readable when the process exits.
+///
 /// # Errors
-/// The process has ended.
+/// The process has already exited.
 fn process(pid: u32, started: u64) -> io::Result<Async<ProcessHandle>> {
     Async::new_nonblocking(ProcessHandle::open(pid, started)?.ok_or(ErrorKind::NotFound)?)
 }
 
-/// Waits until the task's first process has ended.
+/// Waits until the task's first process has exited.
 async fn until_ended(shared: Rc<LinksState>, process: Async<ProcessHandle>) {
     let _ = process.readable().await;
     // Trigger an update of the listeners, because the task may be restarted and then needs new
@@ -145,6 +157,8 @@ async fn until_ended(shared: Rc<LinksState>, process: Async<ProcessHandle>) {
     shared.has_changed();
 }
 
+/// Opens and closes link ports for a task that shares the node's network, until `open` matches
+/// `wanted`.
 async fn open_on_node(
     shared: &Rc<LinksState>,
     task: TaskNumber,
@@ -156,6 +170,7 @@ async fn open_on_node(
         if open.contains_key(&(*index, *port)) {
             continue;
         }
+
         let setting = shared.setting();
         let link = setting
             .table
@@ -163,6 +178,7 @@ async fn open_on_node(
             .iter()
             .find(|link| link.task == task && link.index == *index)
             .ok_or(ErrorKind::NotFound)?;
+
         let address = SocketAddr::new(link_address_on_node(task, *index).into(), *port);
         let socket = bind(shared, address, SocketType::STREAM, false).await?;
         let accepting =
@@ -187,6 +203,7 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
         net::bind(&socket, &address)?;
         io::Result::Ok(socket)
     });
+
     let socket = match bound {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let address = address.to_string();
@@ -199,12 +216,14 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
         }
         bound => bound?,
     };
-    // An earlier runner has bound IPv4 too, which the task needs.
+
+    // An older runner ignores `only_ipv6` and also binds the IPv4 port, which the task needs.
     if only_ipv6 && !sockopt::ipv6_v6only(&socket)? {
         return Err(io::Error::other(
             "the runner is too old to open it for IPv6: run `disco upgrade`",
         ));
     }
+
     if !is_udp {
         // A pool may open all its connections at once. The kernel lowers this backlog to its own
         // limit.
@@ -213,7 +232,7 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
     Ok(shared.succession.keep(Async::new(socket.into())?))
 }
 
-/// Accepts connections until the task's first process has ended. Then closes the socket, which
+/// Accepts connections until the task's first process has exited. Then closes the socket, which
 /// would otherwise keep the task's network namespace alive.
 async fn accept_redirected(
     shared: Rc<LinksState>,
@@ -225,6 +244,8 @@ async fn accept_redirected(
     let accept = async {
         loop {
             let caller = accept_one(&listener).await;
+
+            // The last byte of the original destination identifies the link.
             let Ok(wanted) = sockopt::ip_original_dst(&caller) else { continue };
             let [.., last] = wanted.ip().octets();
             let setting = shared.setting();
@@ -236,6 +257,7 @@ async fn accept_redirected(
             else {
                 continue;
             };
+
             let serving = shared.clone();
             let service = link.service.clone();
             let target = link.target.clone();
@@ -245,9 +267,11 @@ async fn accept_redirected(
             shared.executor.spawn(connection).detach();
         }
     };
+
     accept.or(until_ended(shared.clone(), process)).await;
 }
 
+/// Accepts connections for ever, and forwards each to `port` of the service `target`.
 pub(super) async fn accept_all(
     shared: Rc<LinksState>,
     listener: Rc<Async<TcpListener>>,
@@ -269,6 +293,7 @@ pub(super) async fn accept_all(
     }
 }
 
+/// Accepts the next connection, pausing and retrying after errors.
 pub(in crate::links) async fn accept_one(listener: &Async<TcpListener>) -> Async<TcpStream> {
     loop {
         match listener.accept().await {

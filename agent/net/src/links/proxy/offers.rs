@@ -44,12 +44,14 @@ impl CarrierOffers {
     }
 }
 
+/// Keeps one unused carrier on offer to `node`, and serves each carrier that the node starts to
+/// use.
 async fn keep_offering(shared: Rc<LinksState>, node: NodeId, address: String) {
     loop {
         match offer(&shared, node, &address).await {
             Ok((carrier, first)) => {
                 let serving = shared.clone();
-                // A broken carrier is normal when the other node or a task ends.
+                // A broken carrier is normal when the other node or a task stops.
                 let serve = async move {
                     match first {
                         (FrameKind::Join, _) => follow(&serving, carrier).await,

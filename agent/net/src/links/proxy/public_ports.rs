@@ -1,7 +1,7 @@
 //! The public ports that this node holds for tasks: those of tasks on other nodes, and the IPv6
 //! side of all containers' ports.
 //!
-//! If another program has a port, the leader hears of it and takes the port out of the table.
+//! If another program occupies a port, the leader is told, and removes the port from the table.
 
 use super::listeners::{ACCEPT_AGAIN, accept_all, bind};
 use crate::{lifecycle::runner, links::state::LinksState, share};
@@ -23,25 +23,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The runner reads all of /proc to find a port's holder.
+/// How often to ask for a port's holder. The runner must read all of /proc to find it.
 const ASKS_EVERY: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(in crate::links) struct PublicPorts {
     /// The node's host, and its address on this machine.
     own: Option<(String, IpAddr)>,
-    /// For each port that has failed, also only for IPv6: when the runner was asked, and the other
-    /// program that has it.
+    /// For each port that failed to open, and whether only for IPv6: when the runner was last
+    /// asked, and the program that occupies the port.
     holders: BTreeMap<(PublishedPort, bool), (Instant, Option<String>)>,
 }
 
 impl PublicPorts {
-    /// Opens the ports that are missing. Returns whether one has failed.
+    /// Opens the missing public ports. Returns whether any port failed to open.
     pub(in crate::links) async fn follow(&mut self, shared: &Rc<LinksState>) -> bool {
         let setting = shared.setting();
         let mut closed = BTreeMap::new();
         let mut failed = Vec::new();
         let table = &setting.table;
+
         let has_ports =
             table.all_published().chain(&table.published_6).chain(&table.awaited).next().is_some();
         let at = if has_ports {
@@ -49,6 +50,8 @@ impl PublicPorts {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
+
+        // Open each port, and a second socket for IPv6 where the first does not cover it.
         let adds_ipv6 =
             |port: &&PublishedPort| at.is_ipv4() && (at.is_unspecified() || port.at.is_some());
         let over_ipv6 = table.published_6.iter().filter(adds_ipv6).map(|port| (port, true));
@@ -60,6 +63,7 @@ impl PublicPorts {
             if open.borrow().contains_key(port) {
                 continue;
             }
+
             match Box::pin(publish(shared, port, address, only_ipv6)).await {
                 Ok(holding) => {
                     open.borrow_mut().insert(port.clone(), (address, holding));
@@ -83,18 +87,21 @@ impl PublicPorts {
             }
         }
         shared.closed_ports.replace(closed);
+
+        // Report which programs occupy the ports that failed, or that tasks are waiting for.
         let of_task = |port: &PublishedPort| port.as_declared().address().unwrap_or(at);
         failed.extend(table.awaited.iter().map(|port| (port, false, of_task(port))));
         let in_use = Box::pin(self.find_holders(shared, &failed)).await;
         if shared.ports_in_use.replace(in_use) != *shared.ports_in_use.borrow() {
             shared.tell_limits();
         }
+
         !shared.closed_ports.borrow().is_empty()
     }
 
-    /// Where a public port without `at` is open. For a node with an IPv6 address that is `::`,
-    /// which takes IPv4 too. A node with a loopback address listens only there, because several
-    /// such nodes share a machine.
+    /// Returns the listening address for public ports without `at`. For a node with an IPv6 address
+    /// that is `::`, which accepts IPv4 too. A node with a loopback address listens only there,
+    /// because several such nodes share a machine.
     async fn usual_address(&mut self, host: &str) -> IpAddr {
         let own = match self.own.take().filter(|(known, _)| known == host) {
             Some((_, own)) => own,
@@ -104,6 +111,7 @@ impl PublicPorts {
             }
         };
         self.own = Some((host.to_owned(), own));
+
         match own {
             own if own.is_loopback() => own,
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -111,6 +119,7 @@ impl PublicPorts {
         }
     }
 
+    /// Asks the runner which programs occupy the failed ports. Answers are cached for `ASKS_EVERY`.
     async fn find_holders(
         &mut self,
         shared: &LinksState,
@@ -140,6 +149,7 @@ impl PublicPorts {
                         )
                     }
                 };
+
             in_use.extend(holder.clone().map(|holder| PortInUse {
                 port: key.0.clone(),
                 only_ipv6,
@@ -157,18 +167,18 @@ pub(in crate::links) fn is_foreign_address(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT))
 }
 
-/// `None`: the port is not for this node.
+/// Returns the address at which to open the port, or `None` if this node must not open it.
 fn address_of(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
     match &port.at {
         None => Some(usual),
-        // Such nodes share a machine, and the one with the task needs the port.
+        // Nodes with loopback addresses share a machine, and the node with the task needs the port.
         Some(_) if usual.is_loopback() => None,
         Some(_) if port.as_declared().has_both_families() => Some(usual),
         Some(at) => at.trim_matches(['[', ']']).parse().ok(),
     }
 }
 
-/// Returns the async task that holds the socket.
+/// Opens a public port. Returns the async task that holds and serves the socket.
 async fn publish(
     shared: &Rc<LinksState>,
     port: &PublishedPort,
@@ -178,6 +188,7 @@ async fn publish(
     let address = SocketAddr::new(at, port.public);
     let serving = shared.clone();
     let port = port.clone();
+
     if !port.udp {
         let socket = bind(shared, address, SocketType::STREAM, only_ipv6).await?;
         return Ok(shared.executor.spawn(accept_all(
@@ -188,11 +199,14 @@ async fn publish(
             port.port,
         )));
     }
+
     let socket = bind(shared, address, SocketType::DGRAM, only_ipv6).await?;
     if !only_ipv6 {
         return Ok(shared.executor.spawn(report_datagrams(serving, socket, port)));
     }
-    // The kernel leads the same port of IPv4 to a task. Each sender takes a descriptor.
+
+    // Relay IPv6 datagrams to the same IPv4 port, which the kernel forwards to a task. Each sender
+    // needs a file descriptor.
     let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port.public));
     let senders_max = share::files() as usize / 8;
     Ok(shared.executor.spawn(async move {
@@ -200,8 +214,8 @@ async fn publish(
     }))
 }
 
-/// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that
-/// arrive here are lost.
+/// Holds a UDP port, and records each datagram that arrives as a failure. The kernel forwards
+/// datagrams before they reach this socket, so any that do arrive are lost.
 async fn report_datagrams(
     shared: Rc<LinksState>,
     socket: Rc<Async<UdpSocket>>,

@@ -34,14 +34,14 @@ const BUFFER_BYTES: usize = 2 * PACKET_BYTES_MAX + 4096;
 /// least `PACKET_COST` bytes.
 const BYTES_IN_A_ROW: usize = 256 * 1024;
 const PACKET_COST: usize = 1024;
-/// How much may wait for the next table, from each node.
+/// How many bytes of packets from each node may be held until the next table.
 const HELD_BYTES_MAX: usize = 128 * 1024;
-/// The pause after a lane did not open: if it was the first one, and if others are open.
+/// The pause after a lane failed to open: if no lane to that node is open, and if others are.
 const AGAIN: Duration = Duration::from_millis(250);
 const AGAIN_BESIDE_OTHERS: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Routes by this table from now on.
+/// Starts routing by this table, and retries the packets that were held for a newer table.
 pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSettings>) {
     let switch = &shared.switch;
     let network = setting.table.network.as_ref();
@@ -51,6 +51,7 @@ pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSetting
         );
     }
     switch.lanes.borrow_mut().retain(|node, _| address_of(shared, *node).is_some());
+
     for held in switch.held.take().into_iter().filter(|held| held.since.elapsed() < TABLES_DIFFER) {
         let mut batches = Vec::new();
         let is_done = match held.sender {
@@ -62,23 +63,26 @@ pub(in crate::links) fn follow(shared: &Rc<LinksState>, setting: Rc<LinksSetting
             switch.held.borrow_mut().push(held);
         }
     }
+
     reopen(shared);
 }
 
-/// Call this every few seconds.
+/// Frees buffers, expired packets and idle lanes, and reopens missing lanes. Call this every few
+/// seconds.
 pub(in crate::links) fn rest(shared: &Rc<LinksState>) {
     let switch = &shared.switch;
     let here = shared.setting().node;
     switch.buffer.take();
     switch.held.borrow_mut().retain(|held| held.since.elapsed() < TABLES_DIFFER);
     switch.held.borrow_mut().shrink_to_fit();
-    // If both nodes closed lanes, each might close the one that the other keeps.
+    // Only the node with the lower id closes lanes. Otherwise each node might close the lane that
+    // the other keeps.
     switch.lanes.borrow_mut().iter_mut().for_each(|(node, lanes)| lanes.rest(here < *node));
     reopen(shared);
 }
 
-/// Seeks a lane to the peers that have been used. Also to the lost ones, to learn whether their
-/// tasks can still be reached.
+/// Opens a lane to each peer that was used before but has no open lane. Also tries the lost peers,
+/// to learn whether their tasks are still reachable.
 fn reopen(shared: &Rc<LinksState>) {
     let setting = shared.switch.applied();
     let mut all = shared.switch.lanes.borrow_mut();
@@ -92,7 +96,7 @@ fn reopen(shared: &Rc<LinksState>) {
     }
 }
 
-/// Where the daemon of a node listens. `None`: no lane may lead there.
+/// Returns the address of a peer's daemon, or `None` if this node must not have lanes to that node.
 fn address_of(shared: &LinksState, node: NodeId) -> Option<String> {
     if !shared.switch.has_tun() {
         return None;
@@ -100,6 +104,7 @@ fn address_of(shared: &LinksState, node: NodeId) -> Option<String> {
     shared.switch.applied().table.network.as_ref()?.peers.get(&node).map(|peer| peer.at.clone())
 }
 
+/// Borrows the buffer that all lanes share, allocating it if needed.
 fn buffer(shared: &LinksState) -> RefMut<'_, Vec<u8>> {
     let mut buffer = shared.switch.buffer.borrow_mut();
     if buffer.is_empty() {
@@ -119,11 +124,14 @@ pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Tun
     }
 }
 
+/// Reads packets from the TUN device and sends them, up to `BYTES_IN_A_ROW`. Returns `WouldBlock`
+/// when the device is empty.
 fn send_some(shared: &Rc<LinksState>, tun: &Tun, batches: &mut Vec<Rc<Lane>>) -> io::Result<()> {
     let mut buffer = buffer(shared);
     let (plain, sealed) = buffer.split_at_mut(LENGTH_BYTES + PACKET_BYTES_MAX);
     let mut cost = 0;
     let mut read = Ok(());
+
     while cost < BYTES_IN_A_ROW && read.is_ok() {
         cost += PACKET_COST;
         match tun.read(&mut plain[LENGTH_BYTES..]) {
@@ -141,12 +149,13 @@ fn send_some(shared: &Rc<LinksState>, tun: &Tun, batches: &mut Vec<Rc<Lane>>) ->
             Err(error) => read = Err(error),
         }
     }
+
     batches.drain(..).for_each(|lane| lane.send_batch(sealed));
     read
 }
 
-/// False: the table has no other node for the packet. Adds the lane to `batches` if it needs
-/// `send_batch`.
+/// Sends, queues or drops an outgoing packet. Returns false if the table has no other node for its
+/// destination. Adds the lane to `batches` if the lane needs `send_batch`.
 fn try_send(
     shared: &Rc<LinksState>,
     framed: &[u8],
@@ -159,6 +168,8 @@ fn try_send(
     else {
         return false;
     };
+
+    // Each flow has its own lane. Until that lane is open, use another lane or queue the packet.
     let mut all = shared.switch.lanes.borrow_mut();
     let lanes = all.entry(node).or_default();
     let number = head.flow % LANES;
@@ -173,7 +184,8 @@ fn try_send(
     true
 }
 
-/// False: by this table, the packet is not from `sender` or not for this node.
+/// Writes a received packet to the TUN device, or drops it if malformed. Returns false if the table
+/// says that the packet is not from `sender` or not for this node.
 fn try_deliver(shared: &LinksState, sender: NodeId, packet: &[u8]) -> bool {
     let Some(head) = PacketHeader::parse(packet) else { return true };
     let is_admitted = shared.switch.owners.borrow().admits(head, sender, shared.setting().node);
@@ -184,10 +196,13 @@ fn try_deliver(shared: &LinksState, sender: NodeId, packet: &[u8]) -> bool {
     is_admitted
 }
 
+/// Keeps a packet that the current table cannot route, in case the next table can. Drops the packet
+/// if too much from `sender` is held already.
 fn hold(shared: &LinksState, sender: Option<NodeId>, bytes: &[u8]) {
     let mut all = shared.switch.held.borrow_mut();
     let now = Instant::now();
     all.retain(|held| now - held.since < TABLES_DIFFER);
+
     if all
         .iter()
         .filter(|held| held.sender == sender)
@@ -202,7 +217,7 @@ fn hold(shared: &LinksState, sender: Option<NodeId>, bytes: &[u8]) {
 /// Waits until a lane to the node is open.
 ///
 /// # Errors
-/// None opens.
+/// No lane opens. If the previous attempt failed, returns that error without waiting.
 pub(super) async fn reach(shared: &Rc<LinksState>, node: NodeId) -> io::Result<()> {
     let opening = match shared.switch.lanes.borrow_mut().entry(node).or_default() {
         lanes if lanes.is_open() => return Ok(()),
@@ -211,6 +226,7 @@ pub(super) async fn reach(shared: &Rc<LinksState>, node: NodeId) -> io::Result<(
             if lanes.failure.is_none() { Some(opening) } else { None }
         }
     };
+
     if let Some(opening) = opening {
         opening.wait().await;
     }
@@ -220,7 +236,8 @@ pub(super) async fn reach(shared: &Rc<LinksState>, node: NodeId) -> io::Result<(
         .map_or(Ok(()), |failure| Err(io::Error::new(failure.kind, failure.why)))
 }
 
-/// Lanes to one node open one after the other. Returns `Lanes::opening`.
+/// Starts opening a lane, unless another lane to the node is being opened. Returns
+/// `Lanes::opening`, which is set when that attempt finishes.
 fn begin_to_open(
     shared: &Rc<LinksState>,
     node: NodeId,
@@ -235,7 +252,10 @@ fn begin_to_open(
     lanes.opening.get_or_insert_with(begin).clone()
 }
 
+/// Opens a lane, sets `ended` when the attempt has finished, and then serves the lane until it
+/// closes.
 async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended: Rc<OnceCell<()>>) {
+    // Pause after a recent failure.
     let is_paused = |lanes: &Lanes| {
         lanes.refused.is_some_and(|at| {
             at.elapsed() < if lanes.is_open() { AGAIN_BESIDE_OTHERS } else { AGAIN }
@@ -244,6 +264,7 @@ async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended:
     while shared.switch.lanes.borrow().get(&node).is_some_and(is_paused) {
         Timer::after(AGAIN).await;
     }
+
     let opened = Box::pin(open(&shared, node, number)).await;
     change(&shared, node, |lanes| {
         lanes.opening = None;
@@ -254,14 +275,17 @@ async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended:
         }
     });
     let _ = ended.set(()).await;
+
     if let Ok(lane) = opened {
         carry(&shared, lane).await;
     }
 }
 
+/// Turns an offered or a new carrier into a lane to the node.
 async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<Lane>> {
     let address = address_of(shared, node)
         .ok_or_else(|| io::Error::other("the node is not part of this node's network"))?;
+
     let ask = async |carrier: Rc<Carrier>| {
         carrier.tell(&shared.buffers, FrameKind::Lane, &[number]).await?;
         let lane = Lane::new(carrier, number);
@@ -272,9 +296,10 @@ async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<La
         while !within(OPENED, receive(shared, &lane)).await.map_err(explain)? {}
         io::Result::Ok(lane)
     };
+
     if shared.gets_offers(node) {
-        // The first one may have broken while it was idle. Take no more than two: an old process
-        // closes each, and offers another.
+        // The first offered carrier may have broken while idle. Try at most two: an old process
+        // closes each carrier and offers another.
         let mut failure = None;
         while let Some(carrier) = shared.existing(node).await {
             match ask(carrier).await {
@@ -289,13 +314,15 @@ async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<La
 /// Serves a carrier on which another node has sent `Lane`.
 ///
 /// # Errors
-/// This node exchanges no packets with that one.
+/// This node does not exchange packets with the calling node.
 pub(in crate::links) async fn serve(
     shared: &Rc<LinksState>,
     carrier: Carrier,
     message: &[u8],
 ) -> io::Result<()> {
     let number = *message.first().ok_or(ErrorKind::InvalidData)?;
+
+    // The table that lists the calling node may arrive a moment later.
     let begun = Instant::now();
     while address_of(shared, carrier.node).is_none() {
         if begun.elapsed() >= TABLES_DIFFER {
@@ -303,13 +330,15 @@ pub(in crate::links) async fn serve(
         }
         Timer::after(LOOK).await;
     }
+
+    // Agree with an empty packet.
     carrier.send(&[0; LENGTH_BYTES], &mut buffer(shared))?;
     carrier.flush().await?;
     carry(shared, Lane::new(Rc::new(carrier), number)).await;
     Ok(())
 }
 
-/// Uses a lane until it ends.
+/// Registers a lane, and moves its packets until it closes.
 async fn carry(shared: &Rc<LinksState>, lane: Rc<Lane>) {
     let node = lane.carrier.node;
     let begun = Instant::now();
@@ -318,6 +347,7 @@ async fn carry(shared: &Rc<LinksState>, lane: Rc<Lane>) {
     }
     shared.switch.lanes.borrow_mut().entry(node).or_default();
     change(shared, node, |lanes| lanes.add(lane.clone(), &mut buffer(shared)));
+
     let receive_all = async {
         loop {
             receive(shared, &lane).await?;
@@ -326,15 +356,18 @@ async fn carry(shared: &Rc<LinksState>, lane: Rc<Lane>) {
     };
     let error =
         lane.keep_writing().or(receive_all).await.err().unwrap_or(ErrorKind::BrokenPipe.into());
+
     change(shared, node, |lanes| {
         lanes.remove(&lane, &error);
-        // This slows down a row of lanes that end at once.
+        // Delay the next attempt, so that lanes that close at once are not reopened in a tight
+        // loop.
         lanes.refused = lanes.refused.max(Some(begun));
     });
     reopen(shared);
 }
 
-/// Changes the lanes to a node, if it is still a peer.
+/// Applies `change` to the lanes to a node, if the node is still a peer. Updates the switch if the
+/// node's reachability has changed.
 fn change(shared: &LinksState, node: NodeId, change: impl FnOnce(&mut Lanes)) {
     if let Some(lanes) = shared.switch.lanes.borrow_mut().get_mut(&node) {
         let had_failed = lanes.failure.is_some();
@@ -356,6 +389,7 @@ async fn receive(shared: &LinksState, lane: &Lane) -> io::Result<bool> {
         }
     };
     let split = |bytes: &[u8]| packets::split(&mut lane.begun.borrow_mut(), bytes, &mut deliver);
+
     lane.carrier.receive_records(|| RefMut::map(buffer(shared), Vec::as_mut_slice), split).await?;
     lane.heard.set(Instant::now());
     Ok(has_packets)

@@ -36,17 +36,20 @@ pub(in crate::links) async fn serve(
         let Some(visit) = frame::receive::<UpstreamRequest>(&mut &stream).await? else {
             return Ok(());
         };
+
         turns.retain(|_, turns| Rc::strong_count(turns) > 1);
         let turns = turns
             .entry(visit.target.clone())
             .or_insert_with(|| Rc::new(Semaphore::new(TURNS)))
             .clone();
         let connecting = connect(shared.clone(), visit, answer, turns);
-        // A broken connection is normal when a visitor or a task ends.
+        // A broken connection is normal when a visitor disconnects or a task stops.
         shared.executor.spawn(async move { drop(connecting.await) }).detach();
     }
 }
 
+/// Serves one request from the ingress: connects to a task, and then passes the socket over
+/// `stream` or relays the bytes.
 async fn connect(
     shared: Rc<LinksState>,
     visit: UpstreamRequest,
@@ -58,12 +61,14 @@ async fn connect(
     if stream.get_ref().read(&mut [0]).is_ok() {
         return Ok(());
     }
+
     if !is_public(&shared, &visit) {
         return refuse(&stream, "the service is not public").await;
     }
     if shared.setting().table.targets.get(&visit.target).is_some_and(|target| target.is_starting) {
         return fail(&shared, &visit, &stream, "no task is healthy yet").await;
     }
+
     let connected =
         Box::pin(connect_upstream(&shared, None, &visit.target, visit.port, visit.wanted)).await;
     drop(turn);
@@ -74,6 +79,7 @@ async fn connect(
         }
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
+
     shared.facts.borrow_mut().opened("", &visit.target);
     // Inside this async block, `?` leaves only the block. So `closed` below is called even after an
     // error.
@@ -103,6 +109,8 @@ async fn connect(
     relayed
 }
 
+/// Tells the ingress that the connection will be relayed over `stream`, and returns the stream for
+/// relaying.
 async fn begin_relay(
     stream: Async<UnixStream>,
     task: Option<TaskNumber>,
@@ -124,6 +132,7 @@ fn is_public(shared: &LinksState, visit: &UpstreamRequest) -> bool {
     target.is_some_and(|target| target.public_ports.contains(&visit.port))
 }
 
+/// Records a failure in the statistics, and refuses the request.
 async fn fail(
     shared: &LinksState,
     visit: &UpstreamRequest,

@@ -34,8 +34,8 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// Moves one piece between two sockets inside the kernel, without waiting. Returns its length,
-    /// which is 0 at the end of `from`, and the bytes that `to` could not accept yet.
+    /// Moves one piece between two sockets inside the kernel, without waiting. Returns the piece's
+    /// length, which is 0 at the end of `from`, and the bytes that `to` could not accept yet.
     pub(super) fn splice(
         &mut self,
         mut from: &TcpStream,
@@ -55,6 +55,9 @@ impl Buffers {
             let count = from.read(&mut self.plain[..PIECE])?;
             return Ok((count, write_now(to, &self.plain[..count])?));
         }
+
+        // Move the piece on, and take back what `to` does not accept, so that the pipe is empty
+        // again.
         let mut rest = vec![
             0;
             count

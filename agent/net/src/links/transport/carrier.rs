@@ -61,7 +61,7 @@ pub(in crate::links) struct Carrier {
     /// messages may have arrived together with the end of the handshake. Such messages are already
     /// in `begun` or inside rustls.
     is_unread: Cell<bool>,
-    /// The last read did not fill its buffer, so the next one would find nothing.
+    /// Whether the last read did not fill its buffer, so that another read would find nothing.
     is_drained: Cell<bool>,
     /// Encrypted bytes that the socket did not take yet.
     unsent: RefCell<Vec<u8>>,
@@ -159,6 +159,8 @@ impl Carrier {
             shake_hands(&socket, Tls::Server(Box::new(tls))).await
         };
         let (tls, begun) = Box::pin(within(HANDSHAKE, answer)).await?;
+
+        // The client's certificate must belong to a node.
         let certificate = if let Tls::Server(tls) = &tls {
             tls.peer_certificates().and_then(|chain| chain.first())
         } else {
@@ -189,6 +191,7 @@ impl Carrier {
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, Duration::from_secs(5))?;
         sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(5))?;
+
         let tls = RefCell::new(tls);
         let is_unread = Cell::new(true);
         let begun = RefCell::new(begun);
@@ -204,7 +207,7 @@ impl Carrier {
         })
     }
 
-    /// Ends TLS, and returns the connection for another use.
+    /// Abandons TLS, and returns the TCP connection for another use.
     ///
     /// # Errors
     /// The carrier still holds unread data from the other side.
@@ -292,6 +295,8 @@ impl Carrier {
                 return Ok(true);
             }
         }
+
+        // Pass new messages to `take`, and queue those that follow its last message.
         let pass = |message: &[u8]| {
             if has_ended {
                 let mut waiting = self.waiting.borrow_mut();
@@ -304,6 +309,7 @@ impl Carrier {
             }
             Ok(())
         };
+
         self.receive_records(
             || RefMut::map(buffers.borrow_mut(), |buffers| &mut buffers.sealed[..RECORD_BYTES_MAX]),
             pass,
@@ -323,11 +329,15 @@ impl Carrier {
         mut pass: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut answers = Vec::new();
+
         let step = |mut socket: &TcpStream| {
             let mut sealed = buffer();
             let mut begun = self.begun.borrow_mut();
             let mut start = 0;
             let mut end = begun.len();
+
+            // Read behind the space for the partial record from the last call, then put that record
+            // in front.
             if !self.is_unread.take() {
                 match socket.read(&mut sealed[end..])? {
                     0 => return Err(ErrorKind::UnexpectedEof.into()),
@@ -337,6 +347,8 @@ impl Carrier {
             }
             sealed[..begun.len()].copy_from_slice(&begun);
             begun.clear();
+
+            // Decrypt all complete records, and keep the rest for the next call.
             loop {
                 let (discard, more) = match &mut *self.tls.borrow_mut() {
                     Tls::Client(tls) => open(
@@ -358,10 +370,13 @@ impl Carrier {
             *begun = sealed[start..end].to_vec();
             Ok(())
         };
+
         if self.is_drained.get() {
             self.socket.readable().await?;
         }
         self.socket.read_with(step).await?;
+
+        // Send what TLS itself has to answer, such as a key update.
         if !answers.is_empty() {
             self.push(&answers)?;
             self.flush().await?;
@@ -397,6 +412,7 @@ impl Carrier {
     }
 }
 
+/// Splits a message into its kind and its content, and passes both to `take`.
 fn handle(
     message: &[u8],
     take: &mut impl FnMut(FrameKind, &[u8]) -> io::Result<bool>,
@@ -415,6 +431,7 @@ pub(in crate::links) async fn dial(address: &str) -> io::Result<Async<TcpStream>
         .and_then(|(host, port)| Some((host, port.parse().ok()?)))
         .ok_or(ErrorKind::InvalidInput)?;
     let addresses = resolve(host, port).await?;
+
     let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for address in addresses {
         match within(CONNECT, Async::<TcpStream>::connect(address)).await {
@@ -425,6 +442,8 @@ pub(in crate::links) async fn dial(address: &str) -> io::Result<Async<TcpStream>
     Err(last)
 }
 
+/// Resolves a host name or an IP address. Names are looked up on another thread.
+///
 /// # Errors
 /// The host is a name that cannot be looked up.
 pub(in crate::links) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -445,6 +464,8 @@ pub(crate) fn without_delay(socket: Async<TcpStream>) -> io::Result<Async<TcpStr
     Ok(socket)
 }
 
+/// Awaits `work` with a timeout.
+///
 /// # Errors
 /// The error of `work`, or `TimedOut` if `work` takes longer than `time`.
 pub(crate) async fn within<T>(
@@ -477,7 +498,7 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
                 )
             }
             // rustls lets a server send data before it has checked the client's certificate. So
-            // keep reading until the handshake has ended.
+            // keep reading until the handshake is complete.
             Tls::Server(tls) => {
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
                 (
@@ -494,10 +515,14 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
         if matches!(step, Step::Continue) {
             continue;
         }
+
+        // Send what rustls has produced, before returning or waiting for the peer.
         socket.write_all(&std::mem::take(&mut answer)).await?;
         if matches!(step, Step::Done) {
             return Ok((tls, received));
         }
+
+        // Read more of the peer's handshake.
         let used = received.len();
         if used >= HANDSHAKE_BYTES_MAX {
             return Err(io::Error::new(
@@ -517,6 +542,8 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
     }
 }
 
+/// Handles one handshake state of rustls, and appends any output to `answer`. Returns how many
+/// input bytes were used, and what the handshake needs next.
 fn shake<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     answer: &mut Vec<u8>,
@@ -555,8 +582,8 @@ fn append(
     Ok(())
 }
 
-/// Encrypts the message into `sealed`. `false`: TLS had other work to do first, so call this
-/// function again.
+/// Encrypts the message into `sealed`. Returns false if TLS had other work to do first. Call this
+/// function again in that case.
 fn seal<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     message: &[u8],
@@ -613,12 +640,12 @@ fn open<Data>(
     Ok((discard, call_again))
 }
 
-/// The kernel applies `UNCONFIRMED_MS` also to a closed window, which would cut off a reader who
-/// pauses. This lifts the limit meanwhile. It ends only with an error.
+/// Disables the socket's `UNCONFIRMED_MS` timeout while the peer's receive window is closed. The
+/// kernel would otherwise disconnect a reader that merely pauses. Returns only on an error.
 pub(in crate::links) async fn bear_with_pauses(socket: &Async<TcpStream>) -> io::Result<()> {
     const LOOK_MS: u64 = UNCONFIRMED_MS as u64 / 3;
     loop {
-        // All connections look at the same moment, so that an idle process wakes only once.
+        // All connections check at the same moment, so that an idle process wakes only once.
         async_io::Timer::after(Duration::from_millis(
             LOOK_MS - disco_os::wall_clock::wall_ms() % LOOK_MS,
         ))

@@ -16,7 +16,7 @@ use std::{
 };
 
 /// How many carriers to one node may be opened at the same time. This is below that node's limit,
-/// because its side of a handshake ends a moment later than ours.
+/// because its side of a handshake finishes a moment later than ours.
 const TURNS: usize = 6;
 /// Give up if a node has closed every new connection for this long. `AGAIN` is the pause between
 /// two tries.
@@ -27,7 +27,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(in crate::links) struct Dialer(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
 
-/// What the attempts to reach one node know together. Each node has its own turns, so that a dead
+/// The state shared by all attempts to reach one node. Each node has its own turns, so that a dead
 /// node does not delay the others.
 struct Queue {
     turns: Semaphore,
@@ -35,7 +35,7 @@ struct Queue {
     first_in_line: Mutex<()>,
     /// Counts the successful attempts.
     opened: Cell<u64>,
-    /// The kind and the text of the failure that has ended this queue.
+    /// The kind and the text of the failure that makes all waiting attempts fail.
     failure: RefCell<Option<(ErrorKind, String)>>,
 }
 
@@ -43,9 +43,8 @@ impl Dialer {
     /// Runs `attempt` when it has its turn, and again if the node closes the connection.
     ///
     /// # Errors
-    /// The error of `attempt`, or of an earlier attempt that found the node out of reach while this
-    /// one waited. Otherwise each waiting connection would need its own timeout, one after the
-    /// other.
+    /// The error of `attempt`, or of an earlier attempt that found the node unreachable while this
+    /// call was waiting. Otherwise the waiting connections would time out one after the other.
     pub(in crate::links) async fn open<T>(
         &self,
         node: NodeId,
@@ -55,9 +54,11 @@ impl Dialer {
         let first_in_line = queue.first_in_line.lock().await;
         let _turn = queue.turns.acquire().await;
         drop(first_in_line);
+
         if let Some((kind, why)) = queue.failure.borrow().clone() {
             return Err(io::Error::new(kind, why));
         }
+
         let mut opened = queue.opened.get();
         let mut closed_since = None;
         loop {
@@ -69,6 +70,9 @@ impl Dialer {
                 }
                 Err(error) => error,
             };
+
+            // Retry if the node closed the connection, as long as other attempts succeed or
+            // `CLOSED_FOR` has not passed.
             let others_got_through = std::mem::replace(&mut opened, queue.opened.get()) != opened;
             if others_got_through {
                 closed_since = None;
@@ -87,6 +91,7 @@ impl Dialer {
         }
     }
 
+    /// Returns the node's queue. A queue that has failed or is unused is replaced by a new queue.
     fn queue_of(&self, node: NodeId) -> Rc<Queue> {
         let mut queues = self.0.borrow_mut();
         queues.retain(|_, queue| {

@@ -32,7 +32,7 @@ const KERNEL_UNSENT_BYTES: i32 = 256 * 1024;
 /// How much may wait for the first lane: the SYNs of 7,000 connections.
 const WAITING_BYTES_MAX: usize = 512 * 1024;
 const IDLE: Duration = Duration::from_secs(60);
-/// When one lane has timed out, those that have heard nothing for this long are given up with it.
+/// When a lane times out, the lanes that have received nothing for this long are closed too.
 const SILENT: Duration = Duration::from_secs(10);
 
 pub(in crate::links) struct Lane {
@@ -49,10 +49,11 @@ pub(in crate::links) struct Lane {
 
 impl Lane {
     pub(in crate::links) fn new(carrier: Rc<Carrier>, number: u8) -> Rc<Lane> {
-        // BBR keeps its pace when segments get lost. A lane also works on a kernel without these
-        // options.
+        // Use BBR, which keeps its pace when segments are lost. Ignore errors: a lane also works
+        // without these options.
         let _ = sockopt::set_tcp_congestion(&carrier.socket, "bbr");
         let _ = disco_os::syscall::limit_unsent(&carrier.socket, KERNEL_UNSENT_BYTES);
+
         let heard = Cell::new(Instant::now());
         let written = Cell::new(Instant::now());
         let incomplete = async_channel::bounded(1);
@@ -67,8 +68,9 @@ impl Lane {
         })
     }
 
-    /// Sends a packet, with its length in front, unless the lane is full. Returns whether it has
-    /// begun a batch: call `send_batch` soon.
+    /// Sends a length-prefixed packet, or drops it if the lane is full. Small packets are batched.
+    /// Returns true if the packet starts a new batch, so that the caller must call `send_batch`
+    /// soon.
     pub(in crate::links) fn send(&self, framed: &[u8], sealed: &mut [u8]) -> bool {
         let is_small = framed.len() <= SMALL_BYTES;
         if self.carrier.unsent_bytes()
@@ -76,6 +78,7 @@ impl Lane {
         {
             return false;
         }
+
         if !is_small || self.batch.borrow().len() + framed.len() > BATCH_BYTES {
             self.send_batch(sealed);
         }
@@ -83,6 +86,7 @@ impl Lane {
             self.write(framed, sealed);
             return false;
         }
+
         let mut batch = self.batch.borrow_mut();
         batch.extend_from_slice(framed);
         batch.len() == framed.len()
@@ -114,7 +118,7 @@ impl Lane {
         Ok(())
     }
 
-    /// After `Shutdown::Write`, the packets that are under way still arrive.
+    /// Shuts the socket down. After `Shutdown::Write`, packets that are under way still arrive.
     fn close(&self, how: Shutdown) {
         // This fails only if it is closed already.
         let _ = self.carrier.socket.get_ref().shutdown(how);
@@ -135,9 +139,9 @@ pub(in crate::links) struct LaneError {
 pub(in crate::links) struct Lanes {
     /// The newest is last.
     open: Vec<Rc<Lane>>,
-    /// The attempt to open a lane that is under way. It is set when it has ended.
+    /// The running attempt to open a lane. The cell is set when the attempt finishes.
     pub opening: Option<Rc<OnceCell<()>>>,
-    /// When the last attempt has failed.
+    /// When the last attempt failed.
     pub refused: Option<Instant>,
     /// The packets that wait for the first lane.
     pub waiting: Vec<u8>,
@@ -154,12 +158,14 @@ impl Lanes {
         self.open.iter().rfind(|lane| lane.number == number).or(self.open.first()).cloned()
     }
 
+    /// Queues a packet until the first lane opens, or drops it if the queue is full.
     pub(in crate::links) fn keep_waiting(&mut self, framed: &[u8]) {
         if self.waiting.len() + framed.len() <= WAITING_BYTES_MAX {
             self.waiting.extend_from_slice(framed);
         }
     }
 
+    /// Adds a new lane, sends the queued packets on it, and clears any failure.
     pub(in crate::links) fn add(&mut self, lane: Rc<Lane>, sealed: &mut [u8]) {
         if self.open.len() == OPEN_MAX {
             self.open.remove(0).close(Shutdown::Both);
@@ -171,6 +177,7 @@ impl Lanes {
         (self.failure, self.refused) = (None, None);
     }
 
+    /// Removes a broken lane. If the peer seems unreachable, also closes the other silent lanes.
     pub(in crate::links) fn remove(&mut self, lane: &Rc<Lane>, error: &io::Error) {
         self.open.retain(|other| !Rc::ptr_eq(other, lane));
         if matches!(
@@ -185,6 +192,7 @@ impl Lanes {
         }
     }
 
+    /// Records the failure and drops the queued packets, unless another lane is still open.
     pub(in crate::links) fn fail(&mut self, error: &io::Error) {
         if !self.is_open() {
             let last = Instant::now();
@@ -196,8 +204,8 @@ impl Lanes {
         }
     }
 
-    /// Gives buffers back. `closes`: also closes the idle lanes but one, which stays because a new
-    /// lane needs the peer's daemon.
+    /// Frees unused buffer memory. With `closes`, also closes the idle lanes except the newest. One
+    /// lane stays, because opening a new lane needs the peer's daemon.
     pub(in crate::links) fn rest(&mut self, closes: bool) {
         if closes && let Some(newest) = self.open.len().checked_sub(1) {
             let idle = self.open.extract_if(..newest, |lane| {

@@ -23,18 +23,20 @@ const SEGMENT_BYTES_MIN: usize = 8;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
-/// What decides a packet's way.
+/// The fields of a packet that decide its route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::links) struct PacketHeader {
     pub source: Ipv4Address,
     pub target: Ipv4Address,
-    /// The same in both directions of a connection, and for all fragments of a packet.
+    /// A hash that chooses the lane. It is the same in both directions of a connection, and for all
+    /// fragments of a packet.
     pub flow: u8,
 }
 
 impl PacketHeader {
-    /// `None`: the kernel must not get this packet. It writes the checksum where the header says,
-    /// which could change a checked address.
+    /// Validates a packet and reads its addresses. Returns `None` if the kernel must not get the
+    /// packet. The kernel writes the checksum wherever the virtio header says, which could
+    /// overwrite an address that was already checked.
     pub(in crate::links) fn parse(packet: &[u8]) -> Option<PacketHeader> {
         let (virtio, ip) = packet.split_first_chunk::<VIRTIO_BYTES>()?;
         let fixed = ip.first_chunk::<20>()?;
@@ -42,6 +44,8 @@ impl PacketHeader {
         let word = |at: usize| {
             u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]])
         };
+
+        // Check the IPv4 header.
         let header_bytes = usize::from(fixed[0] & 0xf) * 4;
         let protocol = fixed[9];
         let is_fragment = word(4) & 0x3fff != 0;
@@ -49,6 +53,8 @@ impl PacketHeader {
         let is_ipv4 = fixed[0] >> 4 == 4
             && header_bytes >= fixed.len()
             && (word(0) & 0xffff) as usize == ip.len();
+
+        // Check the offloads that the virtio header asks for.
         let flags = virtio[0];
         let gso = virtio[1];
         let segment_bytes = field(4);
@@ -67,13 +73,15 @@ impl PacketHeader {
             }
             _ => false,
         };
+
         let has_sound_segments = gso == GSO_NONE
             || gso == GSO_TCPV4
                 && protocol == TCP
                 && !is_fragment
                 && segment_bytes >= SEGMENT_BYTES_MIN;
-        // Only a first fragment has ports. So UDP goes by its addresses alone, and small datagrams
-        // do not overtake large ones.
+
+        // Hash the flow. Only a first fragment has ports, so UDP is hashed by its addresses alone,
+        // and small datagrams do not overtake large datagrams.
         let ports = match payload {
             [a, b, c, d, ..] if protocol == TCP && !is_fragment => {
                 u16::from_be_bytes([a ^ c, b ^ d])
@@ -81,6 +89,7 @@ impl PacketHeader {
             _ => 0,
         };
         let flow = ((word(12) ^ word(16) ^ u32::from(ports)).wrapping_mul(0x9e37_79b1) >> 24) as u8;
+
         (is_ipv4 && has_sound_checksum && has_sound_segments).then_some(PacketHeader {
             source: Ipv4Address(word(12)),
             target: Ipv4Address(word(16)),
@@ -89,7 +98,7 @@ impl PacketHeader {
     }
 }
 
-/// The node of each seat and of each node's address, sorted by address.
+/// Maps each task's address and each node's address to its node. Sorted by address.
 #[derive(Default)]
 pub(in crate::links) struct AddressOwners(Box<[(Ipv4Address, NodeId)]>);
 
@@ -112,7 +121,8 @@ impl AddressOwners {
         self.0.binary_search_by_key(&address, |(address, _)| *address).ok().map(|at| self.0[at].1)
     }
 
-    /// A node speaks only for its own addresses, and cannot send through this node to a third one.
+    /// Returns whether a packet comes from an address of `sender` and goes to an address of this
+    /// node. So a node cannot spoof another node, nor route through this node to a third.
     pub(in crate::links) fn admits(
         &self,
         head: PacketHeader,
@@ -123,8 +133,8 @@ impl AddressOwners {
     }
 }
 
-/// Passes the packets in the next `bytes` of a lane to `take`. `begun` keeps a packet that has only
-/// partly arrived; others are not copied.
+/// Splits the next `bytes` of a lane into packets, and passes each to `take`. `begun` keeps a
+/// packet that has only partly arrived. Complete packets are not copied.
 ///
 /// # Errors
 /// A packet is too long.
@@ -140,6 +150,7 @@ pub(in crate::links) fn split(
         length if length > PACKET_BYTES_MAX => Err(ErrorKind::InvalidData),
         length => Ok(LENGTH_BYTES + length),
     };
+
     while !bytes.is_empty() {
         if begun.is_empty()
             && let Some((whole, rest)) = bytes.split_at_checked(needed(bytes)?)
@@ -148,6 +159,8 @@ pub(in crate::links) fn split(
             bytes = rest;
             continue;
         }
+
+        // Collect a packet that spans several calls.
         let missing = needed(begun)? - begun.len();
         let (part, rest) = bytes.split_at(missing.min(bytes.len()));
         begun.reserve_exact(missing);

@@ -48,7 +48,7 @@ impl Pace {
     }
 }
 
-/// Copies until both sides have ended.
+/// Copies in both directions until both sides have finished sending.
 ///
 /// # Errors
 /// One side is broken.
@@ -60,6 +60,7 @@ pub(crate) async fn between_sockets(
     try_zip(copy(buffers, first, second), copy(buffers, second, first)).await.map(drop)
 }
 
+/// Copies one direction, and passes on the end of the stream.
 async fn copy(
     buffers: &RefCell<Buffers>,
     from: &Async<TcpStream>,
@@ -79,7 +80,8 @@ async fn copy(
     }
 }
 
-/// Copies until both sides have ended. The carrier can then be reused for another connection.
+/// Copies in both directions until both sides have finished sending. The carrier can then be reused
+/// for another connection.
 ///
 /// # Errors
 /// The socket or the carrier is broken.
@@ -96,6 +98,7 @@ pub(crate) async fn over_carrier(
     or(both, bear_with_pauses(&carrier.socket)).await
 }
 
+/// Sends the socket's bytes as `Data` messages, and the end of its stream as `End`.
 async fn into_carrier(
     buffers: &RefCell<Buffers>,
     from: &Async<TcpStream>,
@@ -115,11 +118,13 @@ async fn into_carrier(
         if count == 0 {
             return Ok(());
         }
+
         pace.after(count, &carrier.socket).await?;
         until_more(count, from).await?;
     }
 }
 
+/// Writes the carrier's `Data` messages to the socket, until `End` arrives.
 async fn out_of_carrier(
     buffers: &RefCell<Buffers>,
     carrier: &Carrier,
@@ -144,6 +149,7 @@ async fn out_of_carrier(
                 _ => Err(ErrorKind::InvalidData.into()),
             })
             .await?;
+
         if !rest.is_empty() {
             (&*to).write_all(&std::mem::take(&mut rest)).await?;
         }
@@ -154,7 +160,7 @@ async fn out_of_carrier(
     }
 }
 
-/// After a short read, another one would find nothing.
+/// Waits until `from` is readable, if the last read was short. Another read would find nothing.
 async fn until_more(count: usize, from: &Async<TcpStream>) -> io::Result<()> {
     if count < PIECE { from.readable().await } else { Ok(()) }
 }

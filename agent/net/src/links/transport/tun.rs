@@ -55,7 +55,7 @@ impl AsFd for Tun {
     }
 }
 
-/// Moves the two fields that count from the beginning of the packet, if they are in use.
+/// Adds `bytes` to the two virtio header fields that are offsets into the packet, if they are set.
 fn shifted(mut virtio: [u8; VIRTIO_BYTES], bytes: i16) -> [u8; VIRTIO_BYTES] {
     const HEADER_LENGTH: usize = 2;
     const CHECKSUM_START: usize = 6;
