@@ -19,9 +19,11 @@ const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// For each sender, the socket that forwards its datagrams.
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
-/// Runs for ever. `connect` makes the socket for the datagrams of a new sender. `senders_max`: how
-/// many senders can wait for answers at once. Datagrams that cannot be sent are dropped, which UDP
-/// allows.
+/// Forwards the datagrams that arrive at `socket`, and their answers, for ever. Datagrams that
+/// cannot be sent are dropped, which UDP allows.
+///
+/// `connect` creates the outgoing socket for a new sender. At most `senders_max` senders can wait
+/// for answers at once.
 pub async fn pass_on(
     socket: Rc<Async<UdpSocket>>,
     connect: impl Fn(SocketAddr) -> io::Result<Async<UdpSocket>>,
@@ -30,13 +32,16 @@ pub async fn pass_on(
 ) {
     let senders = Senders::default();
     let mut buffer = Vec::new();
+
     loop {
-        // Many ports never get a datagram.
+        // Allocate the buffer late, because many ports never get a datagram.
         if buffer.is_empty() && socket.readable().await.is_ok() {
             buffer = vec![0; DATAGRAM_BYTES_MAX];
         }
         // An error here only means that an earlier answer could not be delivered, so ignore it.
         let Ok((length, sender)) = socket.recv_from(&mut buffer).await else { continue };
+
+        // Each sender has its own outgoing socket, so that answers find their way back.
         let known = senders.borrow().get(&sender).cloned();
         let way = match known {
             Some(way) => way,
@@ -50,11 +55,14 @@ pub async fn pass_on(
                 way
             }
         };
+
         let _ = way.get_ref().send(&buffer[..length]);
         futures_lite::future::yield_now().await;
     }
 }
 
+/// Creates a UDP socket that is connected to `to`.
+///
 /// # Errors
 /// As bind(2) and connect(2).
 pub fn connect(to: SocketAddr) -> io::Result<Async<UdpSocket>> {
@@ -65,7 +73,8 @@ pub fn connect(to: SocketAddr) -> io::Result<Async<UdpSocket>> {
     Async::new(socket)
 }
 
-/// Sends the answers back until none has come for a while.
+/// Forwards the answers for one sender, and forgets the sender after `ANSWERS_WITHIN` without an
+/// answer.
 async fn answer(
     way: Rc<Async<UdpSocket>>,
     back: Weak<Async<UdpSocket>>,

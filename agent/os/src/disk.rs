@@ -1,4 +1,4 @@
-//! Tests a file system, and measures what takes its space.
+//! Checks the health of a file system, and measures disk usage.
 
 use disco_model::{
     cluster::condition::{DiskState, NodeDisk},
@@ -13,25 +13,29 @@ use std::{
     path::Path,
 };
 
-/// Tests the file system of `folder`. `file` is one on it that this process may write to. Nothing
-/// is written, so no flash memory wears.
+/// Reports the free space and health of the file system that holds `folder`. `file` is a file there
+/// that this process may write to. Nothing is written, so flash memory does not wear.
 ///
 /// # Errors
 /// The folder does not exist, or is out of this process's reach.
 pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<DiskState> {
     let device = fs::metadata(folder)?.dev();
     let about = rustix::fs::statvfs(folder)?;
+
     let percent = |all: u64, unused: u64, free: u64| {
         let used = u128::from(all.saturating_sub(unused));
         (used * 100 / (used + u128::from(free)).max(1)) as u8
     };
     let inodes_percent = percent(about.f_files, about.f_ffree, about.f_favail);
-    // After an error, a file system may refuse writers although it does not call itself read-only.
+
+    // Try to open the file for writing. After an error, a file system may refuse writers without
+    // reporting itself as read-only.
     let opened =
         file.map_or_else(|| File::open(folder), |file| OpenOptions::new().write(true).open(file));
     let error =
         opened.err().filter(|error| matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)));
     let is_read_only = about.f_flag.contains(StatVfsMountFlags::RDONLY);
+
     let bytes_percent = percent(about.f_blocks, about.f_bfree, about.f_bavail);
     Ok(DiskState {
         disk,
@@ -45,7 +49,7 @@ pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<Di
     })
 }
 
-/// Whether the path exists, and is no empty folder.
+/// Returns whether the path exists and is not an empty folder.
 ///
 /// # Errors
 /// This process may not look there, or the disk fails.
@@ -53,14 +57,15 @@ pub fn is_filled(path: &Path) -> io::Result<bool> {
     has_more_than(path, &[])
 }
 
-/// Like [`is_filled`], but what a new disk or a checkout begins with does not count.
+/// Like [`is_filled`], but ignores the placeholder entries of a new disk or a fresh checkout.
 ///
 /// # Errors
-/// See there.
+/// As [`is_filled`].
 pub fn has_data(path: &Path) -> io::Result<bool> {
     has_more_than(path, &PLACEHOLDERS)
 }
 
+/// Returns whether the path is a file, or a folder with an entry that is not in `ignored`.
 fn has_more_than(path: &Path, ignored: &[&str]) -> io::Result<bool> {
     let is_ignored = |entry: fs::DirEntry| ignored.iter().any(|name| entry.file_name() == *name);
     match fs::metadata(path) {
@@ -77,7 +82,7 @@ fn has_more_than(path: &Path, ignored: &[&str]) -> io::Result<bool> {
     }
 }
 
-/// Whether the path is on a network file system, or would be made on one.
+/// Returns whether the path, or else its nearest existing ancestor, is on a network file system.
 pub fn is_shared(path: &Path) -> bool {
     // From statfs(2) and linux/magic.h: NFS, CIFS, SMB2, Ceph, OCFS2 and GFS2.
     const SHARED: [u32; 6] =
@@ -86,6 +91,7 @@ pub fn is_shared(path: &Path) -> bool {
     about.is_some_and(|about| SHARED.contains(&(about.f_type as u32)))
 }
 
+/// Returns the disk space that `top` and everything below it use.
 pub fn bytes_in(top: &Path) -> u64 {
     count(top).0
 }
@@ -95,12 +101,14 @@ pub fn usage(kind: &str, name: String, top: &Path) -> DiskUse {
     DiskUse { kind: kind.into(), name, bytes, files }
 }
 
-/// Bytes and files, like `du -x`. Ignores errors, because tasks delete files at any time.
+/// Counts the bytes and files below `top`, like `du -x`. Ignores errors, because tasks delete files
+/// at any time.
 fn count(top: &Path) -> (u64, u64) {
     let Ok(first) = fs::symlink_metadata(top) else { return (0, 0) };
     let mut files = 0;
     let mut bytes = first.blocks() * 512;
     let mut folders = Vec::from_iter(first.is_dir().then(|| top.to_owned()));
+
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             files += 1;

@@ -23,6 +23,7 @@ pub fn size(on: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
+/// Returns the free bytes minus the share of the disk that must stay free.
 fn of(all: u64, free: u64) -> u64 {
     free.saturating_sub((all / DISK_PART_LEFT).clamp(DISK_BYTES_LEFT_MIN, DISK_BYTES_LEFT_MAX))
 }

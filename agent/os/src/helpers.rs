@@ -1,5 +1,5 @@
-//! Runs blocking work (starting processes, listing folders) on helper threads. The threads end when
-//! there is no more work.
+//! Runs blocking work (starting processes, listing folders) on helper threads. The threads exit
+//! when there is no more work.
 //!
 //! We do not use `smol::unblock`: it keeps its threads for ever, and each thread wakes up twice a
 //! second to check for work. These wake-ups alone would use half of the wake-up budget of an idle
@@ -44,6 +44,7 @@ pub fn unblock<T: Send + 'static>(
         // This fails if the caller has dropped the future: then the result is not needed.
         let _ = done.try_send(panic::catch_unwind(AssertUnwindSafe(work)));
     });
+
     let mut taken = queue_job(job);
     async move {
         let timeout = async {
@@ -74,6 +75,7 @@ fn retry_start() -> bool {
     pool.threads > 0 || pool.queue.is_empty() || start(pool)
 }
 
+/// Starts another thread. Returns whether any thread will run the queued jobs.
 fn start(mut pool: MutexGuard<'static, Pool>) -> bool {
     pool.threads += 1;
     drop(pool);
@@ -83,8 +85,8 @@ fn start(mut pool: MutexGuard<'static, Pool>) -> bool {
         log::warn!("cannot start a thread, so its work is delayed: {error}");
         let mut pool = self::pool();
         pool.threads -= 1;
-        // A thread that is still running will take the job, because threads end only when the queue
-        // is empty.
+        // A thread that is still running will take the job, because threads exit only when the
+        // queue is empty.
         return pool.threads > 0;
     }
     true

@@ -1,7 +1,7 @@
 //! Lock files. Only one process at a time can lock such a file, and the file tells other processes
 //! the id of the holder.
 //!
-//! The kernel releases the lock when the process ends, even if it crashes. The process id in the
+//! The kernel releases the lock when the process exits, even if it crashes. The process id in the
 //! file is used only in an error message.
 
 use std::{
@@ -49,7 +49,8 @@ pub fn lock(path: &Path) -> Result<File, LockError> {
 /// # Errors
 /// As write(2).
 pub fn write_pid(lock: &mut File) -> io::Result<()> {
-    // The file keeps its block, which a full disk would not give it again.
+    // Overwrite before truncating, so that the file keeps its block. A full disk would not give it
+    // a new block.
     let line = format!("{}\n", std::process::id());
     lock.seek(SeekFrom::Start(0))?;
     lock.write_all(line.as_bytes())?;

@@ -34,13 +34,14 @@ pub fn kernel() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
-/// The controllers of control groups, like `cpu io memory`. `None`: the machine does not use cgroup
-/// v2, or not only.
+/// Returns the available cgroup controllers, like `cpu io memory`. Returns `None` unless the
+/// machine uses cgroup v2 exclusively.
 pub fn controllers() -> Option<String> {
     fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").ok()
 }
 
-/// All zero if the kernel does not report it.
+/// Returns the total and available memory and swap. All are zero if the kernel does not report
+/// them.
 pub fn memory_state() -> MachineMemory {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     parse_memory(&read("/proc/meminfo"), &read("/proc/spl/kstat/zfs/arcstats"))
@@ -48,14 +49,15 @@ pub fn memory_state() -> MachineMemory {
 
 fn parse_memory(meminfo: &str, arcstats: &str) -> MachineMemory {
     let bytes = |name| counter(meminfo, name).unwrap_or(0) * 1024;
-    // The kernel counts the cache of ZFS as used, although it shrinks on demand.
+    // Count the shrinkable part of the ZFS cache (ARC) as available. The kernel counts it as used.
     let of_zfs = |name| counter(arcstats, name).unwrap_or(0);
     let total = bytes("MemTotal:");
     let mut available = bytes("MemAvailable:");
-    // A container may see its own memory beside the cache of its host.
+    // Skip that if the numbers do not fit: a container may see its own memory but its host's cache.
     if of_zfs("c_max") <= total && available + of_zfs("size") <= total {
         available += of_zfs("size").saturating_sub(of_zfs("c_min"));
     }
+
     MachineMemory {
         total,
         available,
@@ -93,6 +95,7 @@ pub fn busy() -> CpuTimes {
         .filter_map(|word| word.parse().ok())
         .take(8)
         .collect();
+
     let idle = [3, 4].iter().filter_map(|index| ticks.get(*index)).sum::<u64>();
     CpuTimes {
         cpus: cpus as u32,

@@ -3,8 +3,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 
-/// The address at which to open ports. `host` is the name or address at which other nodes reach
-/// this node. The result is 0.0.0.0 if no interface has that address. This may ask a name server.
+/// Returns the address at which to open ports. `host` is the name or address at which other nodes
+/// reach this node. The result is 0.0.0.0 if no interface has that address. This may query a name
+/// server.
 pub fn own_address(host: &str) -> IpAddr {
     let found: Vec<IpAddr> = match host.trim_matches(['[', ']']).parse() {
         Ok(ip) => vec![ip],
@@ -19,6 +20,8 @@ pub fn own_address(host: &str) -> IpAddr {
                 .collect()
         }
     };
+
+    // Prefer IPv4.
     found
         .into_iter()
         .filter(|ip| is_own(*ip))
@@ -26,12 +29,13 @@ pub fn own_address(host: &str) -> IpAddr {
         .unwrap_or(Ipv4Addr::UNSPECIFIED.into())
 }
 
+/// Returns whether this machine has the address.
 pub fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// `ip` if this machine has it, and otherwise the address from which it would call `ip`. No packet
-/// is sent.
+/// Returns `ip` if this machine has it, and otherwise the source address for connections to `ip`.
+/// No packet is sent.
 pub fn nearest_own(ip: IpAddr) -> Option<IpAddr> {
     if is_own(ip) {
         return Some(ip);
@@ -40,7 +44,8 @@ pub fn nearest_own(ip: IpAddr) -> Option<IpAddr> {
     socket.connect((ip, 1)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
 }
 
-/// A socket for this address. With `only_ipv6`, `::` leaves the same port of IPv4 free.
+/// Creates an unbound socket for this address's family. With `only_ipv6`, binding it to `::` leaves
+/// the same IPv4 port free.
 ///
 /// # Errors
 /// As socket(2).

@@ -13,7 +13,7 @@ use std::{
 pub struct Socket {
     pub address: SocketAddr,
     pub listens: bool,
-    /// 0: its program has closed it.
+    /// 0 if the program has closed the socket.
     pub inode: u64,
 }
 
@@ -32,10 +32,13 @@ impl Socket {
                 <[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?,
             ),
         };
+
         let address = SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?);
         Some(Socket { address, listens: state == LISTEN, inode: inode.parse().ok()? })
     }
 
+    /// Returns whether this socket and `other` have the same port, and the same or a wildcard
+    /// address.
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let own = self.address.ip();
         let ip = other.ip();
@@ -44,8 +47,8 @@ impl Socket {
     }
 }
 
-/// The sockets of this process's network. A busy machine has megabytes of them, so they are read
-/// one by one.
+/// Lists the TCP or UDP sockets in this process's network namespace. The list is read lazily,
+/// because it has megabytes on a busy machine.
 pub fn sockets(udp: bool) -> impl Iterator<Item = Socket> {
     let names = if udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
     let tables =
@@ -58,15 +61,15 @@ pub fn sockets(udp: bool) -> impl Iterator<Item = Socket> {
 /// A program that listens on a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortHolder {
-    /// Usually it belongs to another Unix user.
+    /// The program cannot be identified, usually because it belongs to another Unix user.
     Unknown,
     Disco(u32),
     Other(u32, String),
 }
 
 impl PortHolder {
-    /// `None`: nothing listens there. Of several programs, Disco counts last, because it may have
-    /// the port for the other family.
+    /// Returns the program that listens at this address, if any. If there are several, prefers a
+    /// program other than Disco, because Disco may hold the port only for the other IP family.
     pub fn of(address: SocketAddr, udp: bool) -> Option<PortHolder> {
         let fits = |own: IpAddr| address.is_ipv6() || own.is_ipv4() || own.is_unspecified();
         let listening = sockets(udp).filter(|socket| {
@@ -79,6 +82,7 @@ impl PortHolder {
             .min_by_key(|holder| matches!(holder, PortHolder::Disco(_)))
     }
 
+    /// Searches /proc for the process that has the socket with this inode.
     fn of_socket(inode: u64, udp: bool) -> Option<PortHolder> {
         let name = format!("socket:[{inode}]");
         let mut processes = fs::read_dir("/proc")
@@ -92,9 +96,10 @@ impl PortHolder {
                 .any(|target| target == Path::new(&name))
         };
         let Some(pid) = processes.find(has_socket) else {
-            // It may have closed the socket meanwhile.
+            // No visible process has the socket. Check whether it was closed meanwhile.
             return sockets(udp).any(|socket| socket.inode == inode).then_some(PortHolder::Unknown);
         };
+
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
         let words = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let is_disco = name.trim() == "disco-relay"

@@ -37,7 +37,7 @@ pub fn spawn_new(command: &mut Command) -> io::Result<Child> {
 }
 
 /// Runs a program with these arguments and returns its standard output. Kills the program if it
-/// does not end within `ANSWERS_WITHIN`.
+/// does not exit within `ANSWERS_WITHIN`.
 ///
 /// # Errors
 /// `InvalidInput`: the program does not run on this machine, does not know the arguments, or hangs.
@@ -49,17 +49,20 @@ pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
             format!("the program does not run on this machine: {why}"),
         )
     };
+
     let mut command = Command::new(path);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = spawn_new(&mut command).map_err(|error| unfit(error.to_string()))?;
+
     let process = ProcessRecord::of(child.id())?.map(|record| record.hold()).transpose()?.flatten();
     if process.is_some_and(|process| !process.wait(ANSWERS_WITHIN).unwrap_or(false)) {
         child.kill()?;
         child.wait()?;
         return Err(unfit(format!("it does not answer within {} s", ANSWERS_WITHIN.as_secs())));
     }
+
     let status = child.wait()?;
-    // We read both outputs only after the program has ended. They are short, so the pipes can hold
+    // We read both outputs only after the program has exited. They are short, so the pipes can hold
     // them.
     let out = child.stdout.take().expect("the stream is a pipe");
     let err = child.stderr.take().expect("the stream is a pipe");
@@ -69,6 +72,7 @@ pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
     if status.success() {
         return Ok(said);
     }
+
     err.take(ANSWER_BYTES_MAX).read_to_string(&mut errors)?;
     Err(unfit(format!("{status}, {}", errors.lines().next().unwrap_or("without a message"))))
 }

@@ -34,6 +34,7 @@ pub struct ProcessRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     WasGone,
+    /// The process exited after SIGTERM.
     Asked,
     Killed,
 }
@@ -99,7 +100,8 @@ impl ProcessRecord {
         if boot()? != self.boot { Ok(None) } else { ProcessHandle::open(self.pid, self.started) }
     }
 
-    /// Sends SIGTERM, waits up to `timeout`, then sends SIGKILL. After `Ok`, the process has ended.
+    /// Stops the process: sends SIGTERM, waits up to `timeout`, then sends SIGKILL. After `Ok`, the
+    /// process has exited.
     ///
     /// # Errors
     /// We lack the permission to signal the process, or it still runs after SIGKILL.
@@ -108,6 +110,7 @@ impl ProcessRecord {
         if !process.signal(SIGTERM)? || process.wait(timeout)? {
             return Ok(Ended::Asked);
         }
+
         process.signal(SIGKILL)?;
         if process.wait(Duration::from_secs(5))? {
             Ok(Ended::Killed)
@@ -128,8 +131,7 @@ impl ProcessRecord {
     }
 }
 
-/// Lists the running processes with their start times. Leaves out processes that have ended but are
-/// not reaped yet.
+/// Lists the running processes with their start times. Leaves out zombies.
 ///
 /// # Errors
 /// /proc cannot be listed.
@@ -137,15 +139,16 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
     Ok(syscall::process_ids()?.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
-/// Replaces this process with another program (execve(2)). The kernel ends the program after
+/// Replaces this process with another program (execve(2)). The kernel kills the program after
 /// `within_s` seconds, unless the program calls `syscall::end_after(0)` first. If `within_s` is 0,
 /// there is no limit. Returns only if the program cannot be executed, in which case this process
 /// can continue.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
     // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise
-    // end a working program.
+    // kill a working program.
     syscall::end_after(within_s);
     let error = command.exec();
+
     syscall::end_after(0);
     // Ignore SIGPIPE again. Before the failed execve(2), `Command::exec` reset this signal to its
     // default action for the new program.
@@ -153,7 +156,7 @@ pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
     error
 }
 
-/// The children of this process, including those that have ended and are not reaped.
+/// Lists the children of this process, including zombies.
 ///
 /// # Errors
 /// /proc cannot be listed.
@@ -280,6 +283,7 @@ pub fn sync_folder_of(path: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
+/// Writes a fresh file with this mode, deleting any old file at the path first.
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<File> {
     use std::os::unix::fs::OpenOptionsExt;
     match fs::remove_file(path) {

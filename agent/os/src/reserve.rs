@@ -1,4 +1,4 @@
-//! A file that only takes space, and gives it back piece by piece when the disk is full.
+//! A file that reserves disk space, and releases the space piece by piece when the disk is full.
 
 use crate::free_space;
 use disco_model::base::limits::DISK_RESERVE_BYTES;
@@ -12,7 +12,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Enough to start a container. A task that fills the disk takes each piece too, so they are small.
+/// How much is released at a time: enough to start a container. Pieces are small, because a task
+/// that is filling the disk consumes each released piece too.
 const PIECE_BYTES: u64 = DISK_RESERVE_BYTES / 32;
 
 #[derive(Clone, Debug)]
@@ -23,6 +24,7 @@ impl DiskReserve {
         DiskReserve(folder.join("reserve"))
     }
 
+    /// Opens or creates the reserve file. Returns the file and its length.
     fn open(&self) -> Option<(File, u64)> {
         let file = OpenOptions::new()
             .write(true)
@@ -35,8 +37,8 @@ impl DiskReserve {
         Some((file, length))
     }
 
-    /// Takes the whole reserve, if the disk has room. Without one, only a full disk is worse, so
-    /// errors do not count.
+    /// Allocates the whole reserve, if the disk has enough free space. Errors are ignored, because
+    /// a missing reserve matters only when the disk is full.
     pub fn fill(&self) {
         if let Some((file, _)) = self.open().filter(|(file, length)| {
             *length < DISK_RESERVE_BYTES && free_space::left(file).is_ok_and(|left| left > 0)
@@ -45,9 +47,9 @@ impl DiskReserve {
         }
     }
 
-    /// Returns whether there was a piece left.
+    /// Releases one piece of the reserve. Returns false if none was left.
     pub fn release(&self) -> bool {
-        // A file system may hand freed blocks out only after its next commit.
+        // Sync, because a file system may hand out freed blocks only after its next commit.
         self.open().is_some_and(|(file, length)| {
             length > 0
                 && file
@@ -57,17 +59,19 @@ impl DiskReserve {
         })
     }
 
-    /// Call it before a few small writes. Gives a piece back if they would fail, and fills the
-    /// reserve again once there is room.
+    /// Makes sure that a few small writes can succeed. Releases a piece if the disk is full, and
+    /// refills the reserve once there is free space again.
     pub fn make_way(&self) {
         let Some((file, length)) = self.open() else { return };
         if free_space::left(&file).is_ok_and(|left| left > 0) {
             return self.fill();
         }
-        // Only an attempt tells how many of the free blocks this user may take.
+
+        // Try to allocate a piece. Only an attempt shows whether this user may use the free blocks.
         let is_full =
             fallocate(&file, FallocateFlags::empty(), length, PIECE_BYTES) == Err(Errno::NOSPC);
         let _ = file.set_len(length);
+
         if is_full {
             self.release();
         } else {

@@ -22,6 +22,8 @@ pub struct SocketPath {
 }
 
 impl SocketPath {
+    /// Returns `path` itself if it is short enough, and otherwise a path through `/proc/self/fd`.
+    ///
     /// # Errors
     /// The path is too long and its folder cannot be opened.
     pub fn of(path: &Path) -> io::Result<SocketPath> {

@@ -31,6 +31,7 @@ impl Users {
     pub fn user_of(&self, order: &TaskOrder) -> Result<Option<User>, UserError> {
         let named = order.spec.user.as_deref().map(find).transpose()?;
         let Users::OnePerService { daemon } = self else { return Ok(named) };
+
         match named {
             Some(user) if user.identity.uid == 0 => Err(UserError::Root),
             Some(user) if user.identity.uid == daemon.identity.uid => {
@@ -154,8 +155,10 @@ pub fn find(wanted: &str) -> Result<User, UserError> {
     };
     let users = fs::read_to_string("/etc/passwd").map_err(unread("/etc/passwd"))?;
     let groups = fs::read_to_string("/etc/group").map_err(unread("/etc/group"))?;
+
     let user =
         look_up(wanted, &users, &groups).ok_or_else(|| UserError::Unknown(wanted.to_owned()))?;
+
     let own_uid = syscall::effective_uid();
     if own_uid != 0 && own_uid != user.identity.uid {
         return Err(UserError::NeedsRoot(wanted.to_owned()));
@@ -163,6 +166,8 @@ pub fn find(wanted: &str) -> Result<User, UserError> {
     Ok(user)
 }
 
+/// Finds a user by name or uid in the text of /etc/passwd, and its groups in the text of
+/// /etc/group.
 fn look_up(wanted: &str, users: &str, groups: &str) -> Option<User> {
     // name:password:uid:gid:comment:home:shell (passwd(5))
     let fields = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
@@ -170,6 +175,7 @@ fn look_up(wanted: &str, users: &str, groups: &str) -> Option<User> {
         .into_iter()
         .find(|user| user.len() >= 7 && (user[0] == wanted || user[2] == wanted))?;
     let gid = fields[3].parse().ok()?;
+
     // name:password:gid:members (group(5))
     let mut belongs = vec![gid];
     let mut names = Vec::new();
@@ -185,6 +191,7 @@ fn look_up(wanted: &str, users: &str, groups: &str) -> Option<User> {
         }
     }
     belongs.dedup();
+
     let identity = Identity { uid: fields[2].parse().ok()?, gid, groups: belongs };
     Some(User { name: fields[0].to_owned(), home: fields[5].to_owned(), identity, groups: names })
 }

@@ -27,13 +27,13 @@ pub fn name_of(path: &[u8]) -> &[u8] {
     last.filter(|name| *name != b"..").unwrap_or(CONTENT)
 }
 
-/// Whether this extended attribute travels with its file. Others belong to the machine, like the
-/// labels of SELinux.
+/// Returns whether this extended attribute is copied with its file. Other attributes, such as
+/// SELinux labels, are specific to one machine.
 pub fn is_portable(attribute: &[u8]) -> bool {
     attribute.starts_with(b"user.") || [CAPABILITIES, ACCESS_ACL, DEFAULT_ACL].contains(&attribute)
 }
 
-/// Sets an extended attribute from an archive, unless it belongs to the machine that it came from.
+/// Sets an extended attribute from an archive. Skips attributes that are not portable.
 ///
 /// # Errors
 /// The file cannot have this attribute, so it would be lost.
@@ -41,12 +41,14 @@ pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Resu
     if !is_portable(name) {
         return Ok(());
     }
+
     let why = match fsetxattr(file, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) => "this file system does not support it",
         Err(Errno::PERM) => "that needs root",
         Err(Errno::INVAL) => "it is malformed, or names a user who does not exist here",
         set => return Ok(set?),
     };
+
     let shown = name.escape_ascii();
     // `setfattr` would leave the permissions of an access control list to the file's group.
     let remove = match name {
@@ -59,7 +61,7 @@ pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Resu
     )))
 }
 
-/// For `map_err`: says which file an error is about.
+/// Returns a function for `map_err` that prefixes an error with the file's path.
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

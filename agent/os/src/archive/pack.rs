@@ -17,16 +17,17 @@ use std::{
     path::Path,
 };
 
-/// Gets each entry with its content, a folder before what is in it.
+/// A callback that receives each entry with its content. A folder comes before the entries in it.
 pub type Visitor<'a> = &'a mut dyn FnMut(&Entry, &mut dyn Read) -> io::Result<()>;
 
-/// The end of an archive.
+/// The end-of-archive marker.
 pub const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 /// Linux's limit on the value of an extended attribute, and on the list of their names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-/// Visits `path` and all below it. Returns how many sockets and devices it has left out.
-/// `follows_link` is about `path` itself; links below it are never followed. Without
+/// Visits `path` and everything below it. Returns how many sockets and devices were skipped.
+///
+/// `follows_link` applies only to `path` itself. Links below it are never followed. Without
 /// `has_content`, no file is opened.
 ///
 /// # Errors
@@ -35,11 +36,13 @@ pub fn walk(path: &Path, follows_link: bool, has_content: bool, visit: Visitor) 
     let name = name_of(path.as_os_str().as_bytes());
     let real = if follows_link { fs::canonicalize(path).map_err(at(path))? } else { path.into() };
     let about = fs::symlink_metadata(&real).map_err(at(path))?;
+
     let buffer = vec![0; ATTRIBUTE_BYTES_MAX];
     let mut walk = Walk { visit, has_content, first_names: HashMap::new(), left_out: 0, buffer };
     if kind_of(&about).is_none() {
         return Err(at(path)(io::Error::other("a socket or a device cannot be copied")));
     }
+
     walk.add(&real, name, &about)?;
     Ok(walk.left_out)
 }
@@ -47,18 +50,20 @@ pub fn walk(path: &Path, follows_link: bool, has_content: bool, visit: Visitor) 
 struct Walk<'a> {
     visit: Visitor<'a>,
     has_content: bool,
-    /// Of the files with several names, by device and inode.
+    /// The first name seen for each file with several hard links, by device and inode.
     first_names: HashMap<(u64, u64), Vec<u8>>,
     left_out: u64,
     buffer: Vec<u8>,
 }
 
 impl Walk<'_> {
+    /// Visits one entry and, if it is a folder, everything below it.
     fn add(&mut self, path: &Path, name: &[u8], about: &fs::Metadata) -> io::Result<()> {
         let Some(kind) = kind_of(about) else {
             self.left_out += 1;
             return Ok(());
         };
+
         let mut entry = Entry {
             path: name.to_vec(),
             kind,
@@ -73,6 +78,7 @@ impl Walk<'_> {
         if kind == Kind::Symlink {
             entry.link = fs::read_link(path).map_err(at(path))?.into_os_string().into_vec();
         }
+
         if kind == Kind::File && self.has_content {
             return self.add_file(path, entry);
         }
@@ -80,8 +86,9 @@ impl Walk<'_> {
         if kind == Kind::Folder { self.add_content(path, name) } else { Ok(()) }
     }
 
+    /// Visits a regular file with its content, or as a hard link if the file was visited before.
     fn add_file(&mut self, path: &Path, entry: Entry) -> io::Result<()> {
-        // A program may have put something else in its place meanwhile.
+        // Open carefully: a program may have replaced the file with a link or a FIFO meanwhile.
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed();
         let opened = File::options().read(true).custom_flags(flags).open(path);
         let mut file = opened.map_err(at(path))?;
@@ -89,6 +96,7 @@ impl Walk<'_> {
         if !about.is_file() {
             return Err(at(path)(io::Error::other("it was replaced while it was read")));
         }
+
         if about.nlink() > 1 {
             let id = (about.dev(), about.ino());
             let first = self.first_names.entry(id).or_insert_with(|| entry.path.clone());
@@ -97,14 +105,17 @@ impl Walk<'_> {
                 return (self.visit)(&link, &mut io::empty());
             }
         }
+
         (self.visit)(&Entry { size: about.len(), ..entry }, &mut file).map_err(at(path))
     }
 
+    /// Visits the entries of a folder, sorted by name.
     fn add_content(&mut self, folder: &Path, name: &[u8]) -> io::Result<()> {
         let mut names: Vec<_> = fs::read_dir(folder)
             .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect())
             .map_err(at(folder))?;
         names.sort();
+
         for inner in names {
             let path = folder.join(&inner);
             match fs::symlink_metadata(&path) {
@@ -119,7 +130,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Not every file system has extended attributes.
+    /// Returns the file's portable extended attributes. Errors are ignored, because not every file
+    /// system supports attributes.
     fn attributes(&mut self, path: &Path) -> Vec<(Vec<u8>, Vec<u8>)> {
         let length = llistxattr(path, &mut self.buffer[..]).unwrap_or(0);
         let names = self.buffer[..length].to_vec();
@@ -141,17 +153,19 @@ fn kind_of(about: &fs::Metadata) -> Option<Kind> {
     }
 }
 
-/// Adds an entry to an archive. [`END`] must follow the last one.
+/// Writes one entry to an archive. [`END`] must follow the last entry.
 ///
 /// # Errors
 /// As read(2) and write(2), or `content` is shorter than the entry says.
 pub fn write(to: &mut impl Write, entry: &Entry, content: &mut dyn Read) -> io::Result<()> {
+    // Write a pax header for whatever does not fit into the ustar header.
     let mut records = Vec::new();
     for (key, text) in [("path", &entry.path), ("linkpath", &entry.link)] {
         if text.len() > 100 {
             records.extend(record(key.as_bytes(), text));
         }
     }
+
     let numbers = [
         ("uid", i128::from(entry.uid), 7),
         ("gid", entry.gid.into(), 7),
@@ -165,15 +179,19 @@ pub fn write(to: &mut impl Write, entry: &Entry, content: &mut dyn Read) -> io::
         records.extend(record(key.as_bytes(), number.to_string().as_bytes()));
         0
     });
+
     for (name, value) in &entry.xattrs {
         records.extend(record(&[b"SCHILY.xattr.", escaped(name).as_slice()].concat(), value));
     }
+
     if !records.is_empty() {
         let length = records.len() as u64;
         to.write_all(&header(b'x', b"PaxHeader", b"", [0o644, 0, 0, length, 0]))?;
         to.write_all(&records)?;
         to.write_all(&END[..padding(length) as usize])?;
     }
+
+    // Write the ustar header, then the content, padded to a whole block.
     let letter = match entry.kind {
         Kind::File => b'0',
         Kind::HardLink => b'1',
@@ -184,13 +202,14 @@ pub fn write(to: &mut impl Write, entry: &Entry, content: &mut dyn Read) -> io::
     };
     let numbers = [entry.mode.into(), uid, gid, size, modified];
     to.write_all(&header(letter, &entry.path, &entry.link, numbers))?;
+
     if io::copy(&mut content.take(entry.size), to)? != entry.size {
         return Err(io::Error::other("it has shrunk while it was read"));
     }
     to.write_all(&END[..padding(entry.size) as usize])
 }
 
-/// `LENGTH KEY=VALUE\n`, where the length counts its own digits.
+/// Formats a pax record: `LENGTH KEY=VALUE\n`, where the length includes its own digits.
 fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
     let rest = key.len() + value.len() + 3;
     let digits = |number: usize| number.to_string().len();
@@ -198,6 +217,7 @@ fn record(key: &[u8], value: &[u8]) -> Vec<u8> {
     [format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat()
 }
 
+/// Builds a ustar header block. `letter` is the type flag. Long names are truncated.
 fn header(letter: u8, name: &[u8], link: &[u8], numbers: [u64; 5]) -> [u8; BLOCK] {
     let [mode, uid, gid, size, modified] = numbers;
     let mut block = [0; BLOCK];
@@ -210,6 +230,7 @@ fn header(letter: u8, name: &[u8], link: &[u8], numbers: [u64; 5]) -> [u8; BLOCK
     put(156, &[letter]);
     put(157, &link[..link.len().min(100)]);
     put(257, b"ustar\x0000");
+
     let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
     block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     block

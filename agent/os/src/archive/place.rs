@@ -1,7 +1,7 @@
 //! Unpacks an archive at a path, by the rules of `docker cp`.
 //!
-//! The archive may come from a hijacked node. So each entry must lie in a folder that an earlier
-//! entry has named, and that is no link. A file takes its place only when it is complete.
+//! The archive may come from a compromised node. So each entry must lie in a real folder (not a
+//! link) that an earlier entry has named. A file is moved into place only when it is complete.
 
 use super::{
     at, restore_attribute,
@@ -22,7 +22,7 @@ use std::{
 };
 
 const PIECE: usize = 64 << 10;
-/// As in Linux.
+/// How many symbolic links are followed, as in Linux.
 const LINKS_MAX: usize = 40;
 
 /// What an archive holds.
@@ -32,30 +32,30 @@ pub enum Shape {
     One,
     /// Like `One`. If it is a folder's content, the target also gets that folder's owner and mode.
     Whole,
-    /// Anything, to go into a folder that exists. This follows links in that folder, so only a
-    /// process that is confined to a root may ask for it.
+    /// Any entries, to be unpacked into an existing folder. This follows links in that folder, so
+    /// only a process that is confined to a root may use it.
     Any,
 }
 
-/// To whom the files will belong.
+/// Who will own the unpacked files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owners {
-    /// To this process.
+    /// The user of this process.
     Own,
-    /// As in the archive, and with their extended attributes and setuid bits.
+    /// The owners in the archive. Extended attributes and setuid bits are kept too.
     Kept,
-    /// A file that is replaced keeps its owner. New ones get this user and group.
+    /// A file that is replaced keeps its owner. New files get this user and group.
     User(u32, u32),
-    /// Like `User`, with the owner of the folder that they go into.
+    /// Like `User`, but new files get the owner of their folder.
     OfFolder,
 }
 
-/// Unpacks the archive at `to`, and reads `from` to its end. Returns how many devices it has left
-/// out. Folders that exist keep their owners, their modes and their other files.
+/// Unpacks the archive at `to`, and reads `from` to its end. Returns how many devices were skipped.
+/// Existing folders keep their owners, their modes and their other files.
 ///
 /// # Errors
-/// The archive is damaged or does not fit `to`, or a file cannot be written. Files before that one
-/// stay.
+/// The archive is damaged or does not fit `to`, or a file cannot be written. Files that were
+/// unpacked before the error remain.
 pub fn place(from: impl Read, to: &Path, shape: Shape, owners: Owners) -> io::Result<u64> {
     let mut tar = Tar::new(from);
     let mut next = tar.next_entry()?;
@@ -65,6 +65,7 @@ pub fn place(from: impl Read, to: &Path, shape: Shape, owners: Owners) -> io::Re
         (Some(first), _) => target_of(first, to)?,
         (None, _) => return Err(io::Error::other("the archive is empty")),
     };
+
     let mut placing = Placing {
         top,
         target,
@@ -75,12 +76,15 @@ pub fn place(from: impl Read, to: &Path, shape: Shape, owners: Owners) -> io::Re
         left_out: 0,
         buffer: vec![0; PIECE],
     };
+
     while let Some(entry) = next {
         let path = placing.path_of(&entry.path)?;
         placing.add(&path, entry, &mut tar).map_err(at(&path))?;
         next = tar.next_entry()?;
     }
     io::copy(&mut tar.into_inner(), &mut io::sink())?;
+
+    // Set the folders' modes and times last, innermost first, since unpacking would disturb them.
     for (path, entry) in placing.unfinished.iter().rev() {
         let folder = open(path, OFlags::DIRECTORY, File::options().read(true));
         folder.and_then(|folder| placing.describe(&folder, entry)).map_err(at(path))?;
@@ -88,13 +92,14 @@ pub fn place(from: impl Read, to: &Path, shape: Shape, owners: Owners) -> io::Re
     Ok(placing.left_out)
 }
 
-/// The name of the archive's first entry, and the path that it gets.
+/// Returns the name of the archive's first entry and its destination, by the rules of `docker cp`.
 fn target_of(first: &Entry, to: &Path) -> io::Result<(PathBuf, PathBuf)> {
     let top = relative(&first.path)?;
     let is_folder = first.kind == Kind::Folder;
     if top.components().count() > 1 || top.as_os_str().is_empty() && !is_folder {
         return Err(refused(&top, "it was not asked for"));
     }
+
     let written = to.as_os_str().as_bytes();
     let names_folder = written.ends_with(b"/") || written.ends_with(b"/.");
     let real = follow(to)?;
@@ -111,7 +116,7 @@ fn target_of(first: &Entry, to: &Path) -> io::Result<(PathBuf, PathBuf)> {
     Ok((top, target))
 }
 
-/// Follows a link at the end of the path, also one that leads nowhere.
+/// Follows symbolic links at the end of the path, even if the last link is dangling.
 fn follow(path: &Path) -> io::Result<PathBuf> {
     let mut real: PathBuf = path.components().collect();
     for _ in 0..LINKS_MAX {
@@ -122,7 +127,7 @@ fn follow(path: &Path) -> io::Result<PathBuf> {
 }
 
 struct Placing {
-    /// What each name in the archive begins with, and the path that takes its place.
+    /// `top` is the prefix of all names in the archive, and `target` is the path that replaces it.
     top: PathBuf,
     target: PathBuf,
     shape: Shape,
@@ -136,6 +141,8 @@ struct Placing {
 }
 
 impl Placing {
+    /// Returns the destination for a name in the archive. Refuses a name that could escape the
+    /// target.
     fn path_of(&self, name: &[u8]) -> io::Result<PathBuf> {
         let name = relative(name)?;
         let unasked = || refused(&name, "it was not asked for");
@@ -143,11 +150,13 @@ impl Placing {
         if below.as_os_str().is_empty() {
             return Ok(self.target.clone());
         }
+
         let path = self.target.join(below);
         let is_safe = self.shape == Shape::Any || self.folders.contains(folder_of(&path));
         if is_safe { Ok(path) } else { Err(unasked()) }
     }
 
+    /// Unpacks one entry at `path`.
     fn add(&mut self, path: &Path, mut entry: Entry, content: &mut impl Read) -> io::Result<()> {
         if self.shape == Shape::Any {
             fs::create_dir_all(folder_of(path))?;
@@ -159,6 +168,8 @@ impl Placing {
                 _ => "a file cannot replace a folder",
             }));
         }
+
+        // Choose the owner.
         let owner = |about: &fs::Metadata| (about.uid(), about.gid());
         (entry.uid, entry.gid) = match (self.owners, &former) {
             (Owners::Own | Owners::Kept, _) => (entry.uid, entry.gid),
@@ -166,6 +177,7 @@ impl Placing {
             (Owners::User(uid, gid), None) => (uid, gid),
             (Owners::OfFolder, None) => owner(&fs::metadata(folder_of(path))?),
         };
+
         if entry.kind == Kind::Folder {
             if former.is_none() {
                 DirBuilder::new().mode(0o700).create(path)?;
@@ -177,16 +189,18 @@ impl Placing {
             self.folders.insert(path.into());
             return Ok(());
         }
+
+        // Create anything else under a temporary name, then move it into place.
         let new = folder_of(path).join(format!(".disco-cp.{}", std::process::id()));
         let placed = self
             .make(&new, &entry, content, former.is_some())
             .and_then(|is_made| if is_made { replace(&new, path, &entry) } else { Ok(()) });
-        // It is gone if it was renamed.
+        // Clean up after a failure. After a rename, there is nothing to remove.
         let _ = fs::remove_file(&new);
         placed
     }
 
-    /// Makes anything but a folder. Returns false if it is left out.
+    /// Creates a file, link or FIFO at `new`. Returns false if this kind of entry is skipped.
     fn make(
         &mut self,
         new: &Path,
@@ -223,6 +237,7 @@ impl Placing {
         Ok(true)
     }
 
+    /// Sets the owner of a folder or a symbolic link, unless the files belong to this process.
     fn own(&self, path: &Path, entry: &Entry) -> io::Result<()> {
         match self.owners {
             Owners::Own => Ok(()),
@@ -230,7 +245,8 @@ impl Placing {
         }
     }
 
-    /// The owner comes first, because its change clears setuid bits and capabilities.
+    /// Sets a file's owner, extended attributes, mode and modification time. The owner comes first,
+    /// because changing it clears setuid bits and capabilities.
     fn describe(&self, file: &File, entry: &Entry) -> io::Result<()> {
         let has_owner = self.owners != Owners::Own
             && where_mapped(fchown(file, Some(entry.uid), Some(entry.gid)))?;
@@ -241,6 +257,7 @@ impl Placing {
                 restore_attribute(file, name, value)?;
             }
         }
+
         let mode = entry.mode & if is_kept { 0o7777 } else { 0o1777 };
         file.set_permissions(Permissions::from_mode(mode))?;
         let since = Duration::from_secs(entry.modified.try_into().unwrap_or(0));
@@ -248,9 +265,10 @@ impl Placing {
     }
 }
 
+/// Moves the file `new` to `path`.
 fn replace(new: &Path, path: &Path, entry: &Entry) -> io::Result<()> {
     match fs::rename(new, path) {
-        // The file is a mount of its own, so only its content can change.
+        // The target is a mount point, so overwrite its content instead.
         Err(error) if error.kind() == ErrorKind::ResourceBusy && entry.kind == Kind::File => {
             if !fs::symlink_metadata(path)?.is_file() {
                 return Err(error);
@@ -263,6 +281,7 @@ fn replace(new: &Path, path: &Path, entry: &Entry) -> io::Result<()> {
     }
 }
 
+/// Opens a path without following a link and without blocking on a FIFO.
 fn open(path: &Path, flags: OFlags, options: &mut fs::OpenOptions) -> io::Result<File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     options.custom_flags(flags.bits().cast_signed()).open(path)
@@ -290,7 +309,7 @@ pub fn copy(from: &mut impl Read, file: &mut File, size: u64, buffer: &mut [u8])
     if size >= buffer.len() as u64 { file.set_len(size) } else { Ok(()) }
 }
 
-/// A name from an archive, without `.` and without a leading `/`.
+/// Turns a name from an archive into a relative path, dropping `.` and a leading `/`. Refuses `..`.
 fn relative(name: &[u8]) -> io::Result<PathBuf> {
     let parts = name.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
     let path: PathBuf = parts.map(OsStr::from_bytes).collect();
@@ -310,8 +329,9 @@ fn missing(folder: &Path) -> io::Error {
     at(folder)(io::Error::new(ErrorKind::NotFound, "there is no such folder"))
 }
 
-/// Returns whether chown(2) has worked. A container without root lacks the large ids, and such a
-/// file keeps the owner that has made it.
+/// Returns whether a chown(2) succeeded, tolerating an id that is not mapped in this user
+/// namespace. A rootless container lacks the large ids, and such a file keeps the owner that
+/// created it.
 ///
 /// # Errors
 /// Any other failure.

@@ -38,14 +38,16 @@ pub struct Entry {
     /// The size of its content, in bytes.
     pub size: u64,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// It has an access control list as a text, as `tar --acls` writes it.
+    /// Whether the entry has an access control list in text form, as `tar --acls` writes it.
     pub has_text_acl: bool,
 }
 
 impl Entry {
+    /// Checks that the entry's access control list, if any, can be restored.
+    ///
     /// # Errors
-    /// The entry has its access control list only as a text. That names users, whose numbers we do
-    /// not know.
+    /// The entry has its access control list only in text form. The text names users whose ids we
+    /// do not know.
     pub fn check_acl(&self) -> io::Result<()> {
         let is_acl = |name: &[u8]| name == ACCESS_ACL || name == DEFAULT_ACL;
         if self.has_text_acl && !self.xattrs.iter().any(|(name, _)| is_acl(name)) {
@@ -90,6 +92,7 @@ impl<R: Read> Tar<R> {
         let mut long_path = None;
         let mut long_link = None;
         let mut pax = Vec::new();
+
         loop {
             self.skip()?;
             let Some(header) = self.header()? else { return Ok(None) };
@@ -115,6 +118,7 @@ impl<R: Read> Tar<R> {
                     if entry.kind != Kind::File {
                         entry.size = 0;
                     }
+
                     (self.left, self.padding) = (entry.size, padding(entry.size));
                     return Ok(Some(entry));
                 }
@@ -146,9 +150,11 @@ impl<R: Read> Tar<R> {
                 Err(error) => return Err(error),
             }
         }
+
         if header.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
+
         // The checksum is computed as if the checksum field contained spaces.
         let byte = |(at, byte): (usize, &u8)| {
             u64::from(if (148..156).contains(&at) { b' ' } else { *byte })
@@ -189,6 +195,7 @@ impl<R: Read> Read for Tar<R> {
     }
 }
 
+/// Returns how many zero bytes pad content of this size to a whole block.
 pub(super) fn padding(size: u64) -> u64 {
     (BLOCK as u64 - size % BLOCK as u64) % BLOCK as u64
 }
@@ -206,8 +213,8 @@ fn kind_of(letter: u8) -> io::Result<Kind> {
     })
 }
 
-/// OCI image specification, "Image Layer Filesystem Changeset": "Sparse files SHOULD NOT be used
-/// because they lack consistent support".
+/// Returns the error for a sparse file. The OCI image specification ("Image Layer Filesystem
+/// Changeset") says: "Sparse files SHOULD NOT be used because they lack consistent support".
 fn sparse() -> io::Error {
     bad("it has a sparse file in GNU's own format; make the archive without `--sparse`")
 }
@@ -248,6 +255,7 @@ fn number(field: &[u8]) -> Option<u64> {
     })
 }
 
+/// Returns a header field up to its first NUL.
 fn text(field: &[u8]) -> Vec<u8> {
     field.iter().copied().take_while(|byte| *byte != 0).collect()
 }
@@ -256,6 +264,7 @@ fn text(field: &[u8]) -> Vec<u8> {
 /// including the length field.
 fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
     while !records.is_empty() {
+        // Split off the next record.
         let malformed = || bad("an attribute of a file is malformed");
         let space = records.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
         let length = std::str::from_utf8(&records[..space])
@@ -267,9 +276,11 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
             .and_then(|record| record.strip_suffix(b"\n"))
             .ok_or_else(malformed)?;
         records = &records[length..];
+
         let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
         let key = &record[..equals];
         let value = &record[equals + 1..];
+
         // Timestamps may have a fractional part, which we discard.
         let whole = || {
             std::str::from_utf8(value)
@@ -278,8 +289,9 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
                 .ok_or_else(malformed)
         };
         let positive = || whole().and_then(|number| u64::try_from(number).map_err(|_| malformed()));
-        // Cut to 32 bits, a number could become that of root.
+        // Refuse ids above 32 bits: truncated, such an id could become root's.
         let owner = || positive().and_then(|number| u32::try_from(number).map_err(|_| malformed()));
+
         match key {
             b"path" => entry.path = value.to_vec(),
             b"linkpath" => entry.link = value.to_vec(),
@@ -299,7 +311,8 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
     Ok(())
 }
 
-/// A `=` would end the key of a record. So in the name of an attribute, GNU tar escapes it and `%`.
+/// Escapes `=` and `%` in an attribute's name, as GNU tar does. A plain `=` would terminate the key
+/// of a pax record.
 pub(super) fn escaped(name: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
     for byte in name {

@@ -37,6 +37,7 @@ pub fn is_mount_point(folder: &Path) -> io::Result<bool> {
     Ok(folder.exists() && fs::metadata(folder)?.dev() != fs::metadata(folder.join(".."))?.dev())
 }
 
+/// Gives the owner full access to a folder and all its subfolders.
 fn open_up(folder: &Path) -> io::Result<()> {
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
     for entry in fs::read_dir(folder)? {

@@ -1,4 +1,5 @@
-//! Sums up a folder, so that two machines can compare theirs without a list of all files.
+//! Computes checksums of a folder, so that two machines can compare their folders without
+//! exchanging a list of all files.
 
 use crate::plain_file;
 use disco_model::volumes::{host_paths::FolderSize, local_files::PLACEHOLDERS};
@@ -12,16 +13,19 @@ use std::{
 
 /// The sums of a missing or empty folder.
 pub const EMPTY: [u64; 256] = [0; 256];
-/// A listing reads no more, because a deploy waits for it, and it repeats each minute.
+/// Limits on how much content is read, because a deploy waits for the result and the check repeats
+/// every minute.
 const READ_BYTES_MAX: u64 = 64 << 20;
 const READ_FILES_MAX: u64 = 4_000;
 
-/// The hash of a file's name chooses a sum, to which the file adds its length and one. So further
-/// files in a copy hardly make up for missing ones.
+/// Returns 256 sums of the file sizes below `top`, and the folder's total size and digest.
 ///
-/// The digest covers names, lengths and contents. Where those are not read, the time of the last
-/// edit stands for them, as in rsync. It and the size leave out `.git`, which differs between true
-/// copies.
+/// The hash of a file's name selects one sum, to which the file adds its length plus one. So extra
+/// files in a copy of the folder are unlikely to hide missing files.
+///
+/// The digest covers names, lengths and contents. If a file's content is not read, its modification
+/// time is used instead, as in rsync. The digest and the size exclude `.git`, which differs even
+/// between faithful copies.
 ///
 /// # Errors
 /// This process may not look there, or the disk fails.
@@ -38,7 +42,9 @@ pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
             files += 1;
         }
     })?;
-    // The choice must not depend on the order, which differs between machines.
+
+    // If there are few enough files, compute the digest again with their contents. Which files are
+    // read must not depend on the order of the walk, which differs between machines.
     if files <= READ_FILES_MAX {
         let length_max =
             if size.bytes <= READ_BYTES_MAX { READ_BYTES_MAX } else { READ_BYTES_MAX / files };
@@ -63,6 +69,7 @@ fn for_each_file(top: &Path, mut visit: impl FnMut(&Path, &Path, &fs::Metadata))
             visit(path, path.strip_prefix(top).unwrap_or(path), about);
         }
     };
+
     let mut folders = Vec::new();
     match unless_gone(fs::metadata(top))? {
         Some(about) if about.is_dir() => folders.push(top.to_owned()),
@@ -85,11 +92,12 @@ fn for_each_file(top: &Path, mut visit: impl FnMut(&Path, &Path, &fs::Metadata))
     Ok(())
 }
 
+/// Hashes a file's name and length, and either its content or its modification time.
 fn hash(path: &Path, name: &Path, about: &fs::Metadata, reads_content: bool) -> u64 {
     let mut context = Context::new(&SHA256);
     context.update(name.as_os_str().as_bytes());
     context.update(&about.len().to_le_bytes());
-    // Few programs copy the time of a link.
+    // Always read a link's target, because few programs preserve the time of a link.
     let is_read = (reads_content || about.is_symlink()) && read(path, about, &mut context).is_ok();
     if !is_read {
         context.update(&about.mtime().to_le_bytes());
@@ -97,6 +105,7 @@ fn hash(path: &Path, name: &Path, about: &fs::Metadata, reads_content: bool) -> 
     u64::from_le_bytes(*context.finish().as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
+/// Feeds a file's content, or a link's target, into the hash.
 fn read(path: &Path, about: &fs::Metadata, context: &mut Context) -> io::Result<()> {
     if about.is_symlink() {
         context.update(fs::read_link(path)?.as_os_str().as_bytes());
@@ -112,11 +121,12 @@ fn read(path: &Path, about: &fs::Metadata, context: &mut Context) -> io::Result<
     }
 }
 
-/// Whether the copy seems to have each file of the original, in its full length.
+/// Returns whether, judging by their sums, the copy has every file of the original in full length.
 pub fn covers(copy: &[u64], original: &[u64]) -> bool {
     copy.len() == original.len() && copy.iter().zip(original).all(|(has, needs)| has >= needs)
 }
 
+/// Turns `NotFound` into `None`.
 fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -13,7 +13,7 @@ pub fn send<T: Encode<()>>(stream: &mut impl Write, message: &T) -> io::Result<(
     stream.write_all(&framed(message)?)
 }
 
-/// Receives one message. `None`: the connection has ended.
+/// Receives one message. Returns `None` if the connection has closed.
 ///
 /// # Errors
 /// The connection broke, or the message is too long or malformed.

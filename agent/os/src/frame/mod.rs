@@ -1,5 +1,5 @@
-//! Messages between the processes of a node. Each is preceded by its length: four bytes, little
-//! endian. It is CBOR, except for scripts.
+//! Messages between the processes of a node. Each message is preceded by its length: four bytes,
+//! little endian. Messages are CBOR, except those for scripts.
 
 pub mod blocking;
 
@@ -25,12 +25,13 @@ pub async fn send<T: Encode<()>>(
 /// # Errors
 /// The message is 4 GiB or larger.
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
-    // One buffer, because musl maps and unmaps pages for each large one.
+    // Use a single buffer, because musl maps and unmaps pages for each large allocation.
     let mut bytes = Vec::with_capacity(64);
     encode_into(&mut bytes, message)?;
     Ok(bytes)
 }
 
+/// Replaces `bytes` with the length, the codec's version and the encoded message.
 fn encode_into(bytes: &mut Vec<u8>, message: &impl Encode<()>) -> io::Result<()> {
     bytes.clear();
     bytes.extend([0, 0, 0, 0, codec::VERSION]);
@@ -51,7 +52,7 @@ pub fn head(length: usize) -> io::Result<[u8; 4]> {
 /// The length of the message that follows `head`.
 ///
 /// # Errors
-/// It is above `bytes_max`.
+/// The length exceeds `bytes_max`.
 pub fn length(head: [u8; 4], bytes_max: usize) -> io::Result<usize> {
     match u32::from_le_bytes(head) as usize {
         length if length > bytes_max => Err(io::Error::new(
@@ -86,7 +87,7 @@ pub async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
     Ok(read_into(&mut bytes, stream).await?.then_some(bytes))
 }
 
-/// Returns false at the end of the connection.
+/// Reads one message into `bytes`. Returns false if the connection has closed.
 async fn read_into(bytes: &mut Vec<u8>, stream: &mut (impl AsyncRead + Unpin)) -> io::Result<bool> {
     let mut head = [0; 4];
     match stream.read_exact(&mut head).await {
@@ -98,15 +99,18 @@ async fn read_into(bytes: &mut Vec<u8>, stream: &mut (impl AsyncRead + Unpin)) -
     Ok(true)
 }
 
-/// For one direction of a stream, so that musl does not map and unmap pages for each piece.
+/// A reusable message buffer for one direction of a stream, so that musl does not map and unmap
+/// pages for each message.
 #[derive(Default)]
 pub struct Buffer {
     bytes: Vec<u8>,
-    /// For the copies of each piece that libraries make.
+    /// Makes the allocator also reuse the blocks into which libraries copy each message.
     reuse: Option<BlockReuse>,
 }
 
 impl Buffer {
+    /// Sends one message through this buffer.
+    ///
     /// # Errors
     /// As [`send`].
     pub async fn send<T: Encode<()>>(
@@ -119,6 +123,8 @@ impl Buffer {
         stream.write_all(&self.bytes).await
     }
 
+    /// Receives one message through this buffer.
+    ///
     /// # Errors
     /// As [`receive`].
     pub async fn receive<T: for<'b> Decode<'b, ()>>(
@@ -132,6 +138,7 @@ impl Buffer {
         decode(&self.bytes).map(Some)
     }
 
+    /// Turns on the allocator's block reuse at the first large message.
     fn notice_bulk_data(&mut self) {
         const BULK_BYTES: usize = 32 * 1024;
         if self.bytes.len() >= BULK_BYTES {

@@ -1,10 +1,10 @@
-//! For `discod links` and `discod ingress` of the release f15b0fb3, which know nothing of a
-//! successor.
+//! Support for replacing `discod links` and `discod ingress` of the release f15b0fb3, which know
+//! nothing of successors.
 //!
-//! They tell neither their id nor their connections, and hand over no socket, so the kernel is
-//! asked for these. That `discod links` also exits as soon as `links.sock` is another file, which
-//! would cut its connections. So it keeps this name, and the current process is at `links.current`
-//! meanwhile.
+//! These processes report neither their id nor their connections, and hand over no sockets, so we
+//! ask the kernel instead. The old `discod links` also exits as soon as `links.sock` is a different
+//! file, which would cut its connections. So it keeps that name, and the current process listens at
+//! `links.current` meanwhile.
 
 use super::{ProcessFiles, listens};
 use crate::syscall::{self, ProcessHandle};
@@ -32,11 +32,12 @@ pub fn stand_in(home: &ProcessFiles<'_>) -> Option<PathBuf> {
     (home.role == ResidentProcess::Links).then(|| home.file(STAND_IN)).filter(|path| path.exists())
 }
 
-/// The socket of such a predecessor. If it has ended, the current process gets the usual name.
+/// Returns the socket of an old-release predecessor. If that predecessor has exited, renames the
+/// current process's socket to the usual name instead.
 pub(super) fn predecessor(home: &ProcessFiles<'_>) -> io::Result<Option<PathBuf>> {
     let (Some(stand_in), usual) = (stand_in(home), home.file("sock")) else { return Ok(None) };
-    // The successor has ended, or the machine has started again. Then the process at the usual name
-    // is the only one.
+    // If the successor has exited, or the machine has rebooted, the process at the usual name is
+    // the only one.
     if !listens(&stand_in) {
         return super::remove(&stand_in).map(|()| None);
     }
@@ -51,7 +52,7 @@ pub fn promote_beside(home: &ProcessFiles<'_>) -> io::Result<()> {
     fs::rename(home.next(), home.file(STAND_IN))
 }
 
-/// Undoes [`promote_beside`]. `pid`: the current process, which becomes a predecessor.
+/// Undoes [`promote_beside`]. `pid` is the id of the current process, which becomes a predecessor.
 ///
 /// # Errors
 /// The folder cannot be used.
@@ -59,8 +60,8 @@ pub fn demote(home: &ProcessFiles<'_>, pid: u32) -> io::Result<()> {
     fs::rename(home.file(STAND_IN), home.file(&format!("{pid}.old")))
 }
 
-/// The id of the process that answers `question`. `SO_PEERCRED` would name the process that made
-/// the socket, which is another one.
+/// Returns the id of the process that answers `question`, from the credentials of the answer.
+/// `SO_PEERCRED` would name the process that created the socket, which is a different process.
 ///
 /// # Errors
 /// The process does not answer.
@@ -70,6 +71,7 @@ pub async fn who_answers(
 ) -> io::Result<u32> {
     sockopt::set_socket_passcred(stream, true)?;
     crate::frame::send(&mut &*stream, question).await?;
+
     let receive = |stream: &UnixStream| {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -79,6 +81,7 @@ pub async fn who_answers(
         {
             return Err(ErrorKind::UnexpectedEof.into());
         }
+
         let pid = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmCredentials(sender) => {
                 Some(sender.pid.as_raw_nonzero().get().unsigned_abs())
@@ -90,20 +93,23 @@ pub async fn who_answers(
     stream.read_with(receive).await
 }
 
-/// A process whose sockets this process looks at.
+/// Another process whose sockets this process examines.
 pub struct InspectedProcess {
     pid: u32,
     handle: ProcessHandle,
 }
 
 impl InspectedProcess {
+    /// Opens a process, after checking that it belongs to one of `users`.
+    ///
     /// # Errors
-    /// The process has ended, or belongs to none of `users`.
+    /// The process has exited, or belongs to none of `users`.
     pub fn open(pid: u32, users: &[u32]) -> io::Result<InspectedProcess> {
         let started = syscall::process_started(pid).ok_or(ErrorKind::NotFound)?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         // The start time shows that the status was read from this process.
         let handle = ProcessHandle::open(pid, started)?.ok_or(ErrorKind::NotFound)?;
+
         let ids = status
             .lines()
             .find_map(|line| line.strip_prefix("Uid:"))
@@ -117,10 +123,10 @@ impl InspectedProcess {
         Ok(InspectedProcess { pid, handle })
     }
 
-    /// The numbers of its TCP sockets, listening or connected.
+    /// Returns the descriptor numbers of the process's TCP sockets, listening or connected.
     ///
     /// # Errors
-    /// The process has ended, or this process may not look at it.
+    /// The process has exited, or this process may not inspect it.
     pub fn tcp_sockets(&self) -> io::Result<Vec<RawFd>> {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(format!("/proc/{}/fd", self.pid))? {
@@ -129,7 +135,8 @@ impl InspectedProcess {
             match rustix::fs::getxattr(entry.path(), "system.sockprotoname", &mut protocol) {
                 Ok(_) if protocol.starts_with(b"TCP") => numbers
                     .extend(entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok())),
-                // The link of a socket is open to everybody who may look at the process.
+                // Fail only if the link is unreadable too. Anyone who may inspect the process can
+                // read a socket's link.
                 Err(rustix::io::Errno::ACCESS) if fs::read_link(entry.path()).is_err() => {
                     return Err(ErrorKind::PermissionDenied.into());
                 }
@@ -139,7 +146,7 @@ impl InspectedProcess {
         Ok(numbers)
     }
 
-    /// Duplicates its listening sockets (pidfd_getfd(2)).
+    /// Duplicates the process's listening sockets (pidfd_getfd(2)).
     ///
     /// # Errors
     /// `PermissionDenied`: this process may not trace it. Without root, that is so if

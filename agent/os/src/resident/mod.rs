@@ -4,9 +4,9 @@
 //! Each listens on a Unix socket, at which the next daemon finds it again. The runner changes its
 //! program in place, because it must stay the parent of its tasks. The other two hold TLS sessions,
 //! which cannot move to another program. So a successor starts beside them, and the predecessor
-//! stays until its connections have ended. The names of the sockets in the data dir say which
+//! stays until its connections have closed. The names of the sockets in the data dir say which
 //! process is which. They change by link(2) and rename(2) only, so a daemon that dies leaves a
-//! state that the next one can read:
+//! state that the next daemon can read:
 //!
 //! | name | process |
 //! |---|---|
@@ -63,8 +63,8 @@ pub fn own_program() -> io::Result<&'static Digest> {
     Ok(OWN.get_or_init(|| own))
 }
 
-/// Replaces the socket at `path`. Only root and `owner` (a user and a group; `None`: ours) may
-/// connect.
+/// Listens on a Unix socket at `path`, replacing any existing file. Only root and `owner` may
+/// connect. `owner` is a user and a group, or `None` for those of this process.
 ///
 /// # Errors
 /// The folder cannot be used.
@@ -77,12 +77,15 @@ pub fn listen(path: &Path, owner: Option<(u32, u32)>) -> io::Result<UnixListener
     rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
     net::bind(&socket, &SocketAddrUnix::new(SocketPath::of(path)?.as_path())?)?;
     net::listen(&socket, WAITING_MAX)?;
+
     if let Some((user, group)) = owner {
         lchown(path, Some(user), Some(group))?;
     }
     Ok(socket.into())
 }
 
+/// Connects to the Unix socket at `path`, even if the path is too long for a socket address.
+///
 /// # Errors
 /// No process listens at `path` ([`is_absent`]), or as connect(2).
 pub async fn connect(path: &Path) -> io::Result<Async<UnixStream>> {
@@ -109,7 +112,8 @@ pub fn command(program: &Path, role: ResidentProcess, setup: ChildSetup) -> Comm
     command
 }
 
-/// Runs the command, which ends as soon as the process continues in the background.
+/// Runs the command, and waits for it to exit. It exits as soon as the resident process has moved
+/// to the background.
 ///
 /// # Errors
 /// The program fails or hangs.
@@ -154,7 +158,7 @@ impl ProcessFiles<'_> {
         self.file("next")
     }
 
-    /// The sockets of the predecessors that still run. Deletes those of the others.
+    /// Returns the sockets of the predecessors that are still running, and deletes stale sockets.
     ///
     /// # Errors
     /// The folder cannot be used.
@@ -167,7 +171,8 @@ impl ProcessFiles<'_> {
             if !name.starts_with(self.role.name()) || !name.ends_with(".old") {
                 continue;
             }
-            // The current process has such a name if `promote` was interrupted.
+
+            // Skip the current process, which also has an `.old` name if `promote` was interrupted.
             if listens(&path) && inode(&path) != inode(&self.current()) {
                 running.push(path)
             } else {
@@ -196,15 +201,16 @@ impl ProcessFiles<'_> {
         fs::rename(self.next(), self.file(&format!("{pid}.old")))
     }
 
+    /// Gives a socket the additional name of a predecessor, as a hard link.
     fn name_old(&self, socket: &Path, pid: u32) -> io::Result<()> {
         let old = self.file(&format!("{pid}.old"));
         remove(&old)?;
         fs::hard_link(socket, old)
     }
 
-    /// Starts `program`, whose SHA-256 is `digest`, unless the process runs already. `runner`: the
-    /// runner's socket. `daemon`: the daemon's user, who may connect to the process as soon as this
-    /// function returns.
+    /// Starts `program`, whose SHA-256 is `digest`, unless the process is already running. `runner`
+    /// is the runner's socket. `daemon` is the daemon's user, who may connect to the process as
+    /// soon as this function returns.
     ///
     /// # Errors
     /// The folder cannot be used, or the process does not start.
@@ -222,8 +228,9 @@ impl ProcessFiles<'_> {
                 "the runner does not live in the data dir",
             ));
         }
-        // The daemon has named the folder, and could put another one at that path at any moment. So
-        // work only in the one that was checked.
+
+        // Open the folder, check its owner, and from then on use only the descriptor. The daemon
+        // has named the folder, and could swap it for another at any moment.
         let folder =
             OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(self.folder)?;
         let about = folder.metadata()?;
@@ -235,25 +242,28 @@ impl ProcessFiles<'_> {
                 self.folder.display()
             )));
         }
+
         let home = ProcessFiles { folder: &checked, role: self.role };
-        // Ask this first, because it may give the current socket another name.
+        // List the predecessors first, because that may rename the current socket.
         let is_alone = home.predecessors()?.is_empty();
         let socket = if rank == ProcessRole::Current { home.current() } else { home.next() };
         if listens(&socket) {
             return Ok(());
         }
         if rank == ProcessRole::Current && is_alone {
-            // This ends a process whose socket was deleted, and a successor that has nobody to
-            // succeed. Either may hold the ports.
+            // Deleting this file stops a process whose socket was deleted, and a successor that has
+            // no process to succeed. Either may hold the ports.
             remove(&home.file("life"))?;
         }
+
+        // The child gets the life file as stdin, and its listening socket as descriptor 3.
         let life = home.life(owner)?;
         let setup =
             ChildSetup { descriptor_3: Some(listen(&socket, owner)?.into()), own_session: false };
         let mut command = command(program, self.role, setup);
         command.stdin(life).arg("--program").arg(digest);
         if self.role == ResidentProcess::Ingress {
-            // It changes to a user of its own.
+            // The ingress switches to its own user by itself.
             command.current_dir("/");
         } else {
             command.arg("--folder").arg(self.folder).arg("--runner").arg(runner);
@@ -262,10 +272,11 @@ impl ProcessFiles<'_> {
                 command.uid(user).gid(group);
             }
         }
+
         launch(command, self.role)
     }
 
-    /// Opens the file that [`ProcessLifeline`] watches.
+    /// Opens the file that [`ProcessLifeline`] watches, creating it if needed.
     fn life(&self, owner: Option<(u32, u32)>) -> io::Result<File> {
         let path = self.file("life");
         match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
@@ -277,7 +288,7 @@ impl ProcessFiles<'_> {
     }
 }
 
-/// What a process has got from [`ProcessFiles::start`].
+/// What a process inherits from [`ProcessFiles::start`].
 #[derive(Debug)]
 pub struct ProcessLifeline {
     /// The socket to which the daemon connects.
@@ -287,12 +298,13 @@ pub struct ProcessLifeline {
     pub program: String,
 }
 
-/// The file `ROLE.life`. Its deletion, usually with the data dir, ends all processes of the role.
-/// The ingress has no access to the data dir, so the file stays open.
+/// The open file `ROLE.life`. When the file is deleted, usually with the data dir, all processes of
+/// the role exit. They keep it open because the ingress has no access to the data dir.
 #[derive(Debug)]
 pub struct Permit(File);
 
 impl Permit {
+    /// Returns whether the file still exists, so that the process may keep running.
     pub fn holds(&self) -> bool {
         self.0.metadata().is_ok_and(|about| about.nlink() > 0)
     }
@@ -315,6 +327,7 @@ impl ProcessLifeline {
     }
 }
 
+/// Deletes a file, if it exists.
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),

@@ -32,6 +32,7 @@ pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
     {
         setup.descriptor_3 = Some(duplicate);
     }
+
     let hook = move || {
         if setup.own_session {
             // SAFETY: a system call without arguments.

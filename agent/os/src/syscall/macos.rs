@@ -1,4 +1,5 @@
-//! What `disco` needs on macOS, under the names that `linux` has and explains. No node runs there.
+//! The calls that `disco` needs on macOS. The module `linux` documents them under the same names.
+//! No node runs on macOS.
 
 use super::{check, pid_of, signal_of};
 use rustix::{io::Errno, process};
@@ -10,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-/// A kqueue(2) that becomes readable when the process ends. Nothing reads the event, so it stays
+/// A kqueue(2) that becomes readable when the process exits. Nothing reads the event, so it stays
 /// readable.
 #[derive(Debug)]
 pub struct ProcessHandle {
@@ -49,8 +50,10 @@ impl ProcessHandle {
                 )
             })
         };
+
         match watch(libc::EVFILT_PROC, libc::NOTE_EXIT, 0) {
-            // A process that has ended cannot be watched. A timer of a millisecond takes its place.
+            // A process that has exited cannot be watched, so use a timer of one millisecond
+            // instead.
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {
                 watch(libc::EVFILT_TIMER, 0, 1)
             }
@@ -77,7 +80,7 @@ impl AsFd for ProcessHandle {
     }
 }
 
-/// `None`: the process has ended, or belongs to another user.
+/// Returns the kernel's record of a process, or `None` if it has exited or belongs to another user.
 fn info_of(pid: u32) -> Option<libc::proc_taskallinfo> {
     let size = size_of::<libc::proc_taskallinfo>() as libc::c_int;
     // SAFETY: the structure has only numbers, and the kernel writes at most `size` bytes into it.
@@ -94,7 +97,7 @@ fn info_of(pid: u32) -> Option<libc::proc_taskallinfo> {
     }
 }
 
-/// In microseconds since 1970.
+/// Returns when the process started, in microseconds since 1970.
 pub fn process_started(pid: u32) -> Option<u64> {
     info_of(pid).map(|info| info.pbsd.pbi_start_tvsec * 1_000_000 + info.pbsd.pbi_start_tvusec)
 }
@@ -143,7 +146,7 @@ pub fn close_descriptors_from(first: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Only the task of `cluster.deploy` waits for signals, and that runs on Linux.
+/// Unsupported. Only the task of `cluster.deploy` waits for signals, and that task runs on Linux.
 pub fn signals(_numbers: &[i32]) -> io::Result<std::os::fd::OwnedFd> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -66,8 +66,8 @@ pub fn replace_stdio(fd: impl AsFd, number: RawFd) -> io::Result<()> {
 }
 
 impl ProcessHandle {
-    /// Waits up to `at_most` for the process to end, and returns whether it has ended. A zombie
-    /// counts as ended.
+    /// Waits up to `at_most` for the process to exit, and returns whether it has. A zombie counts
+    /// as exited.
     ///
     /// # Errors
     /// As poll(2).
@@ -126,6 +126,7 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: on success `list` points to a list that stays valid until freeifaddrs below.
     check(unsafe { libc::getifaddrs(&raw mut list) })?;
+
     let mut found = Vec::new();
     let mut next = list;
     // SAFETY: `next` is null or points to an entry of the list. The name of an entry ends with NUL.
@@ -153,13 +154,14 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
         let name = unsafe { std::ffi::CStr::from_ptr(entry.ifa_name) };
         found.push((name.to_string_lossy().into_owned(), ip));
     }
+
     // SAFETY: `list` came from getifaddrs, and nothing borrowed from it is left.
     unsafe { libc::freeifaddrs(list) };
     Ok(found)
 }
 
-/// Whether the resolver finds this host, or knows that it has no address. Std does not tell the
-/// latter from a resolver that fails.
+/// Returns whether the resolver gives a definite answer for this host: an address, or that there is
+/// none. std cannot tell the latter from a failure of the resolver.
 pub fn is_lookup_answered(host: &str) -> bool {
     let Ok(host) = std::ffi::CString::new(host) else { return false };
     // SAFETY: all-zero hints are valid, the arguments outlive the call, and the list is freed only
@@ -195,13 +197,13 @@ pub fn raise_files_max() -> io::Result<()> {
     set_soft_limit(Resource::Nofile, limit(Resource::Nofile).maximum)
 }
 
-/// Makes a write past `Resource::Fsize` fail with `EFBIG`, instead of ending the process.
+/// Makes a write past `Resource::Fsize` fail with `EFBIG`, instead of killing the process.
 pub fn ignore_file_size_signal() {
     // SAFETY: SIG_IGN is a disposition that runs no code of ours.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }
 
-/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process.
+/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of killing the process.
 /// Normally std does this when a program starts.
 pub(crate) fn ignore_broken_pipes() {
     // SAFETY: SIG_IGN is a disposition that runs no code of ours.
@@ -218,8 +220,8 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Sets an alarm that ends this process with SIGALRM after `seconds`. The alarm survives execve(2).
-/// 0 cancels the alarm.
+/// Sets an alarm that kills this process with SIGALRM after `seconds`. The alarm survives
+/// execve(2). 0 cancels the alarm.
 pub fn end_after(seconds: u32) {
     // SAFETY: `set` is a local variable that sigemptyset(3) initialises, and no other memory is
     // passed. We unblock the signal and restore its default action, because our parent may have
@@ -283,6 +285,7 @@ pub fn poll<const N: usize>(
     };
     let mut polled: heapless::Vec<PollFd<'_>, N> =
         wanted.into_iter().flatten().map(watched).collect();
+
     let timeout = Timespec::try_from(timeout.max(Duration::from_millis(1))).ok();
     match event::poll(&mut polled, timeout.as_ref()) {
         Err(Errno::INTR) => Ok([false; N]),

@@ -1,4 +1,4 @@
-//! Which ids of the machine the users and groups of a container have.
+//! Maps the user and group ids of a rootless container to ids of the machine.
 //!
 //! /etc/subuid and /etc/subgid give each ordinary user a range of further ids that no other user
 //! has. An ordinary user can map them into a namespace only through newuidmap(1) and newgidmap(1).
@@ -24,14 +24,15 @@ const IDS_MIN: u32 = 65_535;
 /// Where to look for a program that is not on PATH.
 const FOLDERS: [&str; 3] = ["/usr/bin", "/bin", "/run/wrappers/bin"];
 
-/// Who our user is inside a namespace. The same holds for our user's group.
+/// Which id our user has inside a namespace. Our user's group is mapped in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdMap {
-    /// Our user is root. The further ids are 1, 2 and so on. If our own id is larger than all of
-    /// them, as with a directory service, the last one gets that number.
+    /// Our user is root. The subordinate ids become 1, 2 and so on. If our own id is larger than
+    /// all of these, as with a directory service, the last subordinate id gets our id's number.
     Root,
-    /// Our user has the same id as outside, like with Podman's `keep-id`. Root gets the id of the
-    /// machine that [`SPARE_ID`] has under `Root`, and `SPARE_ID` gets the one that has become free.
+    /// Our user has the same id as outside, like with Podman's `keep-id`. Compared with `Root`,
+    /// three ids rotate: root takes the machine id of [`SPARE_ID`], and `SPARE_ID` takes the
+    /// machine id that our user's number had.
     KeepId,
     /// Each id is the same as outside.
     Identity,
@@ -45,7 +46,7 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Those of this process.
+    /// Returns the effective user and group of this process.
     pub fn current() -> Owner {
         Owner { uid: syscall::effective_uid(), gid: rustix::process::getegid().as_raw() }
     }
@@ -97,6 +98,8 @@ pub struct IdRanges {
 }
 
 impl IdRanges {
+    /// Reads our user's ranges from /etc/subuid and /etc/subgid, and locates the two programs.
+    ///
     /// # Errors
     /// The user has too few ids, or a program is missing. The message names a command that fixes
     /// the problem.
@@ -114,7 +117,8 @@ impl IdRanges {
         Ok(IdRanges { tables: [table(USERS, uid)?, table(GROUPS, gid)?] })
     }
 
-    /// The id under [`IdMap::Root`] of a user of the machine. `None`: no container can be that user.
+    /// Translates a user id of the machine to its id under [`IdMap::Root`]. Returns `None` if no
+    /// container can run as that user.
     pub fn inside(&self, uid: u32) -> Option<u32> {
         let (_, _, users) = &self.tables[0];
         users.rows().into_iter().find_map(|(inside, Range { first, count })| {
@@ -123,11 +127,11 @@ impl IdRanges {
         })
     }
 
-    /// Like [`IdRanges::give`], for a namespace inside another one, which has the map `around`. Call
-    /// this from within the outer one.
+    /// Like [`IdRanges::give`], for a namespace nested in an outer namespace that has the map
+    /// `around`. Call this from within the outer namespace.
     ///
     /// # Errors
-    /// The process has ended.
+    /// The process has exited.
     pub fn give_nested(&self, pid: u32, map: IdMap, around: IdMap) -> io::Result<()> {
         for ((_, _, table), file) in self.tables.iter().zip(["uid_map", "gid_map"]) {
             fs::write(format!("/proc/{pid}/{file}"), table.text(map, around))?;
@@ -168,6 +172,7 @@ pub fn map(pid: u32, map: IdMap) -> Result<(), IdsError> {
 }
 
 impl Kind {
+    /// Reads the user's ranges from this kind's file. Fails if they have too few ids.
     fn ranges(&self, name: &str, uid: u32) -> Result<Vec<Range>, IdsError> {
         let text = match fs::read_to_string(self.file) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -222,7 +227,7 @@ struct Table {
 }
 
 impl Table {
-    /// The ranges, each with its first id under [`IdMap::Root`].
+    /// Returns the ranges of machine ids, each with its first id under [`IdMap::Root`].
     fn rows(&self) -> Vec<(u32, Range)> {
         let mut rows = vec![(0, Range { first: self.own, count: 1 })];
         let mut inside = 1_u32;
@@ -230,6 +235,9 @@ impl Table {
             rows.push((inside, *range));
             inside = inside.saturating_add(range.count);
         }
+
+        // If our own number is not mapped yet, give it the last subordinate id, provided that is
+        // spare.
         if let Some((_, last)) = rows.last_mut()
             && self.own >= inside
             && inside > SPARE_ID + 1
@@ -242,13 +250,15 @@ impl Table {
         rows
     }
 
-    /// The lines of `uid_map`: the id under `map`, the id under `around`, and the count.
+    /// Returns the lines of `uid_map` or `gid_map`: the id under `map`, the id under `around`, and
+    /// the count.
     fn text(&self, map: IdMap, around: IdMap) -> String {
-        // Each id that moves needs a line of its own.
+        // Split the ranges, because each id that `KeepId` moves needs a line of its own.
         let borders = match [map, around].contains(&IdMap::KeepId) {
             true => vec![self.own, self.own + 1, SPARE_ID, SPARE_ID + 1],
             false => Vec::new(),
         };
+
         let mut text = String::new();
         for (start, range) in self.rows() {
             let end = start.saturating_add(range.count);
@@ -268,7 +278,7 @@ impl Table {
         text
     }
 
-    /// What an id under [`IdMap::Root`] is under [`IdMap::KeepId`].
+    /// Translates an id under [`IdMap::Root`] to its id under [`IdMap::KeepId`].
     fn kept(&self, id: u32) -> u32 {
         match id {
             _ if [0, SPARE_ID].contains(&self.own) => id,

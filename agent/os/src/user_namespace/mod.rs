@@ -1,5 +1,6 @@
 //! Uses user namespaces (user_namespaces(7)) to let an ordinary user do what containers need:
-//! handle files of many owners, and set up networks. Outside, the user has no more rights by this.
+//! handle files of many owners, and set up networks. The user gains no privileges outside the
+//! namespace.
 //!
 //! The node's own processes stay outside, so that programs without an image run as they would from
 //! a shell. They enter a namespace for one piece of work at a time.
@@ -38,8 +39,8 @@ const SETTINGS: [(&str, &str, &str); 3] = [
     ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
 ];
 
-/// Whether this process runs as an ordinary user. Ask before it enters a namespace, where it may be
-/// root.
+/// Returns whether this process runs as an ordinary user. Call this before entering a namespace,
+/// where the process may be root.
 pub fn is_rootless() -> bool {
     syscall::effective_uid() != 0
 }
@@ -69,14 +70,16 @@ fn forbidden_by(read: impl Fn(&str) -> Option<String>) -> Option<String> {
     ))
 }
 
-/// Gives this process all capabilities in a new user namespace. It must have only one thread.
+/// Moves this process into a new user namespace, where it has all capabilities. The process must be
+/// single-threaded.
 ///
 /// # Errors
 /// As [`map`], or user namespaces are forbidden.
 pub fn enter_new(ids: IdMap) -> io::Result<()> {
     let this = std::process::id();
     let (mut wait, go) = io::pipe()?;
-    // Only a process outside of the namespace can write the table of ids.
+    // Fork a child that stays outside, because only a process outside the namespace can write its
+    // id maps.
     let outside = match syscall::fork()? {
         Fork::Parent { child } => child,
         Fork::Child => {
@@ -96,9 +99,12 @@ pub fn enter_new(ids: IdMap) -> io::Result<()> {
             ))
         }
     };
+
+    // Enter the namespace, and let the child map the ids.
     let entered = syscall::new_user_namespace().and_then(|()| (&go).write_all(&[1]));
     drop(go);
     let status = wait_for(outside);
+
     entered.map_err(|error| forbidden().map_or(error, io::Error::other))?;
     if status == Some(ChildStatus::Code(0)) {
         Ok(())
@@ -119,7 +125,8 @@ pub fn enter(namespace: &File) -> io::Result<()> {
     }
 }
 
-/// Moves this process into a network of our user, and into the user namespace that owns it.
+/// Moves this process into a network namespace of our user, and into the user namespace that owns
+/// it.
 ///
 /// # Errors
 /// As [`enter`].
@@ -128,8 +135,8 @@ pub fn enter_network(network: &File) -> io::Result<()> {
     Ok(move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
-/// Runs `work` with all capabilities in a network of our user. `work` must not start a thread, and
-/// cannot enter the network of another user namespace.
+/// Runs `work` with all capabilities in a network namespace of our user. `work` must not start a
+/// thread, and cannot enter a network namespace that another user namespace owns.
 ///
 /// # Errors
 /// As `work`, or as [`enter`].
@@ -137,7 +144,8 @@ pub fn in_network<T>(network: &File, work: impl FnOnce() -> io::Result<T>) -> io
     in_child(|| enter_network(network).and_then(|()| work()))
 }
 
-/// Like [`in_network`], in a new user namespace without ids, where `work` can make networks.
+/// Like [`in_network`], but in a new user namespace without mapped ids, where `work` can create
+/// network namespaces.
 ///
 /// # Errors
 /// As `work`, or user namespaces are forbidden.
@@ -155,28 +163,33 @@ pub fn with_all_files<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> 
     if !is_rootless() {
         return work();
     }
-    // A user who cannot make the namespace has no containers either.
+
+    // Create the namespace once. Ignore a failure: a user who cannot create it has no containers.
     if NAMESPACE.get().is_none()
         && let Ok(namespace) = create()
     {
         NAMESPACE.get_or_init(|| namespace);
     }
+
     match NAMESPACE.get() {
         Some(namespace) => in_child(|| enter(namespace).and_then(|()| work())),
         None => work(),
     }
 }
 
+/// Creates a user namespace with the map [`IdMap::Root`], and returns a descriptor that keeps it
+/// alive.
 fn create() -> io::Result<File> {
     let ranges = IdRanges::find().map_err(io::Error::other)?;
     let (tell_pid, pid) = mpsc::channel();
     let (tell_mapped, mapped) = mpsc::channel();
-    // This thread is suspended while the child lives, so another one maps the ids.
+    // This thread is suspended while the child lives, so another thread maps the ids.
     thread::Builder::new().spawn(move || {
         if let Ok(pid) = pid.recv() {
             let _ = tell_mapped.send(ranges.give(pid, IdMap::Root));
         }
     })?;
+
     in_new(|| {
         tell_pid.send(std::process::id()).map_err(io::Error::other)?;
         mapped.recv().map_err(io::Error::other)?.map_err(io::Error::other)?;

@@ -1,4 +1,5 @@
-//! The system's allocator, which keeps a few large blocks while bulk data flows.
+//! The global allocator: the system's allocator, plus a cache of a few large blocks while bulk data
+//! flows.
 //!
 //! musl maps and unmaps pages for each large block, and rustls, prost and minicbor allocate one for
 //! each piece of a stream. That would take a third of the stream's CPU time. Without a
@@ -12,7 +13,7 @@ use std::{
     sync::atomic::{AtomicPtr, AtomicUsize, Ordering::SeqCst},
 };
 
-/// From a TLS record to a message with 64 KiB of data.
+/// The sizes of the cached blocks: from a TLS record to a message with 64 KiB of data.
 const KEPT_BYTES: RangeInclusive<usize> = 16 * 1024..=72 * 1024;
 /// Each block of malloc(3) has this alignment.
 const ALIGN: usize = align_of::<libc::max_align_t>();
@@ -21,11 +22,11 @@ const ALIGN: usize = align_of::<libc::max_align_t>();
 static ALLOCATOR: Allocator = Allocator;
 /// How many values of [`BlockReuse`] exist.
 static USERS: AtomicUsize = AtomicUsize::new(0);
-/// Each is null or a block of malloc(3), and who swaps it out owns it. A lock could be left locked
-/// in the child of a fork.
+/// The cached blocks. Each slot is null or a block from malloc(3), and whoever swaps a block out
+/// owns it. There is no lock, because a lock could stay locked in the child of a fork.
 static KEPT: [AtomicPtr<c_void>; 8] = [const { AtomicPtr::new(null_mut()) }; 8];
 
-/// While one exists, this process keeps up to 0.6 MB of freed blocks.
+/// While a value of this type exists, the process caches up to 0.6 MB of freed blocks.
 pub struct BlockReuse(());
 
 impl BlockReuse {
@@ -82,6 +83,8 @@ unsafe impl GlobalAlloc for Allocator {
 
 // `take` and `give` have the arguments of malloc and free, so that their many callers do not grow.
 impl Allocator {
+    /// Allocates like malloc(3), but prefers a cached block of at least `bytes` and less than twice
+    /// that.
     #[inline(never)]
     fn take(&self, bytes: usize) -> *mut c_void {
         if KEPT_BYTES.contains(&bytes) && USERS.load(SeqCst) > 0 {
@@ -101,6 +104,8 @@ impl Allocator {
         unsafe { libc::malloc(bytes) }
     }
 
+    /// Frees a block like free(3), or caches it if reuse is on and its size fits.
+    ///
     /// # Safety
     /// The block is from malloc(3), and is not used afterwards.
     #[inline(never)]
@@ -109,7 +114,8 @@ impl Allocator {
         if USERS.load(SeqCst) > 0
             && KEPT_BYTES.contains(&unsafe { libc::malloc_usable_size(block) })
         {
-            // The others move up to the first gap. Without one, the oldest falls out.
+            // Put the block first, and shift the others up to the first empty slot. If there is no
+            // empty slot, the oldest block drops out and is freed.
             for place in &KEPT {
                 block = place.swap(block, SeqCst);
                 if block.is_null() {
@@ -122,7 +128,8 @@ impl Allocator {
         unsafe { libc::free(block) }
     }
 
-    /// Also follows each addition to `KEPT`, because the last user may have left meanwhile.
+    /// Empties the cache if no [`BlockReuse`] exists. This also runs after each addition to `KEPT`,
+    /// because the last user may have left meanwhile.
     fn free_unwanted(&self) {
         if USERS.load(SeqCst) == 0 {
             free_kept_blocks();

@@ -143,8 +143,8 @@ pub fn limit_unsent(socket: impl AsFd, bytes: libc::c_int) -> io::Result<()> {
     .map(drop)
 }
 
-/// Gives all new connections of a port that two sockets share (`SO_REUSEPORT`) to the one that
-/// began to listen later. When only one socket is left, that one gets them
+/// Directs all new connections of a port that two sockets share (`SO_REUSEPORT`) to the socket that
+/// began listening later. When only one socket is left, it gets all connections
 /// (`SO_ATTACH_REUSEPORT_CBPF` in socket(7)).
 ///
 /// # Errors

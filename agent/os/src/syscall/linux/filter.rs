@@ -24,6 +24,7 @@ pub fn filter_calls(program: &[Instruction]) -> io::Result<()> {
     install(program, 0)
 }
 
+/// Installs a filter with these flags of seccomp(2).
 pub(super) fn install(program: &[Instruction], flags: libc::c_ulong) -> io::Result<()> {
     let length = u16::try_from(program.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut() };
@@ -38,6 +39,7 @@ pub(super) fn install(program: &[Instruction], flags: libc::c_ulong) -> io::Resu
     }
 }
 
+/// Returns an instruction that makes the system call fail with `errno`.
 pub fn refuse(errno: c_int) -> Instruction {
     give(SECCOMP_RET_ERRNO | errno.unsigned_abs())
 }
@@ -46,16 +48,18 @@ pub fn number(call: c_long) -> u32 {
     u32::try_from(call).expect("numbers of system calls are small")
 }
 
+/// Returns an instruction that loads the 32-bit word at this offset of `struct seccomp_data`.
 pub fn load(offset: u32) -> Instruction {
     Instruction { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset }
 }
 
+/// Returns an instruction that finishes the filter with this `SECCOMP_RET_*` verdict.
 pub fn give(answer: u32) -> Instruction {
     Instruction { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: answer }
 }
 
-/// Skips `then` instructions if the test is true, and `otherwise` instructions if not. `BPF_JA`
-/// skips `value` instructions.
+/// Returns a jump, which skips `then` instructions if the test is true, and `otherwise`
+/// instructions if not. `BPF_JA` always skips `value` instructions.
 pub fn jump(test: u32, value: u32, then: u8, otherwise: u8) -> Instruction {
     Instruction { code: (BPF_JMP | test | BPF_K) as u16, jt: then, jf: otherwise, k: value }
 }

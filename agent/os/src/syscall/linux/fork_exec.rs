@@ -78,7 +78,7 @@ pub struct ExecFailure {
     pub source: io::Error,
 }
 
-/// The waiting child. Dropping this ends the child.
+/// A forked child that waits for `release`. Dropping this value makes the child exit.
 #[derive(Debug)]
 pub struct HeldChild {
     pub pid: u32,
@@ -86,7 +86,7 @@ pub struct HeldChild {
     failure: PipeReader,
 }
 
-/// How a child ended.
+/// How a child terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildStatus {
     Code(i32),
@@ -94,7 +94,7 @@ pub enum ChildStatus {
 }
 
 impl ChildStatus {
-    /// `status`: as wait(2) returns it.
+    /// Decodes a status from wait(2).
     pub(super) fn of(status: libc::c_int) -> ChildStatus {
         if libc::WIFEXITED(status) {
             ChildStatus::Code(libc::WEXITSTATUS(status))
@@ -120,6 +120,7 @@ impl HeldChild {
     ) -> io::Result<HeldChild> {
         let (wait, go) = io::pipe()?;
         let (failure, tell) = io::pipe()?;
+
         let arguments = pointers(&program.arguments);
         let environment = pointers(&program.environment);
         let raw = Raw {
@@ -134,6 +135,7 @@ impl HeldChild {
                 .as_ref()
                 .map(|apart| (apart.file.as_raw_fd(), apart.control.as_raw_fd())),
         };
+
         let namespaces = program.apart.as_ref().map_or(0, |apart| apart.namespaces);
         // SAFETY: at the fork, other threads may hold locks, and these stay locked for ever in the
         // child. After clone3(2) this includes libc's internal locks, because only libc's fork()
@@ -156,9 +158,10 @@ impl HeldChild {
     pub fn release(mut self) -> Result<(), ExecFailure> {
         let failed = |step, source| ExecFailure { step, source };
         let go = self.go.take().expect("only `release` takes it, and `release` consumes self");
-        // This write fails if the child has already ended. In that case the child may have written
+        // This write fails if the child has already exited. In that case the child may have written
         // the reason to the `failure` pipe.
         let told = (&go).write_all(&[1]);
+
         let mut report = [0; 5];
         match self.failure.read_exact(&mut report) {
             // A successful exec closes the pipe, so end-of-file without a report means that the
@@ -224,16 +227,16 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer as libc::pid_t) }
 }
 
-/// Waits until a child has ended, and reaps it. `None`: it is not a child of this process, or was
-/// reaped before.
+/// Waits until a child has exited, and reaps it. Returns `None` if it is not a child of this
+/// process, or was reaped before.
 pub fn wait_for(pid: u32) -> Option<ChildStatus> {
     let pid = pid_of(pid).ok()?;
     let (_, status) = retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())).ok()??;
     Some(ChildStatus::of(status.as_raw()))
 }
 
-/// Reaps a child without waiting, and returns how it ended. This works only once for each child.
-/// `None`: the child still runs, or it is not a child of this process.
+/// Reaps a child without waiting, and returns its status. This works only once for each child.
+/// Returns `None` if the child is still running, or is not a child of this process.
 pub fn collect(pid: u32) -> Option<ChildStatus> {
     let pid = pid_of(pid).ok()?.as_raw_nonzero().get();
     let mut status = 0;
@@ -245,6 +248,7 @@ pub fn collect(pid: u32) -> Option<ChildStatus> {
     Some(ChildStatus::of(status))
 }
 
+/// Builds the null-terminated array of pointers that execve(2) expects.
 pub(super) fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
     strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
 }
@@ -269,6 +273,8 @@ struct Raw<'a> {
 }
 
 impl Raw<'_> {
+    /// Runs in the child: prepares the process and executes the program. On failure, reports the
+    /// step and errno to the parent, and exits.
     fn become_program(&self) -> ! {
         let errno = |step| (step, io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO));
         let failed = match self.prepare() {
@@ -297,6 +303,7 @@ impl Raw<'_> {
                 errno(ExecStep::Exec)
             }
         };
+
         let number = failed.1.to_ne_bytes();
         let report = [failed.0 as u8, number[0], number[1], number[2], number[3]];
         // SAFETY: the call reads the five bytes of `report`, and writes them to a pipe that we own.
@@ -304,12 +311,13 @@ impl Raw<'_> {
         exit()
     }
 
-    /// Prepares the process for the program. `false`: the parent has died, or has dropped its
-    /// [`HeldChild`].
+    /// Prepares the child for the program, and waits for the parent's go-ahead. Returns `false` if
+    /// the parent has died, or has dropped its [`HeldChild`].
     fn prepare(&self) -> Result<bool, ExecStep> {
         let done_call =
             |step: ExecStep, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
         let done = |step: ExecStep, answer: libc::c_int| done_call(step, answer.into());
+
         // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory prepared
         // before the fork.
         done(ExecStep::Session, unsafe { libc::setsid() })?;
@@ -323,18 +331,22 @@ impl Raw<'_> {
             // so it may acquire one.
             done(ExecStep::Session, unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })?;
         }
+
         self.close_others()?;
         if let Some((_, control)) = self.apart {
             // SAFETY: as above. Clearing close-on-exec lets the program inherit the descriptor.
             done(ExecStep::Descriptors, unsafe { libc::fcntl(control, libc::F_SETFD, 0) })?;
         }
+
         if !self.told_to_go() {
             return Ok(false);
         }
+
         let has_namespaces = self.program.apart.as_ref().is_some_and(|apart| apart.namespaces != 0);
         if has_namespaces && !rustix::process::geteuid().is_root() {
             keep_capabilities().map_err(|_| ExecStep::Identity)?;
         }
+
         reset_signals();
         set_huge_pages(true);
         // SAFETY: as above.
@@ -345,6 +357,7 @@ impl Raw<'_> {
                 libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice)
             })?;
         }
+
         if let Some(who) = &self.program.identity {
             // Use raw system calls, because libc's wrappers change all threads and take a lock to
             // do so. Another thread may have held this lock at the fork, and the child would wait
@@ -359,6 +372,7 @@ impl Raw<'_> {
             // groups.
             done_call(ExecStep::Identity, unsafe { libc::syscall(libc::SYS_setuid, who.uid) })?;
         }
+
         // SAFETY: as above. This runs as the task's user, so that user's permissions apply to the
         // folder.
         done(ExecStep::Cwd, unsafe { libc::chdir(self.program.cwd.as_ptr()) })?;
@@ -386,6 +400,7 @@ impl Raw<'_> {
         Ok(())
     }
 
+    /// Waits for the parent's byte. Returns false if the pipe was closed instead.
     fn told_to_go(&self) -> bool {
         let mut byte = 0_u8;
         loop {
@@ -441,7 +456,7 @@ pub(super) fn reset_signals() {
 }
 
 fn exit() -> ! {
-    // SAFETY: ends this process without running any clean-up code inherited from the parent.
+    // SAFETY: exits this process without running any clean-up code inherited from the parent.
     unsafe { libc::_exit(127) }
 }
 

@@ -1,7 +1,7 @@
 //! A minimal init program, which is the first process of a container that has the option `init`. It
 //! consists of less than 200 bytes of machine code and uses no library.
 //!
-//! It reaps all orphaned processes, passes signals on to its child, and ends with the child's exit
+//! It reaps all orphaned processes, passes signals on to its child, and exits with the child's exit
 //! code. `discod` never runs this code itself, but only stores it as data. `become_init` wraps the
 //! code in a tiny executable, so the init process needs only a few pages of memory.
 
@@ -176,7 +176,8 @@ pub fn become_init(child: u32) -> io::Error {
     run().err().unwrap_or_else(|| io::ErrorKind::Other.into())
 }
 
-/// An ELF file (elf(5)) with one segment.
+/// Builds the init program as an ELF file (elf(5)) with one segment, and with the child's pid
+/// patched into the code.
 fn program(child: u32) -> Vec<u8> {
     let start = &raw const disco_init;
     let place = &raw const disco_init_child;
@@ -186,6 +187,8 @@ fn program(child: u32) -> Vec<u8> {
     let mut code = unsafe { std::slice::from_raw_parts(start, length) }.to_vec();
     let place = place.addr() - start.addr();
     code[place..place + 4].copy_from_slice(&child.to_ne_bytes());
+
+    // The ELF header.
     let total = HEADERS + length as u64;
     let mut file = b"\x7fELF\x02\x01\x01".to_vec();
     file.resize(16, 0);
@@ -194,9 +197,11 @@ fn program(child: u32) -> Vec<u8> {
     file.extend([ADDRESS + HEADERS, 64, 0].map(u64::to_le_bytes).as_flattened());
     file.extend(0_u32.to_le_bytes());
     file.extend([64_u16, 56, 1, 0, 0, 0].map(u16::to_le_bytes).as_flattened());
+
     // The program header: one loadable segment that is readable and executable.
     file.extend([1_u32, 5].map(u32::to_le_bytes).as_flattened());
     file.extend([0, ADDRESS, ADDRESS, total, total, 4096].map(u64::to_le_bytes).as_flattened());
+
     file.extend(code);
     file
 }

@@ -84,7 +84,7 @@ pub fn give_back_memory() {
     }
 }
 
-/// The blocks into which [`release_code_pages`] cuts the binary.
+/// The size of the blocks into which [`release_code_pages`] splits the binary's mappings.
 const BLOCK_BYTES: usize = 32 * 1024;
 
 /// How often a busy node unmaps its code pages. Each time, some dozen page faults bring back the
@@ -114,6 +114,7 @@ pub fn release_code_pages() -> io::Result<()> {
     ranges.iter().try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
 }
 
+/// Splits a mapping into small mappings, by giving every other block a madvise(2) hint.
 fn cut(range: &Range<usize>) {
     let block = BLOCK_BYTES.max(page_size());
     for start in range.clone().step_by(2 * block) {
@@ -122,13 +123,14 @@ fn cut(range: &Range<usize>) {
     }
 }
 
-/// rustix would ask the kernel, which a confined process may not.
+/// Returns the page size from libc. rustix would ask the kernel, which a confined process may not
+/// do.
 fn page_size() -> usize {
     // SAFETY: sysconf takes a number and returns one.
     usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("each system has pages")
 }
 
-/// The range must be one of `mappings::of_own_binary`, or a part of one.
+/// Calls madvise(2) on code pages. The range must lie within one from `mappings::of_own_binary`.
 fn advise_code(start: usize, length: usize, advice: libc::c_int) -> io::Result<()> {
     // SAFETY: the range is a read-only mapping of our own binary. It has no privately modified
     // pages, and is never removed. So a later access reads the same bytes from the file again. The

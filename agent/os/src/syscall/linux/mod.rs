@@ -88,8 +88,8 @@ pub fn fork() -> io::Result<Fork> {
 pub struct ProcessHandle(OwnedFd);
 
 impl ProcessHandle {
-    /// Opens the process `pid` that started at `started` (see [`process_started`]). `None` if it
-    /// has ended or is a zombie.
+    /// Opens the process `pid` that started at `started` (see [`process_started`]). Returns `None`
+    /// if it has exited, even if it is still a zombie.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -97,7 +97,7 @@ impl ProcessHandle {
         let handle = match process::pidfd_open(pid_of(pid)?, PidfdFlags::empty()) {
             Ok(fd) => ProcessHandle(fd),
             Err(Errno::SRCH) => return Ok(None),
-            // The number may be that of a thread by now, for which the kernel has other errors.
+            // The id may belong to a thread by now, for which the kernel returns other errors.
             Err(Errno::NOENT | Errno::INVAL) if process_started(pid) != Some(started) => {
                 return Ok(None);
             }
@@ -117,7 +117,7 @@ impl ProcessHandle {
         Ok(ProcessHandle(process::pidfd_open(pid_of(pid)?, PidfdFlags::empty())?))
     }
 
-    /// Sends the process a signal. `false`: the process has ended and was reaped.
+    /// Sends the process a signal. Returns `false` if the process has exited and was reaped.
     ///
     /// # Errors
     /// As pidfd_send_signal(2).
@@ -129,8 +129,9 @@ impl ProcessHandle {
         }
     }
 
-    /// Returns how the process ended. This works even if it was not our child. `None`: it still
-    /// runs, its parent has not reaped it yet, or the kernel cannot tell (before Linux 6.15).
+    /// Returns the process's exit status. This works even if it was not our child. Returns `None`
+    /// if it is still running, its parent has not reaped it yet, or the kernel cannot tell (before
+    /// Linux 6.15).
     pub fn status(&self) -> Option<ChildStatus> {
         /// `struct pidfd_info` (include/uapi/linux/pidfd.h) as of Linux 6.15.
         #[repr(C)]
@@ -147,6 +148,7 @@ impl ProcessHandle {
         // bytes the kernel writes.
         const PIDFD_GET_INFO: u64 =
             (3 << 30) | ((size_of::<Info>() as u64) << 16) | (0xff << 8) | 11;
+
         let mut info = Info { mask: PIDFD_INFO_EXIT, ..Info::default() };
         // SAFETY: the kernel reads and writes at most `size_of::<Info>()` bytes of the structure,
         // all of which may have any value.
@@ -155,7 +157,7 @@ impl ProcessHandle {
     }
 }
 
-/// The descriptor becomes readable when the process ends.
+/// The descriptor becomes readable when the process exits.
 impl AsFd for ProcessHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
@@ -178,11 +180,13 @@ pub fn process_started(pid: u32) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-/// Blocks these signals, so that they no longer end the process, and returns a descriptor from
-/// which [`next_signal`] reads them. Each signal arrives as a `signalfd_siginfo` of 128 bytes, and
-/// the first four bytes hold the signal's number. Call this before the first thread starts, so that
-/// all threads inherit the mask. Child processes inherit the mask too, so start them with
-/// `prepare_child`, which resets it. The descriptor is non-blocking and close-on-exec.
+/// Blocks these signals, so that they no longer terminate the process, and returns a descriptor
+/// from which [`next_signal`] reads them. Each signal arrives as a `signalfd_siginfo` of 128 bytes,
+/// and the first four bytes hold the signal's number. The descriptor is non-blocking and
+/// close-on-exec.
+///
+/// Call this before the first thread starts, so that all threads inherit the mask. Child processes
+/// inherit the mask too, so start them with `prepare_child`, which resets it.
 ///
 /// # Errors
 /// As signalfd(2).

@@ -20,9 +20,9 @@ struct Request {
     unused: [u8; 22],
 }
 
-/// Opens a further queue of a TUN device in this thread's network, and makes the device if it is
-/// missing. The device outlives its queues. Each packet follows a `struct virtio_net_hdr`, so that
-/// TCP passes in pieces of 64 KB and without checksums.
+/// Opens a new queue of a TUN device in this thread's network namespace, and creates the device if
+/// it is missing. The device outlives its queues. Each packet is preceded by a `struct
+/// virtio_net_hdr`, so that TCP passes in pieces of 64 KB and without checksums.
 ///
 /// # Errors
 /// The kernel has no TUN devices, or this process may not use them.
@@ -32,12 +32,14 @@ pub fn open_tun(name: &str) -> io::Result<File> {
         .write(true)
         .custom_flags(libc::O_NONBLOCK)
         .open("/dev/net/tun")?;
+
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_MULTI_QUEUE;
     let mut request = Request { flags: flags as u16, ..Request::default() };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
     // SAFETY: the kernel reads and writes a `struct ifreq`, which has at most the 40 bytes of
     // `request`.
     check(unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })?;
+
     for (request, value) in
         [(libc::TUNSETOFFLOAD, libc::TUN_F_CSUM | libc::TUN_F_TSO4), (libc::TUNSETPERSIST, 1)]
     {
@@ -62,6 +64,7 @@ pub fn open_packet_socket(interface: u32) -> io::Result<OwnedFd> {
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
     set_option(&socket, libc::SOL_PACKET, PACKET_VNET_HDR, 1)?;
     sockopt::set_socket_recv_buffer_size(&socket, WAITING_BYTES)?;
+
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
         sll_protocol: (libc::ETH_P_IP as u16).to_be(),
@@ -105,11 +108,11 @@ struct TcpInfo {
     unacknowledged: u32,
 }
 
-/// Whether bytes wait only because the peer does not read: its window is closed, and it answers the
-/// kernel's probes.
+/// Returns whether unsent data is waiting only because the peer does not read: its receive window
+/// is closed, but it still answers the kernel's probes.
 ///
 /// # Errors
-/// It is no TCP socket.
+/// The socket is not a TCP socket.
 pub fn waits_for_reader(socket: impl AsFd) -> io::Result<bool> {
     let mut info = TcpInfo::default();
     let mut length = size_of::<TcpInfo>() as libc::socklen_t;

@@ -1,7 +1,7 @@
-//! Confines a process to the sockets that it has, accepts or is given.
+//! Confines a process to the sockets that it has, accepts or is given, with a seccomp filter.
 //!
-//! Whoever takes over such a process through a fault in a parser can open no file, start no
-//! program, and connect to nothing.
+//! An attacker who takes over such a process through a bug in a parser cannot open a file, start a
+//! program, or connect to anything.
 
 use super::filter::{
     ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, install, jump, load, number,
@@ -63,26 +63,32 @@ const RSEQ: c_long = if cfg!(target_arch = "x86_64") { 334 } else { 293 };
 /// The bits of a socket's type that are not flags (linux/net.h).
 const SOCK_TYPE_MASK: c_int = 0xf;
 
-/// What an argument must be. Only its lower 32 bits count.
+/// A condition on an argument of a system call. Only the argument's lower 32 bits count.
 enum Argument<'a> {
     OneOf(&'a [c_int]),
     With(c_int),
     Without(c_int),
 }
 
-/// Puts all threads of this process under the filter, for good. Other calls then fail with `EPERM`.
+/// Puts all threads of this process under the filter, permanently. Forbidden calls then fail with
+/// `EPERM`.
 ///
 /// # Errors
 /// The kernel has no seccomp(2).
 pub fn confine_to_sockets() -> io::Result<()> {
-    // `give_back_memory` needs these from /proc, and reports it if they are missing.
+    // Cache the mappings while /proc is still readable. `give_back_memory` needs them, and logs it
+    // if they are missing.
     let _ = mappings::of_own_binary();
     rustix::thread::set_no_new_privs(true)?;
     install(&filter(std::process::id().cast_signed()), SECCOMP_FILTER_FLAG_TSYNC)
 }
 
+/// Builds the seccomp program.
 fn filter(own_pid: c_int) -> Vec<Instruction> {
     use Argument::{OneOf, With, Without};
+
+    // The calls that are allowed only with certain arguments: the call, the argument's position,
+    // and the condition.
     let limited = [
         // With this flag, sending connects a socket.
         (SYS_sendto, 3, Without(MSG_FASTOPEN)),
@@ -100,6 +106,8 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
         (SYS_tgkill, 0, OneOf(&[own_pid])),
         (SYS_tkill, 1, OneOf(&[SIGABRT])),
     ];
+
+    // Check the architecture, then the limited calls, then the calls that are always allowed.
     let mut program =
         vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 1, 0), refuse(ENOSYS), load(NUMBER)];
     for (call, position, argument) in limited {
@@ -115,6 +123,8 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
     program
 }
 
+/// Returns instructions that allow the call if the loaded argument meets the condition, and refuse
+/// it otherwise.
 fn judge(argument: &Argument) -> Vec<Instruction> {
     let mut verdict = match argument {
         Argument::OneOf(values) => {

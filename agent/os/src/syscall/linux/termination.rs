@@ -1,5 +1,5 @@
-//! Notices SIGTERM with a handler. Unlike a blocked signal, a handler reaches no program that this
-//! process starts or becomes.
+//! Catches SIGTERM with a handler. Unlike a blocked signal, a handler is not inherited by a program
+//! that this process starts or executes.
 
 use super::super::check;
 use std::{
@@ -19,7 +19,7 @@ extern "C" fn handle(signal: libc::c_int) {
         if libc::getpid() == OWNER.load(Ordering::Relaxed) {
             libc::write(WRITER.load(Ordering::Relaxed), [0u8].as_ptr().cast(), 1);
         } else {
-            // A child between fork(2) and execve(2).
+            // This is a child between fork(2) and execve(2), which should terminate as usual.
             libc::signal(signal, libc::SIG_DFL);
             libc::raise(signal);
         }
@@ -27,8 +27,8 @@ extern "C" fn handle(signal: libc::c_int) {
     }
 }
 
-/// From now on, SIGTERM does not end this process, but makes the returned socket readable. Call it
-/// once.
+/// Makes SIGTERM turn the returned socket readable, instead of terminating this process. Call this
+/// only once.
 ///
 /// # Errors
 /// As socketpair(2) and sigaction(2).
@@ -37,6 +37,7 @@ pub fn catch_termination() -> io::Result<UnixStream> {
     writer.set_nonblocking(true)?;
     WRITER.store(writer.into_raw_fd(), Ordering::Relaxed);
     OWNER.store(std::process::id().cast_signed(), Ordering::Relaxed);
+
     // SAFETY: zeros are a valid `sigaction` with an empty mask, and `handle` has the type that the
     // kernel expects without SA_SIGINFO.
     unsafe {

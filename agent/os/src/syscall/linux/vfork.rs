@@ -1,7 +1,7 @@
 //! Runs a closure in a child process that shares our memory and descriptors.
 //!
-//! A process with several threads may not enter a user namespace, and none can leave one again.
-//! Such a child can do the work there, and costs about as much as a thread.
+//! A process with several threads may not enter a user namespace, and no process can leave one.
+//! Such a child can do the work in the namespace, and costs about as much as a thread.
 
 use super::{check, wait_for};
 use std::{
@@ -12,47 +12,50 @@ use std::{
     ptr,
 };
 
-/// The unused part takes no memory.
+/// The size of the child's stack. The unused part takes no memory.
 const STACK_BYTES: usize = 1 << 20;
-/// The largest page size of the supported machines.
+/// The size of the stack's guard area: the largest page size of the supported machines.
 const GUARD_BYTES: usize = 64 << 10;
 
 /// Runs `work` in the child, while this thread waits (`CLONE_VFORK` in clone(2)). `work` must not
-/// start a thread, which would end with the child.
+/// start a thread, which would die with the child.
 pub(crate) fn in_child<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let mut work = Some(work);
     let mut outcome = None;
     let mut run = || outcome = work.take().map(|work| catch_unwind(AssertUnwindSafe(work)));
     let mut run: &mut dyn FnMut() = &mut run;
+
     let stack = Stack::new()?;
     let flags = libc::CLONE_VM | libc::CLONE_FILES | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: the kernel suspends this thread until the child has ended. So `run` and the stack
+    // SAFETY: the kernel suspends this thread until the child has exited. So `run` and the stack
     // outlive the child, and only the child uses this thread's local variables meanwhile. Locks
     // work as between threads, because a futex belongs to the memory and not to the process.
     let child = check(unsafe { libc::clone(start, stack.top(), flags, (&raw mut run).cast()) })?;
     wait_for(child.unsigned_abs());
+
     match outcome {
         Some(Ok(result)) => result,
         Some(Err(panic)) => std::panic::resume_unwind(panic),
         // The child was killed, and may have left our memory half changed.
         None => {
-            // It may also have held the lock of `eprintln`.
+            // Write directly: the child may also have held the lock of `eprintln`.
             let _ = rustix::io::write(io::stderr(), b"error: a helper process was killed\n");
             abort()
         }
     }
 }
 
+/// The child's entry point: blocks all signals, and runs the closure behind `run`.
 extern "C" fn start(run: *mut c_void) -> c_int {
     // SAFETY: an all-zero sigset_t is valid, and the calls access no other memory.
     unsafe {
         let mut all: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
         libc::sigprocmask(libc::SIG_SETMASK, &raw const all, ptr::null_mut());
-        // Otherwise the child would keep the locks and sockets of a killed parent.
+        // Die with the parent. Otherwise the child would keep a killed parent's locks and sockets.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as libc::c_ulong);
     }
-    // SAFETY: `in_child` passes a pointer of this type, and does not use it until we have ended.
+    // SAFETY: `in_child` passes a pointer of this type, and does not use it until we have exited.
     unsafe { (*run.cast::<&mut dyn FnMut()>())() };
     0
 }
@@ -81,7 +84,7 @@ impl Stack {
 
 impl Drop for Stack {
     fn drop(&mut self) {
-        // SAFETY: this is the whole mapping, and the child that used it has ended.
+        // SAFETY: this is the whole mapping, and the child that used it has exited.
         unsafe { libc::munmap(self.0, STACK_BYTES) };
     }
 }

@@ -1,5 +1,5 @@
-//! Lets the kernel end this process when it hangs. That needs no other process and no rights, and
-//! works for a stopped process too.
+//! Lets the kernel kill this process when it hangs. That needs no other process and no privileges,
+//! and works for a stopped process too.
 
 use disco_model::base::limits::WATCHDOG_MS;
 use std::{io, ptr, time::Duration};
@@ -10,9 +10,11 @@ use std::{io, ptr, time::Duration};
 pub struct Watchdog(libc::c_int);
 
 impl Watchdog {
-    /// Feed it at least this often.
+    /// How often `keep_fed` feeds the watchdog.
     const FEED_EVERY: Duration = Duration::from_millis(WATCHDOG_MS / 4);
 
+    /// Creates and arms the timer.
+    ///
     /// # Errors
     /// As timer_create(2).
     pub fn start() -> io::Result<Watchdog> {
@@ -37,12 +39,13 @@ impl Watchdog {
         Ok(watchdog)
     }
 
+    /// Restarts the countdown.
     pub fn feed(&self) {
         self.set(WATCHDOG_MS / 1000);
     }
 
-    /// Starts one, and feeds it for as long as the future is polled. Without a timer, the process
-    /// goes on unwatched.
+    /// Starts a watchdog, and feeds it for as long as the future is polled. If the timer cannot be
+    /// created, the process runs without a watchdog.
     pub async fn keep_fed() {
         let Ok(watchdog) = Watchdog::start() else { return };
         loop {
@@ -51,6 +54,7 @@ impl Watchdog {
         }
     }
 
+    /// Makes the timer expire after `seconds`. 0 disarms it.
     fn set(&self, seconds: u64) {
         // The kernel's `itimerspec` on 64-bit machines: the interval, and then the time left, each
         // in seconds and nanoseconds.

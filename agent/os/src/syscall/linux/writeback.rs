@@ -1,5 +1,5 @@
-//! Settings for a process through which the kernel writes dirty pages. If it had to wait for free
-//! memory, it would wait for itself.
+//! Settings for a process through which the kernel writes dirty pages. Such a process must never
+//! wait for free memory: freeing memory needs those writes, so it would deadlock.
 
 use super::{check, give_back_memory, set_oom_score};
 use rustix::{
@@ -11,8 +11,8 @@ use std::io;
 /// linux/prctl.h
 const PR_SET_IO_FLUSHER: i32 = 57;
 
-/// Uses root's rights for these settings, and then becomes this user and group. Call it before the
-/// first thread starts.
+/// Exempts this process from the OOM killer and from the limit on locked memory, marks it as an I/O
+/// flusher, and then switches to this user and group. Call it before the first thread starts.
 ///
 /// # Errors
 /// This process is not root.
@@ -22,12 +22,13 @@ pub fn become_io_flusher(user: u32, group: u32) -> io::Result<()> {
     let [on, unused]: [libc::c_ulong; 2] = [1, 0];
     // SAFETY: the call takes only numbers.
     check(unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) })?;
+
     thread::set_thread_groups(&[])?;
     thread::set_thread_gid(Gid::from_raw(group))?;
     Ok(thread::set_thread_uid(Uid::from_raw(user))?)
 }
 
-/// Keeps each page in memory that this process touches from now on.
+/// Locks each page in memory that this process touches from now on.
 ///
 /// # Errors
 /// As mlockall(2).
