@@ -31,8 +31,8 @@ pub struct CallerVerifier {
     trust: Arc<TlsTrust>,
     /// The only user besides root who may use `control.sock`.
     own_uid: u32,
-    /// The certificates of the last callers, with what they say. Each request is checked, and
-    /// parsing would take a tenth of its time.
+    /// A cache of the latest callers' certificates and their parsed content. Every request is
+    /// checked, and parsing would take a tenth of a request's time.
     parsed: Mutex<VecDeque<(Arc<[u8]>, Identity)>>,
 }
 
@@ -80,8 +80,9 @@ pub enum Refusal {
 }
 
 impl CallerVerifier {
-    /// The node list is empty until the first call of `update`. Until then, the only accepted
-    /// callers are administrators, joining nodes and, on `control.sock`, root and `own_uid`.
+    /// Creates a verifier. Its node list is empty until the first call of `update`. Until then, the
+    /// only accepted callers are administrators, joining nodes and, on `control.sock`, root and
+    /// `own_uid`.
     pub fn new(cluster: ClusterId, trust: Arc<TlsTrust>, own_uid: u32) -> CallerVerifier {
         CallerVerifier { cluster, trust, own_uid, parsed: Mutex::default() }
     }
@@ -101,15 +102,19 @@ impl CallerVerifier {
     /// # Errors
     /// The caller is refused and may do nothing here.
     pub fn check(&self, caller: &Caller) -> Result<AdmittedCaller, Refusal> {
+        // A caller on `control.sock` is identified by its Unix user.
         if let Some(uid) = caller.uid {
             return match uid == 0 || uid == self.own_uid {
                 true => Ok(AdmittedCaller { principal: Principal::Admin, manager: false }),
                 false => Err(Refusal::OtherUser(uid)),
             };
         }
+
+        // A caller without a certificate may only join.
         let Some(certificate) = &caller.certificate else {
             return Ok(AdmittedCaller { principal: Principal::Joiner, manager: false });
         };
+
         let identity = self.identity(certificate)?;
         if identity.cluster != self.cluster {
             return Err(super::PkiError::OtherCluster {
@@ -118,6 +123,8 @@ impl CallerVerifier {
             }
             .into());
         }
+
+        // Nodes are checked against the node list. Everyone else needs an unexpired certificate.
         let is_valid = identity.is_valid_at(wall_ms());
         let (id, principal) = match identity.subject {
             Subject::Node(node) => return self.check_node(node, &identity.public_key),
@@ -128,15 +135,18 @@ impl CallerVerifier {
             }
             Subject::Read(id) => (id, Principal::Reader),
         };
+
         self.trust.check_admin_again(certificate, wall_ms())?;
         self.check_admin(&id, &identity.public_key, principal)
     }
 
+    /// Parses a certificate, or returns its content from the cache.
     fn identity(&self, certificate: &Arc<[u8]>) -> Result<Identity, Refusal> {
         let mut parsed = self.parsed.lock().expect("no holder of the lock panics");
         if let Some((_, identity)) = parsed.iter().find(|(known, _)| known == certificate) {
             return Ok(identity.clone());
         }
+
         let identity = Identity::read(certificate)?;
         parsed.truncate(PARSED_KEPT - 1);
         parsed.push_front((certificate.clone(), identity.clone()));
@@ -165,6 +175,7 @@ impl CallerVerifier {
         Ok(AdmittedCaller { principal, manager: false })
     }
 
+    /// Checks that the node list has this node with this key.
     fn check_node(&self, node: NodeId, key: &[u8]) -> Result<AdmittedCaller, Refusal> {
         let access = self.access();
         match access.nodes.iter().find(|(known, _, _)| *known == node) {

@@ -52,6 +52,7 @@ impl Key {
         let file_key = random_bytes::<16>();
         let salt = random_bytes::<16>();
         let wrapped = encrypt(&wrapping_key(passphrase, &salt, work), [0; 12], &file_key);
+
         let signed = format!(
             "{FIRST_LINE}-> scrypt {} {work}\n{}\n---",
             BASE64.encode(salt),
@@ -92,10 +93,12 @@ impl Key {
     pub fn seal(&self, content: &[u8]) -> Vec<u8> {
         let nonce = random_bytes::<16>();
         let key = self.content_key(&nonce);
+
         let count = content.len().div_ceil(CHUNK_BYTES).max(1);
         let mut file =
             Vec::with_capacity(self.header.len() + nonce.len() + content.len() + count * TAG_BYTES);
         file.extend(self.header.iter().chain(&nonce));
+
         for number in 0..count {
             let chunk =
                 &content[number * CHUNK_BYTES..content.len().min((number + 1) * CHUNK_BYTES)];
@@ -115,6 +118,7 @@ impl Key {
             .filter(|(_, chunks)| !chunks.is_empty())
             .ok_or(AgeError::Damaged)?;
         let key = self.content_key(nonce);
+
         let chunks = chunks.chunks(CHUNK_BYTES + TAG_BYTES);
         let count = chunks.len();
         let mut content = Vec::new();
@@ -125,6 +129,7 @@ impl Key {
         Ok(content)
     }
 
+    /// Derives the key for one file's content from the file key and the file's nonce.
     fn content_key(&self, nonce: &[u8; 16]) -> LessSafeKey {
         let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, nonce).extract(&self.file_key);
         LessSafeKey::new(
@@ -148,7 +153,8 @@ struct Header {
 }
 
 impl Header {
-    /// A file with a passphrase has exactly one recipient, so its header has four lines.
+    /// Parses the header at the start of `file`. A passphrase-encrypted file has exactly one
+    /// recipient, so its header has four lines.
     fn read(file: &[u8]) -> Option<Header> {
         let lines =
             file.strip_prefix(FIRST_LINE.as_bytes())?.split_inclusive(|byte| *byte == b'\n');
@@ -156,6 +162,7 @@ impl Header {
         let recipient = lines.next()??;
         let wrapped = lines.next()??;
         let last = lines.next()??;
+
         let (salt, work) = recipient.strip_prefix("-> scrypt ")?.split_once(' ')?;
         let before_last = FIRST_LINE.len() + recipient.len() + wrapped.len() + 2;
         Some(Header {
@@ -169,6 +176,7 @@ impl Header {
     }
 }
 
+/// Derives from the passphrase, with scrypt, the key that encrypts the file key.
 fn wrapping_key(passphrase: &[u8], salt: &[u8], work: u8) -> LessSafeKey {
     let salt = [b"age-encryption.org/v1/scrypt", salt].concat();
     let mut key = [0; 32];
@@ -179,13 +187,14 @@ fn wrapping_key(passphrase: &[u8], salt: &[u8], work: u8) -> LessSafeKey {
     )
 }
 
+/// Derives the key for the header's MAC from the file key.
 fn header_key(file_key: &[u8; 16]) -> hmac::Key {
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, b"").extract(file_key);
     secret.expand(&[b"header"], hmac::HMAC_SHA256).expect("HKDF makes keys of 32 bytes").into()
 }
 
-/// The nonce marks the last chunk, so that a reader notices if a file was cut off between two
-/// chunks.
+/// Returns the nonce of chunk `number` out of `count`. The nonce marks the last chunk, so that a
+/// reader notices if a file was cut off between two chunks.
 fn chunk_nonce(number: usize, count: usize) -> [u8; 12] {
     let mut nonce = [0; 12];
     nonce[3..11].copy_from_slice(&(number as u64).to_be_bytes());

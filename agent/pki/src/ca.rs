@@ -37,6 +37,7 @@ impl Authority {
     pub fn create(cluster: ClusterId, now_ms: u64) -> Authority {
         let key = KeyPair::generate_for(&PKCS_ED25519)
             .expect("the kernel has random bytes once it has booted");
+
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(ca_name(cluster));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -44,6 +45,7 @@ impl Authority {
         params.not_before =
             date_time_ymd(1970, 1, 1) + seconds(now_ms.saturating_sub(CERTIFICATE_BACKDATE_MS));
         params.not_after = date_time_ymd(9999, 12, 31) + Duration::from_secs(24 * 3600 - 1);
+
         let issuer =
             CertifiedIssuer::self_signed(params, key).expect("rcgen accepts these names and times");
         let certificate = issuer.der().to_vec();
@@ -63,6 +65,7 @@ impl Authority {
         if super::identity::raw_public_key(certificate, "CA certificate")? != key.public_key_raw() {
             return Err(PkiError::KeyDiffers("CA key"));
         }
+
         let issuer =
             Issuer::from_ca_cert_der(&CertificateDer::from(certificate), key).map_err(|error| {
                 PkiError::Damaged { what: "CA certificate", why: error.to_string() }
@@ -70,7 +73,7 @@ impl Authority {
         Ok(Authority { issuer, certificate: certificate.to_vec(), cluster })
     }
 
-    /// PKCS#8 DER, for the keyring.
+    /// Returns the CA's private key as PKCS#8 DER, for the keyring.
     pub fn key(&self) -> Vec<u8> {
         self.issuer.key().serialize_der()
     }
@@ -85,7 +88,8 @@ impl Authority {
         self.cluster
     }
 
-    /// A node's certificate (DER) for its raw ed25519 key. The same arguments give the same bytes.
+    /// Signs a node's certificate (DER) for its raw ed25519 key. The same arguments give the same
+    /// bytes.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -123,8 +127,8 @@ impl Authority {
         self.sign(Subject::Node(node), &names, public_key, &serial, now_ms, CERTIFICATE_TTL_MS)
     }
 
-    /// An administrator's certificate (DER), named after its key; valid for a year. The same
-    /// arguments give the same bytes.
+    /// Signs an administrator's certificate (DER), which is named after its key and valid for a
+    /// year. The same arguments give the same bytes.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -141,8 +145,8 @@ impl Authority {
         )
     }
 
-    /// A certificate (DER) that allows its owner to apply one project and nothing else; valid for a
-    /// year.
+    /// Signs a certificate (DER) that allows its owner to apply one project and nothing else. It is
+    /// valid for a year.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -168,7 +172,7 @@ impl Authority {
         )
     }
 
-    /// A certificate (DER) for monitoring; valid for a year.
+    /// Signs a read-only certificate (DER) for monitoring. It is valid for a year.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -189,6 +193,8 @@ impl Authority {
         )
     }
 
+    /// Signs a certificate (DER) for `subject` that expires `ttl_ms` after `from_ms`. Its start is
+    /// backdated, and its serial number is derived from `serial`.
     fn sign(
         &self,
         subject: Subject,
@@ -199,6 +205,8 @@ impl Authority {
         ttl_ms: u64,
     ) -> Result<Vec<u8>, PkiError> {
         let key = RawKey(public_key.try_into().map_err(|_| PkiError::OtherKeyKind("public key"))?);
+
+        // Name the owner.
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(subject.to_string());
         if let Some(unit) = subject.unit() {
@@ -209,6 +217,8 @@ impl Authority {
             .iter()
             .map(|name| SanType::DnsName((*name).try_into().expect("our DNS names are ASCII")));
         params.subject_alt_names = std::iter::once(SanType::URI(uri)).chain(dns).collect();
+
+        // Set the usage and the validity period.
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -217,6 +227,7 @@ impl Authority {
             date_time_ymd(1970, 1, 1) + seconds(from_ms.saturating_sub(CERTIFICATE_BACKDATE_MS));
         params.not_after = date_time_ymd(1970, 1, 1) + seconds(from_ms.saturating_add(ttl_ms));
         params.use_authority_key_identifier_extension = true;
+
         let certificate = params.signed_by(&key, &self.issuer).map_err(|error| {
             PkiError::Damaged { what: "certificate to sign", why: error.to_string() }
         })?;
@@ -232,6 +243,7 @@ pub(crate) fn ca_cluster(certificate: &[u8]) -> Result<ClusterId, PkiError> {
     let damaged = |why: &str| PkiError::Damaged { what: "CA certificate", why: why.to_owned() };
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|error| damaged(&error.to_string()))?;
+
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     let id = name
         .and_then(|name| name.strip_prefix("disco "))

@@ -40,6 +40,7 @@ pub(super) fn check(
         checked = checked.or_else(|_| signed(certificate, ca, cluster, usage));
     }
     let identity = checked?;
+
     let now_ms = now.as_secs().saturating_mul(1000);
     if !matches!(identity.subject, Subject::Node(_)) && !identity.is_valid_at(now_ms) {
         return Err(PkiError::Expired);
@@ -47,6 +48,8 @@ pub(super) fn check(
     Ok(identity)
 }
 
+/// Checks that `ca` signed the certificate for this cluster and usage, ignoring the validity
+/// period. Returns the certificate's content.
 fn signed(
     certificate: &CertificateDer<'_>,
     ca: &CertificateDer<'_>,
@@ -57,8 +60,10 @@ fn signed(
     if identity.cluster != cluster {
         return Err(PkiError::OtherCluster { found: identity.cluster, expected: cluster });
     }
+
     let not_signed = |error: webpki::Error| PkiError::NotSigned(error.to_string());
     let anchor = anchor_from_trusted_cert(ca).map_err(not_signed)?;
+
     // webpki always checks the validity period. To skip this check, pass the certificate's own
     // start time, at which it is always valid.
     let in_time = UnixTime::since_unix_epoch(Duration::from_millis(identity.not_before_ms));

@@ -1,4 +1,4 @@
-//! What exists only for release 69c97c8. `Expected::Unproven` belongs to it, too.
+//! Compatibility with release 69c97c8. `ExpectedServer::Unproven` exists for that release too.
 
 use super::JoinToken;
 use disco_model::cluster::token::PresentedToken;

@@ -50,12 +50,14 @@ pub fn check_csr(csr: &[u8]) -> Result<Vec<u8>, PkiError> {
     if csr.len() > CSR_BYTES_MAX {
         return Err(PkiError::RequestTooLarge { bytes: csr.len(), max: CSR_BYTES_MAX });
     }
+
     let request =
         CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(csr))
             .map_err(|error| PkiError::Damaged {
                 what: "certificate request",
                 why: error.to_string(),
             })?;
+
     // The signature check used this key, so an ed25519 key implies an ed25519 signature.
     if request.public_key.algorithm() != &PKCS_ED25519 || request.public_key.der_bytes().len() != 32
     {

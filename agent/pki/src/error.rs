@@ -5,7 +5,7 @@ use disco_model::base::ids::{ClusterId, NodeId};
 /// An error about a certificate, a key or a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
-    /// It cannot be parsed.
+    /// The input cannot be parsed.
     #[error("the {what} is damaged: {why}")]
     Damaged {
         /// E.g. `CA certificate`.
@@ -48,7 +48,7 @@ pub enum PkiError {
          valid; remove the node with `disco node rm`, and let it join again"
     )]
     LeftBehind,
-    /// It belongs to another cluster.
+    /// The certificate belongs to another cluster.
     #[error("the certificate belongs to cluster {found}, but this is cluster {expected}")]
     OtherCluster {
         /// The cluster in the certificate.
@@ -56,7 +56,8 @@ pub enum PkiError {
         /// This process's cluster.
         expected: ClusterId,
     },
-    /// It has expired or is not valid yet (only for administrators' and deploy certificates).
+    /// The certificate has expired or is not valid yet. Nodes' certificates are exempt from this
+    /// check.
     #[error("the certificate is not valid now (by this machine's clock)")]
     Expired,
     /// The node that answered at this address is not the expected one.

@@ -68,8 +68,8 @@ impl KeyFiles {
         KeyFiles { folder: folder.to_owned() }
     }
 
-    /// The node's key (PKCS#8 DER). Creates and saves a key if there is none, so call this only for
-    /// a node without an identity.
+    /// Returns the node's key (PKCS#8 DER). Creates and saves a key if there is none, so call this
+    /// only for a node without an identity.
     ///
     /// # Errors
     /// The key is damaged, or the file cannot be read or written.
@@ -105,18 +105,22 @@ impl KeyFiles {
     /// # Errors
     /// A file is missing, damaged or unreadable.
     pub fn all_certificates(&self) -> Result<(Vec<Vec<u8>>, TrustedCas), FilesError> {
+        // Validate the first certificate of each file.
         let (_, _) = self.certificates()?;
+
         let text = self.required(CA)?;
         let all = |name: &'static str, text: &[u8]| {
             pem::certificates_from_pem(text, "certificate")
                 .map_err(|error| self.damaged(name, error))
         };
         let trusted = all(CA, &text)?.into_iter().map(CaCertificate).collect();
+
         let version = text
             .strip_prefix(VERSION.as_bytes())
             .and_then(|rest| rest.split(|byte| *byte == b'\n').next());
         let version =
             version.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(0);
+
         Ok((
             all(CERTIFICATE, &self.required(CERTIFICATE)?)?,
             TrustedCas { trusted, version, ..TrustedCas::default() },
@@ -174,12 +178,14 @@ impl KeyFiles {
         }
     }
 
+    /// Parses and validates the PEM text of `node.key`.
     fn key_in(&self, text: &[u8]) -> Result<Vec<u8>, FilesError> {
         let key =
             pem::key_from_pem(text, "key").and_then(|key| super::public_key(&key).map(|_| key));
         key.map_err(|error| self.damaged(KEY, error))
     }
 
+    /// Reads and validates the first certificate in the file `name`.
     fn certificate_in(&self, name: &'static str) -> Result<Vec<u8>, FilesError> {
         let damaged = |error: PkiError| self.damaged(name, error);
         let certificate =
@@ -192,6 +198,7 @@ impl KeyFiles {
         Ok(certificate)
     }
 
+    /// Reads a file that must exist.
     fn required(&self, name: &str) -> Result<Vec<u8>, FilesError> {
         self.read(name)?.ok_or_else(|| FilesError::Missing(self.folder.join(name)))
     }
@@ -209,6 +216,7 @@ impl KeyFiles {
         }
     }
 
+    /// Replaces a file atomically and durably.
     fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), FilesError> {
         let path = self.folder.join(name);
         process::replace(&path, bytes, mode)

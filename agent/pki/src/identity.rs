@@ -48,6 +48,7 @@ impl Subject {
         }
     }
 
+    /// Returns the organizational unit that holds a deploy certificate's permissions.
     pub(super) fn unit(&self) -> Option<String> {
         if let Subject::Deploy(_, _, Some(permissions)) = self {
             Some(format!("{ALLOW}{permissions}"))
@@ -142,7 +143,8 @@ fn key_of(parsed: &X509Certificate<'_>, what: &'static str) -> Result<Vec<u8>, P
     Ok(key.to_vec())
 }
 
-/// Reads the certificate's only URI. Two URIs would be ambiguous and are refused.
+/// Reads the cluster and the owner from the certificate's URI. Returns `None` if there are several
+/// URIs, which would be ambiguous.
 fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subject)> {
     let names = parsed.subject_alternative_name().ok()??;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
@@ -153,6 +155,7 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
     if uris.next().is_some() {
         return None;
     }
+
     let mut parts = uri.strip_prefix("disco://")?.split('/');
     let cluster = parts.next()?.parse().ok()?;
     let subject = match (parts.next()?, parts.next()?) {
@@ -169,7 +172,8 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
     parts.next().is_none().then_some((cluster, subject))
 }
 
-/// A permission that only a later release knows allows nothing here.
+/// Reads a deploy certificate's permissions from its organizational unit, if it has one.
+/// Permissions that only a later release knows are ignored.
 fn permissions(parsed: &X509Certificate<'_>) -> Option<Permissions> {
     let unit = parsed.subject().iter_organizational_unit().next()?;
     let words =

@@ -7,7 +7,7 @@
 //! if its certificate is still valid.
 //!
 //! The module `trust` holds the certificates that TLS presents and accepts, and can change them
-//! while the sockets stay open. `expected` defines which server may answer each connection.
+//! while the sockets stay open. `server_identity` defines which server may answer each connection.
 //! `access` turns a caller into a `Principal`. The other modules are building blocks: the CA,
 //! certificate requests, reading and checking certificates, files, tokens.
 

@@ -78,6 +78,7 @@ impl ExpectedServer {
     /// node list, or empty if the caller has none.
     pub(super) fn check(&self, found: &Identity, known: &AllowedCallers) -> Result<(), PkiError> {
         let Subject::Node(node) = found.subject else { return Err(PkiError::NotANode) };
+
         let must_be_manager = match self {
             ExpectedServer::Node(expected) | ExpectedServer::Manager(Some(expected))
                 if *expected != node =>
@@ -98,6 +99,8 @@ impl ExpectedServer {
                 false
             }
         };
+
+        // The key must match the node list, and a manager must prove its role.
         if known.nodes.iter().any(|(listed, key, _)| *listed == node && *key != found.public_key) {
             return Err(PkiError::OtherKey(node));
         }

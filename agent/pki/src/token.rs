@@ -6,9 +6,9 @@
 //! and the node signs its request with that key. The signature is valid for one connection only. So
 //! a fake server learns nothing that it could use elsewhere.
 //!
-//! A machine without the disco program downloads it with a [`FetchToken`]. The pass is another
-//! signature made with the token's key. It is plain text, so a shell script can send it in an HTTP
-//! header. It allows only the download of programs.
+//! A machine without the disco program downloads it with a [`FetchToken`], which is another
+//! signature made with the join token's key. A fetch token is plain text, so a shell script can
+//! send it in an HTTP header. It allows only the download of programs.
 
 use super::sha256;
 use disco_model::cluster::{
@@ -54,6 +54,7 @@ pub enum SignaturePurpose<'a> {
 }
 
 impl SignaturePurpose<'_> {
+    /// Returns the bytes to sign for this purpose.
     fn message(self, ca_digest: &[u8; 32]) -> Vec<u8> {
         match self {
             SignaturePurpose::Join { session, request } => {
@@ -81,7 +82,7 @@ impl JoinToken {
         TokenProof { shown: PresentedToken::new(&self.secret, self.key()), signature }
     }
 
-    /// A pass with which a new machine can download the program before it joins.
+    /// Returns a token with which a new machine can download the program before it joins.
     pub fn fetch_pass(&self) -> FetchToken {
         FetchToken(self.sign(SignaturePurpose::Fetch))
     }
@@ -92,6 +93,7 @@ impl JoinToken {
         PresentedToken { sent: true, ..PresentedToken::new(&self.secret, self.key()) }
     }
 
+    /// Derives the token's ed25519 key pair from its secret.
     fn pair(&self) -> Ed25519KeyPair {
         Ed25519KeyPair::from_seed_unchecked(&sha256(self.secret.as_bytes()))
             .expect("SHA-256 has 32 bytes, as many as a seed")

@@ -50,19 +50,22 @@ pub struct TlsTrust {
     refuses_unproven: AtomicBool,
 }
 
+/// A snapshot of this node's certificates, key and trusted CAs. Each change replaces it whole.
 struct PresentedCertificate {
     /// The content of the newest certificate.
     identity: Identity,
     cluster: ClusterId,
     known: TrustedCas,
+    /// The certificates of the trusted CAs, oldest first.
     anchors: Vec<CertificateDer<'static>>,
     key: Vec<u8>,
     /// This node's certificates, at most one from each CA, sorted by the CA's index in `anchors`.
     leaves: Vec<(usize, Vec<u8>)>,
     /// Index of the CA that signed the server's certificate.
     shows: usize,
-    /// The certificates of the server and of its CA. The latter is included so that a joining node
-    /// can check the CA's digest. A manager's certificate has the extra name that proves its role.
+    /// The chain that the server presents: its own certificate and its CA's. The CA's is included
+    /// so that a joining node can check the CA's digest. A manager's certificate has the extra name
+    /// that proves its role.
     as_server: Arc<CertifiedKey>,
     /// The newest certificate, for outgoing connections.
     as_client: Arc<CertifiedKey>,
@@ -77,13 +80,13 @@ impl std::fmt::Debug for TlsTrust {
 }
 
 impl TlsTrust {
-    /// Starts empty: until `install`, it shows no certificate and accepts none.
+    /// Creates an empty store. Until `install`, it presents no certificate and accepts none.
     pub fn new() -> Arc<TlsTrust> {
         Arc::default()
     }
 
-    /// From now on, callers must not use `Expected::Unproven`, because the cluster has finished its
-    /// upgrade from release 69c97c8.
+    /// Forbids callers to use `ExpectedServer::Unproven` from now on, because the cluster has
+    /// finished its upgrade from release 69c97c8.
     pub fn refuse_unproven(&self) {
         self.refuses_unproven.store(true, Ordering::Relaxed);
     }
@@ -92,10 +95,10 @@ impl TlsTrust {
         self.refuses_unproven.load(Ordering::Relaxed)
     }
 
-    /// Shows this certificate (DER) and trusts this CA (DER) from now on. The key is PKCS#8 DER.
+    /// Presents this certificate (DER) and trusts this CA (DER) from now on. The key is PKCS#8 DER.
     ///
     /// # Errors
-    /// One of them is damaged, the key is not the certificate's, or the CA did not sign the
+    /// An argument is damaged, the key is not the certificate's, or the CA did not sign the
     /// certificate. Then nothing has changed.
     pub fn install(&self, certificate: &[u8], key: &[u8], ca: &[u8]) -> Result<(), PkiError> {
         let known =
@@ -117,6 +120,8 @@ impl TlsTrust {
         known: TrustedCas,
     ) -> Result<(), PkiError> {
         let none = |what: &'static str| PkiError::Damaged { what, why: "there is none".into() };
+
+        // All CAs must belong to one cluster.
         let cluster = ca_cluster(&known.trusted.first().ok_or(none("CA certificate"))?.0)?;
         if let Some(other) =
             known.trusted.iter().map(|ca| ca_cluster(&ca.0)).find(|found| *found != Ok(cluster))
@@ -125,6 +130,8 @@ impl TlsTrust {
         }
         let anchors: Vec<CertificateDer<'static>> =
             known.trusted.iter().map(|ca| CertificateDer::from(ca.0.clone())).collect();
+
+        // Keep one certificate for each CA. A later certificate replaces an earlier one.
         let mut leaves: Vec<(usize, Vec<u8>)> = Vec::new();
         for certificate in certificates {
             let identity = Identity::read(certificate)?;
@@ -142,6 +149,9 @@ impl TlsTrust {
         if leaves.is_empty() && !certificates.is_empty() {
             return Err(not_signed());
         }
+
+        // The server presents its oldest certificate until the cluster switches to the new CA. The
+        // client always presents the newest.
         let signing = any_eddsa_type(&PrivatePkcs8KeyDer::from(key))
             .map_err(|error| PkiError::Damaged { what: "key", why: error.to_string() })?;
         let (oldest, newest) = leaves.first().zip(leaves.last()).ok_or(none("certificate"))?;
@@ -155,6 +165,7 @@ impl TlsTrust {
         let as_server = Arc::new(CertifiedKey::new(chain, signing.clone()));
         let as_client =
             Arc::new(CertifiedKey::new(vec![CertificateDer::from(last.clone())], signing));
+
         let shown = PresentedCertificate {
             identity,
             cluster,
@@ -196,12 +207,15 @@ impl TlsTrust {
         // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate
         // of this node depends on it.
         let authorities = &TrustedCas { admins: None, ..authorities.clone() };
+
         if authorities.trusted.is_empty()
             || authorities.version < shown.known.version
             || *authorities == shown.known
         {
             return Ok(false);
         }
+
+        // Keep only the certificates whose CA stays trusted.
         let is_trusted = |ca: &usize| authorities.trusted.contains(&shown.known.trusted[*ca]);
         let kept: Vec<Vec<u8>> = shown
             .leaves
@@ -258,10 +272,12 @@ impl TlsTrust {
             for ca in &known.trusted {
                 opened = opened.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
             }
+
             let next = keyring.next.as_ref().map(|next| {
                 Authority::open(&next.ca_key, &next.ca).map(|signer| (signer, &next.ca))
             });
             let next = next.transpose()?;
+
             match opened {
                 Ok(signer) => signers.push(Arc::new(signer)),
                 Err(_)
@@ -272,6 +288,7 @@ impl TlsTrust {
             }
             signers.extend(next.map(|(signer, _)| Arc::new(signer)));
         }
+
         *self.signers.write().unwrap_or_else(PoisonError::into_inner) = signers;
         // The server's certificate changes when this node becomes a manager or stops being one.
         match self.shown() {
@@ -326,9 +343,9 @@ impl TlsTrust {
         self.shown().ok().map(|shown| shown.identity.clone())
     }
 
-    /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal
-    /// is due. A renewal is due after two thirds of the certificate's life, or when this node needs
-    /// a certificate from a new CA.
+    /// Returns a certificate request (DER) to renew this node's certificate, or `None` if no
+    /// renewal is due. A renewal is due after two thirds of the certificate's life, or when this
+    /// node needs a certificate from a new CA.
     pub fn renewal(&self) -> Option<Vec<u8>> {
         let newest = |shown: &PresentedCertificate| {
             shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len())
@@ -340,8 +357,8 @@ impl TlsTrust {
         super::new_csr(&shown.key).ok()
     }
 
-    /// The certificate (DER) of a node that the cluster has admitted. The same admission always
-    /// gives the same bytes.
+    /// Signs the certificate (DER) of a node that the cluster has admitted. The same admission
+    /// always gives the same bytes.
     ///
     /// # Errors
     /// This node holds no keyring.
@@ -349,7 +366,7 @@ impl TlsTrust {
         self.signer(false)?.sign_node(admission.node, &admission.public_key, admission.stamp_ms)
     }
 
-    /// A new certificate (DER) for a node's existing key, valid from now.
+    /// Signs a new certificate (DER) for a node's existing key, valid from now.
     ///
     /// # Errors
     /// The request is invalid or for another key, or this node holds no keyring.
@@ -370,7 +387,7 @@ impl TlsTrust {
         check_csr(csr)
     }
 
-    /// An administrator's certificate (DER).
+    /// Signs an administrator's certificate (DER).
     ///
     /// # Errors
     /// This node holds no keyring.
@@ -378,7 +395,7 @@ impl TlsTrust {
         self.signer(true)?.sign_admin(public_key, stamp_ms)
     }
 
-    /// A certificate (DER) that allows its owner to apply one project and nothing else.
+    /// Signs a certificate (DER) that allows its owner to apply one project and nothing else.
     ///
     /// # Errors
     /// This node holds no keyring.
@@ -392,7 +409,7 @@ impl TlsTrust {
         self.signer(true)?.sign_deploy(public_key, project, permissions, stamp_ms)
     }
 
-    /// A certificate (DER) for monitoring.
+    /// Signs a read-only certificate (DER) for monitoring.
     ///
     /// # Errors
     /// This node holds no keyring.
@@ -421,6 +438,7 @@ impl TlsTrust {
         Ok(())
     }
 
+    /// Returns the trusted CAs and the cluster, against which a peer's certificate is checked.
     pub(super) fn authorities_to_check(
         &self,
     ) -> Result<(Vec<CertificateDer<'static>>, ClusterId), PkiError> {
@@ -428,6 +446,7 @@ impl TlsTrust {
         Ok((shown.anchors.clone(), shown.cluster))
     }
 
+    /// Returns the current certificates, or `NoCluster` before the first `install`.
     fn shown(&self) -> Result<Arc<PresentedCertificate>, PkiError> {
         self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
     }

@@ -50,6 +50,7 @@ impl TlsTrust {
     }
 }
 
+/// Converts the reason for a refusal into rustls's error.
 fn refused(error: PkiError) -> Error {
     Error::InvalidCertificate(match error {
         PkiError::Expired => CertificateError::Expired,
@@ -124,6 +125,8 @@ impl Servers {
 struct ByDigest(CaDigest);
 
 impl ByDigest {
+    /// Finds the CA with the token's digest in `chain`, and checks that this CA signed
+    /// `certificate` for a manager.
     fn check(
         &self,
         certificate: &CertificateDer<'_>,
