@@ -19,6 +19,8 @@ class Job:
     needs: Sequence[str] = ()
     # It has no deadlines, like a build. It gets one core if others wait for it, and otherwise the CPU time that they leave.
     patient: bool = False
+    # It has deadlines, but may take as long as a patient job.
+    slow: bool = False
     # A cheap check, or something that one needs. Other tests wait for all of these, and do not run if one of them fails.
     cheap: bool = False
     # It is in this run only because another job needs it.

@@ -382,7 +382,12 @@ EXTRA = [
         patient=True,
         env=ARM64_DIST,
     ),
-    replace(scenes("arm64:smoke", "smoke --arm64", needs=[*SHIP, "e2fsprogs"]), after=["arm64:pack", "tools:machines"], env=ARM64_DIST),
+    replace(
+        scenes("arm64:smoke", "smoke --arm64", needs=[*SHIP, "e2fsprogs"]),
+        after=["arm64:pack", "tools:machines"],
+        slow=True,
+        env=ARM64_DIST,
+    ),
     # Checks that `disco` compiles for macOS.
     Job("macos", ["scripts/static", "--check", "macos-aarch64"], ["tools:rust"], patient=True, lock="target/static"),
 ]

@@ -116,7 +116,8 @@ class Runner:
         log.with_suffix(".not-run").write_text("")
         env = {**os.environ, **job.env, "DISCO_NOT_RUN": str(log.with_suffix(".not-run"))}
         nice = niceness(job, self.waiting)
-        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(nice), str(PATIENT_S_MAX if job.patient else TEST_S_MAX)]
+        limit_s = PATIENT_S_MAX if job.patient or job.slow else TEST_S_MAX
+        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(nice), str(limit_s)]
         if job.apart and (os.geteuid() == 0 or "root" in job.needs):
             command.append(str(HERE.parent / "apart"))
         if "root" in job.needs and os.geteuid() != 0:
