@@ -89,19 +89,35 @@ class SmokeTest:
 
     def disco(self, *words: str) -> str:
         """Runs a command that must succeed, and returns its standard output."""
-        done = subprocess.run(
-            [self.program, *words],
-            cwd=self.folder,
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=COMMAND_MAX_S,
-        )
+        command = f"`disco {' '.join(words)}`"
+        try:
+            done = subprocess.run(
+                [self.program, *words],
+                cwd=self.folder,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=COMMAND_MAX_S,
+            )
+        except subprocess.TimeoutExpired as late:
+            printed = b"".join(filter(None, [late.stdout, late.stderr])).decode(errors="replace")
+            raise Failed(f"{command} did not finish in {COMMAND_MAX_S} s:\n{printed}") from None
+
         if done.returncode != 0:
-            raise Failed(f"`disco {' '.join(words)}` exited with code {done.returncode}:\n{done.stdout}{done.stderr}")
+            raise Failed(f"{command} exited with code {done.returncode}:\n{done.stdout}{done.stderr}")
         return done.stdout.strip()
+
+    def describe_cluster(self) -> str:
+        """Returns the cluster's status and the services' logs, to explain a failed step."""
+        parts = []
+        for words in (["status"], ["logs", "store"], ["logs", "web"]):
+            try:
+                parts.append(f"`disco {' '.join(words)}`:\n{self.disco(*words)}")
+            except (Failed, OSError) as error:
+                parts.append(str(error))
+        return "\n".join(parts)
 
     def write(self, text: str) -> None:
         self.disco("exec", "-T", "store", "sh", "-c", f"echo {text} >/data/note")
