@@ -90,7 +90,7 @@ OTHER_FILES = {
     r"ctl/tests/e2e/histories/": "ordinary-user",
     r"ctl/tests/e2e/webapp/": "visitors",
     r"ctl/tests/e2e/rig/server-init": "trouble edge updates",
-    r"ctl/tests/containers/renewed": "upgrade older",
+    r"ctl/tests/containers/renewed": "upgrade upgrade-defaults older",
 }
 
 

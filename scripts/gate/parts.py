@@ -31,6 +31,7 @@ FIXED_SEED = {} if os.environ.get("DISCO_SOAK") else {"DISCO_SEED": os.environ.g
 
 # These tests begin with the programs of a release, which DISCO_BEFORE names.
 UPGRADE = "renewed::a_cluster_of_a_release_is_upgraded_and_no_request_fails"
+UPGRADE_DEFAULTS = "renewed::an_upgrade_with_default_settings_fails_no_request"
 BY_HAND = "upgrade::a_release_without_upgrades_can_be_replaced_manually_while_clients_write"
 
 DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base", "iproute2", "man-db", "openssh-client", "openssl"]
@@ -195,7 +196,14 @@ FULL = [
     Job("restic", after=["compile:restic"], needs=["root", "iproute2", "restic"], apart=True, expand=tests()),
     # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
     Job("root", after=["compile:root", *IMAGES], needs=CONTAINERS, apart=True, expand=tests()),
-    Job("containers", after=[*WITH_IMAGES, "tools:clouds"], needs=CONTAINERS, apart=True, env=DEBUG, expand=tests(without=[UPGRADE])),
+    Job(
+        "containers",
+        after=[*WITH_IMAGES, "tools:clouds"],
+        needs=CONTAINERS,
+        apart=True,
+        env=DEBUG,
+        expand=tests(without=[UPGRADE, UPGRADE_DEFAULTS]),
+    ),
     # Upgrades a cluster of the newest release, with containers, a volume, its copies and a public site, while clients call it.
     Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE | DEBUG, expand=tests("containers", only=[UPGRADE])),
     # The same from the release before it.
@@ -206,6 +214,15 @@ FULL = [
         apart=True,
         env=BEFORE_OLDER | DEBUG,
         expand=tests("containers", only=[UPGRADE]),
+    ),
+    # The same with default settings, between two copies of this release's optimized `discod`.
+    Job(
+        "upgrade-defaults",
+        after=[*WITH_IMAGES, "static"],
+        needs=CONTAINERS,
+        apart=True,
+        env=STATIC | {"DISCO_BEFORE": STATIC["DISCO_BIN"]},
+        expand=tests("containers", only=[UPGRADE_DEFAULTS]),
     ),
     # The EC2 client against moto, behind a proxy that injects faults, and compared with boto3. These tests share one test cloud.
     Job("cloud", after=["compile:cloud", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),

@@ -281,6 +281,24 @@ fn allow_slow_starts(project: &Project) {
 /// any other since f15b0fb3.
 #[test]
 fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
+    upgrade_under_load(Builds::SomeDebug);
+}
+
+/// Makes no allowance for slow programs, so both `DISCO_BEFORE` and `DISCO_BIN` must have an
+/// optimized `discod`.
+#[test]
+fn an_upgrade_with_default_settings_fails_no_request() {
+    upgrade_under_load(Builds::AllOptimized);
+}
+
+/// How the `discod` programs in an upgrade were built.
+#[derive(Clone, Copy, PartialEq)]
+enum Builds {
+    SomeDebug,
+    AllOptimized,
+}
+
+fn upgrade_under_load(builds: Builds) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let before = PathBuf::from(
         std::env::var_os("DISCO_BEFORE")
@@ -307,8 +325,10 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     project.write("cluster.js", &CLUSTER_JS.replace("const stop", "return; const stop"));
     let bootstrap = || released(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
     bootstrap();
-    allow_slow_starts(&project);
-    bootstrap();
+    if builds == Builds::SomeDebug {
+        allow_slow_starts(&project);
+        bootstrap();
+    }
     project.wait_for_managers(3, SOON);
     released(&["image", "push", "box", &image::archive(folder.path(), "box").to_string_lossy()]);
     project.write("cluster.js", CLUSTER_JS);
@@ -370,11 +390,16 @@ fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
 
     // The release reads all of the next program while its port is closed. For a debug build, that
     // takes longer than a link waits for a new carrier. These connections leave spare ones.
-    drop([hold(), hold(), hold(), hold(), hold()]);
+    if builds == Builds::SomeDebug {
+        drop([hold(), hold(), hold(), hold(), hold()]);
+    }
     let load = Load::start(&ingresses, &fronts);
     let mut held = hold();
-    upgrade(&variant(folder.path(), "forwards-nothing").to_string_lossy());
-    wait_until_named(&project, "failed");
+    // This broken program exists only as a debug build.
+    if builds == Builds::SomeDebug {
+        upgrade(&variant(folder.path(), "forwards-nothing").to_string_lossy());
+        wait_until_named(&project, "failed");
+    }
     upgrade(&newer.to_string_lossy());
     wait_until_named(&project, "has_connections");
     let shown = project.ok(&["status"]);
