@@ -110,6 +110,8 @@ impl Consent {
         Ok(agrees)
     }
 
+    /// Shows the question, and returns whether the caller agrees. Only `Answer::Ask` waits for a
+    /// person. `Yes` (`--yes`) and `No` (no terminal) print the question with their answer.
     async fn ask(&self, answer: Answer, question: &str) -> Result<bool, Failure> {
         match answer {
             Answer::NotNeeded => Ok(true),

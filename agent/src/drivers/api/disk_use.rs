@@ -111,7 +111,9 @@ pub(super) async fn sum_up(api: &Api, query: &v1::FolderQuery) -> Option<(Vec<u6
     helpers::unblock(move || sums::of(&path)).await.ok()
 }
 
-/// Asks a node about these paths, and reports its answer to the replica as `PathsSeen`.
+/// Asks a node which of these host paths have files, and which lie on storage that other nodes
+/// share. Reports the answer to the replica as `PathsSeen`, which placement uses to keep a service
+/// on the nodes that have its files.
 pub(crate) fn look_at(api: &Arc<Api>, node: NodeId, address: String, asked: Vec<String>) {
     let (api, spawner) = (api.clone(), api.peers.spawner().clone());
     let work = async move {

@@ -94,7 +94,8 @@ impl<const N: usize> Set<'_, N> {
         self.filled(self.declare(MAP, |set| set.number(6, OF_VERDICTS)), elements)
     }
 
-    /// Makes a set for [`Rule::note`].
+    /// Makes a set in which [`Rule::note`] counts connections, for `disco link ls` and the metrics.
+    /// The kernel adds the elements itself, and deletes each element after the time `kept`.
     pub(in crate::container) fn make_for_notes(self, elements_max: u32, kept: Duration) -> Message {
         const EXPIRING_AND_CHANGED_BY_RULES: u32 = 0x30;
         const SWEPT_EVERY_MS: u32 = 60_000;
