@@ -27,6 +27,7 @@ use disco_model::{
         schedule::Schedule,
         service::{PortSpec, Replicas, ServiceSpec},
     },
+    volumes::volume::VolumeChange,
 };
 
 const KEEP_MS: u64 = 120_000;
@@ -203,6 +204,28 @@ fn a_preview_and_another_project_never_share_a_name() {
     push(world, &[]);
     assert_eq!(projects(world), ["blog-there"]);
     assert_eq!(volumes(world), ["blog-removed/data", "blog-there/data"]);
+}
+
+#[test]
+fn a_preview_does_not_inherit_the_secrets_of_a_removed_project() {
+    let world = &mut world();
+    let staging = project("blog-staging");
+    assert_eq!(apply(world, &Principal::Admin, &staging, &web(with_volume())), "");
+    let value = SecretValue::new(b"of staging".to_vec());
+    let set = WriteOp::SecretSet { project: staging.clone(), name: "KEY".into(), value };
+    written(world.ask(Principal::Admin, set)).unwrap();
+    world.advance(3_000);
+
+    // The volume has no backup, so only the trash keeps the secret.
+    send(world, "blog-staging", ProjectChange::Remove).unwrap();
+    world.advance(30_000);
+    let to_trash = VolumeChange::Remove { name: "blog-staging/data".into(), used: false };
+    written(world.ask(Principal::Admin, WriteOp::Command(Command::Volume(to_trash)))).unwrap();
+
+    push(world, &[("staging", "a")]);
+    let names = projects(world);
+    assert!(names.len() == 1 && names[0] != "blog-staging", "{names:?}");
+    assert!(world.replica.state().secrets.iter().flatten().any(|(key, _)| key.project == staging));
 }
 
 #[test]

@@ -3,7 +3,10 @@
 //! The task of `cluster.deploy` reports the branches. Each one gets a marked project, and a service
 //! like that of `cluster.deploy`, which has a task only while there is a commit to deploy.
 
-use super::records::{PreviewMark, ProjectRecord};
+use super::{
+    records::{PreviewMark, ProjectRecord},
+    secrets::SecretOrigin,
+};
 use crate::logic::{
     kinds,
     state::{State, apply::CommandOutcome, events::bounded},
@@ -301,13 +304,15 @@ impl State {
         if let Some((project, _)) = parked {
             return Ok(project.clone());
         }
-        // A removed project leaves its volumes and backups.
+
+        // A removed project leaves its volumes, backups and secrets.
         let is_free = |project: &ProjectName| {
             let volumes = self.volumes().map(|(name, _)| name);
             let copied = self.repositories().map(|(_, repository)| repository.volume_name());
             self.script_of(project).is_none()
                 && !self.services.contains_key(&service_of(project))
                 && !volumes.chain(copied).any(|name| project.owns(name))
+                && !self.has_left_secrets(project)
         };
         // Several repositories may share a domain.
         let has_hosts = |label: &str| {
@@ -321,6 +326,14 @@ impl State {
             .filter_map(|label| ProjectName::parse(&format!("{of}-{label}")))
             .find(is_free)
             .ok_or_else(|| "other projects have the names that it could get; rename it".into())
+    }
+
+    /// Whether a removed project has left secrets that a preview of the same name could read.
+    /// Generated secrets do not count, so that a removed preview returns under its own name.
+    fn has_left_secrets(&self, project: &ProjectName) -> bool {
+        let mut origins = self.secrets_of(project).map(|(_, record)| &record.set_by);
+        self.allows(kinds::KEPT_SECRETS)
+            && origins.any(|origin| *origin != Some(SecretOrigin::Generated))
     }
 
     /// Removes all previews from a restored cluster, which lacks their data. They are recreated
