@@ -135,6 +135,21 @@ fn held_backups_and_those_of_a_running_restore_are_not_thinned() {
 }
 
 #[test]
+fn the_backup_that_a_standby_has_unpacked_is_not_thinned() {
+    let spare_ms = run(&mut every(Some(EVERY_MS)), 12, 5)[0];
+
+    let cluster = &mut every(Some(EVERY_MS));
+    run(cluster, 1, 5);
+    change(cluster, Standby { name: "data".into(), node: Some(NodeId(3)) });
+    let number = cluster.state.standby_of(1).expect("it was just chosen").number;
+    let snapshot = copy(spare_ms).snapshot;
+    change(cluster, Unpacked { number, snapshot, problem: String::new(), images: None });
+
+    assert!(!run(cluster, 11, 5).is_empty());
+    assert!(listed(cluster, "data").contains(&spare_ms));
+}
+
+#[test]
 fn volumes_that_are_backed_up_together_keep_the_same_rounds_although_some_backups_fail() {
     let often = VolumeBackupOptions { every_ms: Some(EVERY_MS), ..NIGHTLY.clone() };
     let volumes = ["data", "files"].map(|name| (name.into(), often.clone())).into();
