@@ -373,6 +373,28 @@ last events
     }
 
     #[test]
+    fn a_terminal_gets_events_and_instances_only_beside_a_problem() {
+        let screen = |status: &v1::Status| {
+            let (is_healthy, public) = (status.problems.is_empty(), PublicSection::default());
+            overview(status, is_healthy, &ProjectName::FIRST, &public, 62_000, Paint::off())
+        };
+        let has_details = |text: &str| [text.contains("last events"), text.contains("INSTANCE")];
+
+        let mut status = samples::status();
+        let text = screen(&status);
+        assert!(text.starts_with("unhealthy: 1 problem\n"), "{text}");
+        assert_eq!(has_details(&text), [true, true], "{text}");
+
+        status.problems.clear();
+        status.nodes[1].state = "ready".into();
+        status.instances[0].state = "running".into();
+        status.instances[0].problem.clear();
+        let text = screen(&status);
+        assert!(text.starts_with("healthy\n") && text.contains("NODE"), "{text}");
+        assert_eq!(has_details(&text), [false, false], "{text}");
+    }
+
+    #[test]
     fn each_public_name_is_shown_with_its_certificate() {
         let day = 24 * 3_600_000;
         let table = [("valid", Some(61 * day), ""), ("missing", None, "set an A record")]
