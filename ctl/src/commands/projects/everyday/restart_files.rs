@@ -238,3 +238,46 @@ fn changes_only_uploads(plan: &Plan, project: &ProjectName, services: &[ChangedU
     plan.lines.len() == services.len()
         && plan.lines.iter().all(|line| line.change.as_ref().is_some_and(is_upload))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::services::changed_uploads::ChangedUpload;
+    use disco_model::services::container::LocalFiles;
+
+    /// This folder's edit of a read-only mount, after `change`.
+    fn edit(change: impl FnOnce(&mut ServiceSpec, &mut ChangedUpload)) -> ChangedUploads {
+        let deployed = LocalFiles {
+            path: "./conf".into(),
+            packed: None,
+            volume: None,
+            fingerprint: None,
+            part: None,
+        };
+        let mut upload =
+            ChangedUpload { deployed, is_read_only: true, is_own: true, is_edited: true };
+        let mut spec = ServiceSpec::default();
+        change(&mut spec, &mut upload);
+        ChangedUploads { service: "web".into(), deployed: spec, uploads: vec![upload] }
+    }
+
+    #[test]
+    fn only_own_edits_that_start_no_migration_and_can_be_checked_are_sent() {
+        let in_volume = |_: &mut ServiceSpec, upload: &mut ChangedUpload| {
+            upload.is_read_only = false;
+            upload.deployed.volume = Some("conf".into());
+        };
+
+        // Whether the edit is sent with a wait, and with `--no-wait`.
+        for (case, changed, expected) in [
+            ("an ordinary edit", edit(|_, _| {}), [true, true]),
+            ("a colleague's files", edit(|_, upload| upload.is_own = false), [false, false]),
+            ("a rollback", edit(|_, upload| upload.is_edited = false), [false, false]),
+            ("a migration", edit(|spec, _| spec.before = Some(vec!["up".into()])), [false, false]),
+            ("a writable copy", edit(|_, upload| upload.is_read_only = false), [false, false]),
+            ("a volume", edit(in_volume), [true, false]),
+        ] {
+            assert_eq!([true, false].map(|waits| may_send(&changed, waits)), expected, "{case}");
+        }
+    }
+}
