@@ -274,3 +274,39 @@ impl Handler for Ui {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::PAGE;
+
+    /// The relative luminance of a colour like `fff` or `1c1c28`, as WCAG 2 defines it.
+    fn luminance(hex: &str) -> f64 {
+        let width = hex.len() / 3;
+        let channel = |at: usize| {
+            let digits = hex[at * width..][..width].repeat(2 / width);
+            let value = f64::from(u8::from_str_radix(&digits, 16).unwrap()) / 255.0;
+            if value <= 0.04045 { value / 12.92 } else { ((value + 0.055) / 1.055).powf(2.4) }
+        };
+        0.2126 * channel(0) + 0.7152 * channel(1) + 0.0722 * channel(2)
+    }
+
+    #[test]
+    fn each_text_colour_has_the_contrast_of_wcag_aa_in_both_themes() {
+        let texts = "text dim accent good wait bad c0 c1 c2 c3 c4 c5";
+        let themes = Vec::from_iter(PAGE.split(":root {").skip(1));
+        assert_eq!(themes.len(), 2);
+
+        for theme in themes {
+            let of = |name: &str| {
+                let (_, rest) = theme.split_once(&format!("--{name}: #")).unwrap();
+                luminance(rest.split_once(';').unwrap().0) + 0.05
+            };
+            for text in texts.split(' ') {
+                for background in ["back", "card", "soft", "bad-soft"] {
+                    let ratio = of(text) / of(background);
+                    assert!(ratio.max(1.0 / ratio) >= 4.5, "{text} on {background}: {ratio}");
+                }
+            }
+        }
+    }
+}
