@@ -34,7 +34,7 @@ SUBJECTS = {
         "own-servers memprof:launches memprof:provider",
     ),
     "projects": Subject(
-        "project script deploy build secret folder guestbook",
+        "project script agent/spec/ deploy build secret folder guestbook",
         "node:script:: cluster:declared:: cluster:projects:: containers:versions:: ship deploy scenes:scripting scenes:sockets "
         "memprof:script memprof:hooks memprof:deploys sim:everyday sim:team two-commands guides-as-ci",
     ),

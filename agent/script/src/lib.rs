@@ -11,8 +11,9 @@
 //! ```text
 //!   host/   the parent's side: calls, spawning, time limits, errors ── frames on a socketpair (frame.rs) ──
 //!   child/  the child's side, and the only one that knows Boa: memory limits, the engine, what scripts see (prelude/)
-//!   spec/   parses service declarations; both sides validate them
 //! ```
+//!
+//! Both sides validate what a script declares, with the crate `disco_spec`.
 //!
 //! The child runs our code, but it may end at any instruction, for example when it reaches a limit.
 //! The caller then gets an error that names the file and the hook, and the next call starts a new
@@ -26,7 +27,6 @@ mod frame;
 mod globals;
 mod host;
 mod modules;
-mod spec;
 
 pub use child::child_main;
 pub use error::ScriptError;
@@ -38,11 +38,4 @@ pub use host::{
 };
 pub use modules::{
     CALLERS_ENV, LOCAL_RUN, ModuleError, check_names, data_type, is_built_in, read_file, resolve,
-};
-pub use spec::{
-    SpecError,
-    build::{BuildSpec, BuildValue},
-    check_volume,
-    options::{SERVICE_OPTIONS, ScalarKind, ServiceOption},
-    read_service,
 };

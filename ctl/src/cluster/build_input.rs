@@ -16,7 +16,7 @@ use disco_model::{
 };
 use disco_os::digest::digest_of;
 use disco_pki::random_bytes;
-use disco_script::{BuildSpec, BuildValue};
+use disco_spec::{BuildSpec, BuildValue};
 use flate2::{Compression, write::GzEncoder};
 use std::{
     io::{self, Write},

@@ -12,7 +12,7 @@ use crate::{
 };
 use disco_os::digest::{Digest, Hasher, digest_of};
 use disco_pki::random_bytes;
-use disco_script::{BuildSpec, BuildValue};
+use disco_spec::{BuildSpec, BuildValue};
 use std::{
     collections::BTreeMap,
     env::{self, temp_dir},

@@ -29,7 +29,7 @@ use disco_model::{
     },
 };
 use disco_os::digest::Digest;
-use disco_script::BuildSpec;
+use disco_spec::BuildSpec;
 use proto::{v1, wire::to_proto};
 use serde::{Deserialize, Serialize};
 use std::{

@@ -51,6 +51,7 @@ class Changes(unittest.TestCase):
             ("agent/core/src/logic/state/volumes/mirrors.rs", "mirrors restic sim", "visitors machines"),
             ("agent/net/src/ingress/mod.rs", "visitors edge", "sim restic"),
             ("ctl/src/compose/mod.rs", "docker", "mirrors"),
+            ("agent/spec/src/fields.rs", "ship", "mirrors"),
             ("sigv4-ec2/src/lib.rs", "cloud machines", "ship"),
             ("agent/model/src/command.rs", "gate sim", "full"),
             ("agent/tests/root/main.rs", "root", "node"),

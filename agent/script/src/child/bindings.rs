@@ -42,10 +42,7 @@ use super::{
     replay::Replay,
     run, secrets, web,
 };
-use crate::{
-    frame::{ProjectContext, Response, ScriptMode, ToHost},
-    spec,
-};
+use crate::frame::{ProjectContext, Response, ScriptMode, ToHost};
 use disco_model::{
     base::{
         codec::fingerprint,
@@ -318,7 +315,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     native.set(js_string!("events"), JsString::from(event::NAMES), true, context)?;
     native.set(
         js_string!("service_options"),
-        JsString::from(spec::options().join(" ").as_str()),
+        JsString::from(disco_spec::options().join(" ").as_str()),
         true,
         context,
     )?;
@@ -580,13 +577,14 @@ fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> 
 fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let name = string(args, 0, context)?;
     let spec = json(args, 1, context)?;
-    let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
+    let spec = disco_spec::read_service(&name, &spec)
+        .map_err(|why| JsNativeError::typ().with_message(why.to_string()))?;
     Ok(JsString::from(format!("{spec:?}").as_str()).into())
 }
 
 /// `check_builds(JSON)`: throws if the options of `cluster.builds()` are wrong.
 fn check_builds(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::builds::read(&json(args, 0, context)?)
+    disco_spec::builds::read(&json(args, 0, context)?)
         .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
@@ -594,21 +592,21 @@ fn check_builds(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResul
 /// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are
 /// wrong.
 fn check_backups(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::backups::read(&json(args, 0, context)?)
+    disco_spec::backups::read(&json(args, 0, context)?)
         .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
 
 /// `check_deploy(project, JSON)`: throws if the arguments of `cluster.deploy()` are wrong.
 fn check_deploy(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::deploy::read(&string(args, 0, context)?, &json(args, 1, context)?)
+    disco_spec::deploy::read(&string(args, 0, context)?, &json(args, 1, context)?)
         .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
 
 /// `check_schedule(JSON)`: throws if the schedule of `every()` is wrong.
 fn check_schedule(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    spec::schedule::of_timer(&json(args, 0, context)?)
+    disco_spec::schedule::of_timer(&json(args, 0, context)?)
         .map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
@@ -617,8 +615,8 @@ fn check_schedule(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsRes
 fn check_key(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let key = string(args, 0, context)?;
     let checked = match args.get(1) {
-        Some(_) => spec::check_value(&key, &string(args, 1, context)?),
-        None => spec::check_key(&key),
+        Some(_) => disco_spec::check_value(&key, &string(args, 1, context)?),
+        None => disco_spec::check_key(&key),
     };
     checked.map_err(|why| JsNativeError::range().with_message(why))?;
     Ok(JsValue::undefined())

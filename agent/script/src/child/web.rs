@@ -205,7 +205,7 @@ fn zone_at(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsV
         return Ok(JsValue::undefined());
     };
     // As for schedules, the machine's file comes first, because it gets updates.
-    let of_machine = std::fs::read(std::path::Path::new(crate::spec::zone::ZONES).join(name));
+    let of_machine = std::fs::read(std::path::Path::new(disco_spec::ZONES).join(name));
     let zone = TimeZone::tzif(name, of_machine.as_deref().unwrap_or(file)).map_err(refusal)?;
     let ms = args.get_or_undefined(1).to_number(context)?;
     let info = zone.to_offset_info(Timestamp::from_millisecond(ms as i64).map_err(refusal)?);

@@ -5,7 +5,6 @@
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-use crate::spec;
 use disco_model::{
     base::{
         codec::fingerprint_of,
@@ -49,12 +48,12 @@ impl Declarations {
             Declaration { settings: settings(options)?, ..Declaration::default() };
         let mut builds = BTreeMap::new();
         for (name, service) in value["services"].as_object().into_iter().flatten() {
-            declaration.services.insert(name.clone(), spec::parse(name, service)?);
+            declaration.services.insert(name.clone(), disco_spec::read_service(name, service)?);
             if let Some(build) = service.get("build") {
-                builds.insert(spec::build::BuildSpec::read(build)?.0, build.to_string());
+                builds.insert(disco_spec::BuildSpec::read(build)?.0, build.to_string());
             }
         }
-        spec::container::network::check_owners(&declaration.services)?;
+        disco_spec::check_owners(&declaration.services)?;
         for (key, value) in value["keys"].as_object().into_iter().flatten() {
             let value = value
                 .as_str()
@@ -69,7 +68,7 @@ impl Declarations {
             check_generated(name, length)?;
             declaration.generated_secrets.get_or_insert_default().insert(name.clone(), length);
         }
-        declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
+        declaration.backups = disco_spec::backups::with_storage(value, &options["storage"])?;
         for name in declaration.backups.iter().flat_map(|all| all.volumes.keys()) {
             if let Some(service) = name.strip_suffix(":*")
                 && !declaration.services.contains_key(service)
@@ -77,9 +76,10 @@ impl Declarations {
                 return Err(format!("volume `{name}`: there is no service `{service}`"));
             }
         }
-        declaration.builds = value.get("builds").map(spec::builds::read).transpose()?.map(Box::new);
+        declaration.builds =
+            value.get("builds").map(disco_spec::builds::read).transpose()?.map(Box::new);
         for (project, options) in value["deploys"].as_object().into_iter().flatten() {
-            let (name, mut spec) = spec::deploy::read(project, options)?;
+            let (name, mut spec) = disco_spec::deploy::read(project, options)?;
             // Nodes that never build need no builder image.
             spec.labels =
                 declaration.builds.as_ref().map(|builds| builds.labels.clone()).unwrap_or_default();
@@ -141,7 +141,7 @@ fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
     Some(match value["kind"].as_str()? {
         "every" if value["stopped"] == true => None,
         "every" if value.get("schedule").is_some() => Some(RegistrationKind::Schedule(
-            spec::schedule::of_timer(&value["schedule"]).ok()?.into(),
+            disco_spec::schedule::of_timer(&value["schedule"]).ok()?.into(),
         )),
         "every" => Some(RegistrationKind::Every { interval_ms: value["interval_ms"].as_u64()? }),
         "on" => Some(RegistrationKind::On { event: value["event"].as_str()?.to_owned() }),
@@ -229,7 +229,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         trusted_proxies: match options.get("trusted_proxies") {
             None => None,
             Some(Value::Null) => Some(TrustedProxies(None)),
-            Some(list) => Some(TrustedProxies(Some(crate::spec::network::address_ranges::read(
+            Some(list) => Some(TrustedProxies(Some(disco_spec::address_ranges::read(
                 "trusted_proxies",
                 list,
             )?))),

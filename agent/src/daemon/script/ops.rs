@@ -36,7 +36,8 @@ use disco_model::{
     query::{Answer, Principal, ProjectView, Query, QueryResult, Request, StatusView, WriteOp},
     volumes::local_files::FileList,
 };
-use disco_script::{HostOps, ScriptError, read_service};
+use disco_script::{HostOps, ScriptError};
+use disco_spec::read_service;
 use proto::wire::{json, refusal::code_of, to_proto};
 use serde_json::Value;
 use std::{

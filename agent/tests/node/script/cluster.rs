@@ -142,7 +142,7 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
     ] {
         assert_eq!(
             Ok(&declared.declaration.services[name]),
-            disco_script::read_service(name, &spec).as_ref()
+            disco_spec::read_service(name, &spec).as_ref()
         );
     }
     for (options, expected) in [
@@ -188,7 +188,7 @@ fn the_second_argument_of_stack_drops_no_protection_of_a_route_in_silence() {
         "{ routes: ['b.org'], auth: { service: 'db.1' }, headers: { response: { Server: null } } }",
     );
     let public = json!({ "routes": ["b.org"], "allow": ["::1"], "auth": { "service": "app-db-1" }, "headers": { "response": { "server": "" } } });
-    let expected = disco_script::read_service(
+    let expected = disco_spec::read_service(
         "app-web",
         &json!({ "image": "web", "ports": [80], "public": public }),
     )

@@ -6,7 +6,7 @@ use crate::compose::{
     load::plain_path,
     yaml::{Entry, FilePosition, Node, Text, Value},
 };
-use disco_script::BuildSpec;
+use disco_spec::BuildSpec;
 use serde_json::{Map as Options, Value as Json, json};
 use std::path::Path;
 

@@ -4,7 +4,7 @@
 use super::{Service, full_name};
 use crate::compose::yaml::{FilePosition, Value};
 use disco_model::base::limits::SECRET_BYTES_MAX;
-use disco_script::read_service;
+use disco_spec::read_service;
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, iter::successors};
 

@@ -2,7 +2,7 @@
 
 use super::{Service, full_name, mounts_of};
 use crate::compose::{load::plain_path, yaml::Node};
-use disco_script::BuildSpec;
+use disco_spec::BuildSpec;
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use crate::compose::{
     scalar,
     yaml::{Node, TextStyle, Value},
 };
-use disco_script::{
+use disco_spec::{
     SERVICE_OPTIONS,
     ScalarKind::{self, Text, TextOrSecret, TypedOrSecret},
     check_volume,

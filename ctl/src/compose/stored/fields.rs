@@ -3,7 +3,7 @@
 
 use super::{Ledger, Obstacle};
 use crate::compose::yaml::{Entry, Map, Node, Value};
-use disco_script::{SERVICE_OPTIONS, ScalarKind};
+use disco_spec::{SERVICE_OPTIONS, ScalarKind};
 
 /// # Errors
 /// Such a field needs a stored value.

@@ -140,7 +140,7 @@ fn property_a_damaged_compose_file_is_read_or_refused_by_name() {
             for (name, options) in stack.services {
                 let mut options = Value::from(options);
                 remove_generate(&mut options);
-                disco_script::read_service(&name, &options)
+                disco_spec::read_service(&name, &options)
                     .expect("the cluster accepts what `disco` accepts");
             }
         }

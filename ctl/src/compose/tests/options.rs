@@ -2,7 +2,7 @@
 //! knows Compose.
 
 use super::TABLES;
-use disco_script::{SERVICE_OPTIONS, ServiceOption, read_service};
+use disco_spec::{SERVICE_OPTIONS, ServiceOption, read_service};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -72,7 +72,7 @@ fn check_example(option: &ServiceOption) -> Result<(), String> {
     let spec =
         read_service("web", &fields).map_err(|error| format!("its example is refused: {error}"))?;
     if spec == plain {
-        return Err("read it in agent/script/src/spec/, into a field of `ServiceSpec` or \
+        return Err("read it in agent/spec/src/, into a field of `ServiceSpec` or \
                     `ContainerOptions`"
             .into());
     }
@@ -135,8 +135,6 @@ fn every_option_is_complete() {
         !["", "service"].contains(name)
             && SERVICE_OPTIONS.iter().all(|option| option.name != **name)
     });
-    missing.extend(
-        unknown.map(|name| format!("`{name}`: add a row to agent/script/src/spec/options.rs")),
-    );
+    missing.extend(unknown.map(|name| format!("`{name}`: add a row to agent/spec/src/options.rs")));
     assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }

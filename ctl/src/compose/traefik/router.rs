@@ -6,7 +6,7 @@ use super::{
 };
 use crate::compose::{fields::Pair, yaml::FilePosition};
 use disco_model::network::public::PublicName;
-use disco_script::read_service;
+use disco_spec::read_service;
 use serde_json::{Value as Json, json};
 use std::{cmp::Reverse, collections::BTreeMap};
 

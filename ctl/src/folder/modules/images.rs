@@ -3,7 +3,7 @@
 use super::Modules;
 use crate::compose::ServiceImage;
 use disco_model::services::image::full_name;
-use disco_script::BuildSpec;
+use disco_spec::BuildSpec;
 
 impl Modules {
     pub(super) fn images(&self) -> impl Iterator<Item = &ServiceImage> {

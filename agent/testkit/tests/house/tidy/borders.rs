@@ -9,13 +9,14 @@ const NOT_FOR_ROOT: [&str; 9] =
     ["rustls", "ureq", "hyper", "tonic", "prost", "proto", "boa_engine", "disco-core", "redb"];
 
 /// Our crates, the lowest first, each with those of ours that it may use.
-const LAYERS: [(&str, &[&str]); 11] = [
+const LAYERS: [(&str, &[&str]); 12] = [
     ("disco-model", &[]),
     ("disco-copies", &[]),
     ("disco-http", &[]),
     ("disco-core", &["disco-model"]),
     ("disco-os", &["disco-model"]),
-    ("disco-script", &["disco-http", "disco-model", "disco-os"]),
+    ("disco-spec", &["disco-model", "disco-os"]),
+    ("disco-script", &["disco-http", "disco-model", "disco-os", "disco-spec"]),
     ("disco-runner", &["disco-model", "disco-os", "disco-copies"]),
     ("disco-pki", &["disco-model", "disco-os"]),
     ("disco-provider", &["disco-http", "disco-model", "disco-os", "disco-pki"]),
@@ -28,6 +29,7 @@ const LAYERS: [(&str, &[&str]); 11] = [
             "disco-core",
             "disco-http",
             "disco-os",
+            "disco-spec",
             "disco-script",
             "disco-pki",
             "disco-provider",

@@ -185,7 +185,7 @@ fn the_image_and_the_mounts_that_run_count_and_not_the_tag_or_the_file() {
         "image": "postgres:15", "volumes": ["shop-rows:/pg", "/srv/shop/uploads:/uploads"],
         "ports": [{ "port": 5432, "public": 5432, "at": "127.0.0.1" }],
     });
-    sides.specs.push(disco_script::read_service("shop-db", &spec).unwrap());
+    sides.specs.push(disco_spec::read_service("shop-db", &spec).unwrap());
     sides.file = FILE.replace("rows", "never_applied");
     for (digest, words) in [("sha256:16", ""), ("sha256:17", "images")] {
         sides.status.services = vec![v1::Service {

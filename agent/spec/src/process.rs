@@ -17,7 +17,7 @@ use disco_model::{
     },
 };
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     // `command` is optional in two cases: an image has a default command, and an external service
     // runs no program.
     let has_image =
@@ -75,7 +75,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-pub(super) fn environment(
+pub(crate) fn environment(
     at: &str,
     value: &Value,
     read: Reader,

@@ -16,14 +16,14 @@ const SHOWN_CHARS_MAX: usize = 60;
 
 /// An object inside a service's spec, with the path that error messages use for it. The path is a
 /// prefix like `stop.`, and is empty for the spec itself.
-pub(super) struct Fields<'a> {
+pub(crate) struct Fields<'a> {
     values: &'a Map<String, Value>,
     path: String,
 }
 
 impl<'a> Fields<'a> {
     /// `replaced`: fields that people may expect, each with what to do instead.
-    pub(super) fn of(
+    pub(crate) fn of(
         value: &'a Value,
         path: &str,
         known: &[&str],
@@ -63,11 +63,11 @@ impl<'a> Fields<'a> {
         Ok(Fields { values, path: path.to_owned() })
     }
 
-    pub(super) fn get(&self, field: &str) -> Option<&'a Value> {
+    pub(crate) fn get(&self, field: &str) -> Option<&'a Value> {
         self.values.get(field)
     }
 
-    pub(super) fn read<T>(
+    pub(crate) fn read<T>(
         &self,
         field: &str,
         parse: impl FnOnce(&str, &'a Value) -> Result<T, String>,
@@ -75,7 +75,7 @@ impl<'a> Fields<'a> {
         self.get(field).map(|value| parse(&format!("{}{field}", self.path), value)).transpose()
     }
 
-    pub(super) fn inner(
+    pub(crate) fn inner(
         &self,
         field: &str,
         known: &[&str],
@@ -87,7 +87,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-pub(super) fn text(at: &str, value: &Value) -> Result<String, String> {
+pub(crate) fn text(at: &str, value: &Value) -> Result<String, String> {
     match value.as_str() {
         // The kernel treats NUL as the end of an argument or environment variable (execve(2)).
         Some(text) if text.contains('\0') => {
@@ -98,14 +98,14 @@ pub(super) fn text(at: &str, value: &Value) -> Result<String, String> {
     }
 }
 
-pub(super) fn texts(at: &str, value: &Value) -> Result<Vec<String>, String> {
+pub(crate) fn texts(at: &str, value: &Value) -> Result<Vec<String>, String> {
     let Value::Array(items) = value else {
         return Err(format!("`{at}` must be a list of strings, not {}", shown(value)));
     };
     items.iter().enumerate().map(|(i, item)| text(&format!("{at}[{i}]"), item)).collect()
 }
 
-pub(super) fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
+pub(crate) fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let Value::Object(entries) = value else {
         return Err(format!(
             "`{at}` must be an object whose values are strings, not {}",
@@ -118,7 +118,7 @@ pub(super) fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, S
         .collect()
 }
 
-pub(super) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(
+pub(crate) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(
     at: &str,
     value: &Value,
     min: T,
@@ -141,7 +141,7 @@ fn whole(value: &Value) -> Option<u64> {
 }
 
 /// The address of one machine, in its usual spelling.
-pub(super) fn address(at: &str, text: String) -> Result<String, String> {
+pub(crate) fn address(at: &str, text: String) -> Result<String, String> {
     match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip.to_string()),
         _ => Err(format!(
@@ -152,7 +152,7 @@ pub(super) fn address(at: &str, text: String) -> Result<String, String> {
 }
 
 /// An absolute path inside the container.
-pub(super) fn inside(at: &str, path: &str) -> Result<String, String> {
+pub(crate) fn inside(at: &str, path: &str) -> Result<String, String> {
     match path.starts_with('/') && path != "/" && !path.split('/').any(|part| part == "..") {
         true => Ok(path.trim_end_matches('/').to_owned()),
         false => {
@@ -163,7 +163,7 @@ pub(super) fn inside(at: &str, path: &str) -> Result<String, String> {
 
 /// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside
 /// the folder of cluster.js.
-pub(super) fn plain_path(path: &str) -> Option<String> {
+pub(crate) fn plain_path(path: &str) -> Option<String> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let good = !path.is_empty()
         && !path.starts_with('/')
@@ -173,11 +173,11 @@ pub(super) fn plain_path(path: &str) -> Option<String> {
     good.then(|| format!("./{}", parts.join("/")))
 }
 
-pub(super) fn boolean(at: &str, value: &Value) -> Result<bool, String> {
+pub(crate) fn boolean(at: &str, value: &Value) -> Result<bool, String> {
     value.as_bool().ok_or_else(|| format!("`{at}` must be true or false, not {}", shown(value)))
 }
 
-pub(super) fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a str, String> {
+pub(crate) fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a str, String> {
     let found = choices.iter().find(|choice| value.as_str() == Some(choice));
     let listed: Vec<String> = choices.iter().map(|choice| format!("\"{choice}\"")).collect();
     found
@@ -186,7 +186,7 @@ pub(super) fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result
 }
 
 /// Reads a duration, and returns it in milliseconds.
-pub(super) fn duration(at: &str, value: &Value) -> Result<u64, String> {
+pub(crate) fn duration(at: &str, value: &Value) -> Result<u64, String> {
     let ms = value
         .as_f64()
         .or_else(|| duration_ms(value.as_str()?).map(|ms| ms as f64))
@@ -199,7 +199,7 @@ pub(super) fn duration(at: &str, value: &Value) -> Result<u64, String> {
     })
 }
 
-pub(super) fn shown(value: &Value) -> String {
+pub(crate) fn shown(value: &Value) -> String {
     match value {
         Value::Object(_) => "an object".into(),
         Value::Array(_) => "a list".into(),
@@ -207,7 +207,7 @@ pub(super) fn shown(value: &Value) -> String {
     }
 }
 
-pub(super) fn cut(text: &str) -> String {
+pub(crate) fn cut(text: &str) -> String {
     let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
     if shown.len() < text.len() {
         shown.push('…');

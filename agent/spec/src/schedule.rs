@@ -28,11 +28,11 @@ fn schedule(at: &str, value: &Value, fields: &[&str]) -> Result<Schedule, String
 }
 
 /// The first argument of `every`. Its calls never overlap.
-pub(crate) fn of_timer(value: &Value) -> Result<Schedule, String> {
+pub fn of_timer(value: &Value) -> Result<Schedule, String> {
     schedule("schedule", value, &["cron", "zone"]).map_err(|why| format!("every(): {why}"))
 }
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(value) = fields.get("schedule") else { return Ok(()) };
     let schedule = schedule("schedule", value, &["cron", "zone", "overlap"])?;
     if spec.replicas != Replicas::Count(1) {
@@ -82,7 +82,7 @@ fn expression(at: &str, value: &Value) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::parse;
+    use crate::parse;
     use serde_json::json;
 
     fn read(more: &Value) -> Result<ServiceSpec, String> {

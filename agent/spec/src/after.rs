@@ -5,7 +5,7 @@ use super::fields::{Fields, cut, one_of, shown};
 use disco_model::services::{health::WaitCondition, service::ServiceSpec};
 use serde_json::Value;
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(value) = fields.get("after") else { return Ok(()) };
     let Value::Object(entries) = value else {
         return Err(format!(
@@ -31,7 +31,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::parse;
+    use crate::parse;
     use serde_json::json;
 
     #[test]

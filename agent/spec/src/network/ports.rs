@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::spec::fields::{Fields, address, boolean, integer, one_of, shown, text};
+use crate::fields::{Fields, address, boolean, integer, one_of, shown, text};
 use disco_model::{
     base::limits::PORTS_PER_SERVICE_MAX,
     services::service::{PortScope, PortSpec, ServiceSpec},
@@ -12,7 +12,7 @@ use disco_model::{
 /// with ports must not set `PORT`, because the node sets it to the port that it assigns. The
 /// exception is a service with an image: it may set `PORT`, because inside a container the program
 /// listens on the declared port.
-pub(in crate::spec) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let has_image = fields.get("image").or(fields.get("build")).is_some();
     spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
     let is_on_host = !has_image || fields.get("network").is_some_and(|network| network == "host");

@@ -5,26 +5,37 @@
 //! child process that runs the script checks each spec as soon as the script declares it, so that
 //! an error can point to the line in the script. The parent process then checks the spec again.
 //! Each part of a spec has its own file.
+//!
+//! The Compose reader checks its results with this crate too, so this crate does not depend on the
+//! script engine.
+
+#![warn(unreachable_pub)]
 
 mod after;
-pub(crate) mod backups;
-pub(crate) mod build;
-pub(crate) mod builds;
-pub(crate) mod container;
-pub(crate) mod deploy;
+pub mod backups;
+mod build;
+pub mod builds;
+mod container;
+pub mod deploy;
 mod fields;
 mod health;
 mod logs;
-pub(crate) mod network;
-pub(crate) mod options;
+mod network;
+mod options;
 mod placement;
 mod process;
 mod resources;
 mod restart;
-pub(crate) mod schedule;
+pub mod schedule;
 mod secrets;
 mod update;
-pub(crate) mod zone;
+mod zone;
+
+pub use build::{BuildSpec, BuildValue};
+pub use container::network::check_owners;
+pub use network::address_ranges;
+pub use options::{SERVICE_OPTIONS, ScalarKind, ServiceOption};
+pub use zone::ZONES;
 
 use serde_json::Value;
 
@@ -69,7 +80,7 @@ pub fn check_volume(name: &str, options: &Value) -> Result<(), SpecError> {
 
 /// # Errors
 /// The spec is invalid. The message names the service, the field, and the field's allowed values.
-pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
+fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
     if !service::is_new_name(name) {
         let rule =
             format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
@@ -87,13 +98,13 @@ pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
 }
 
 /// The fields of a spec.
-pub(crate) fn options() -> Vec<&'static str> {
+pub fn options() -> Vec<&'static str> {
     options::SERVICE_OPTIONS.iter().map(|option| option.name).collect()
 }
 
 /// # Errors
 /// The key is invalid. The message says which keys are allowed.
-pub(crate) fn check_key(key: &str) -> Result<(), String> {
+pub fn check_key(key: &str) -> Result<(), String> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
         return Err(format!(
             "a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`",
@@ -105,7 +116,7 @@ pub(crate) fn check_key(key: &str) -> Result<(), String> {
 
 /// # Errors
 /// The value is too long.
-pub(crate) fn check_value(key: &str, value: &str) -> Result<(), String> {
+pub fn check_value(key: &str, value: &str) -> Result<(), String> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(format!(
             "key `{}`: a value may have at most {VALUE_BYTES_MAX} bytes, not {}",

@@ -14,7 +14,7 @@ use serde_json::Value;
 /// Buildah alone needs nearly this much.
 const MEMORY_MIN: u64 = 64 << 20;
 
-pub(crate) fn read(value: &Value) -> Result<BuildOptions, String> {
+pub fn read(value: &Value) -> Result<BuildOptions, String> {
     let fields = Fields::of(
         value,
         "builds.",

@@ -1,6 +1,6 @@
 //! Reads an entry of `volumes` that names an NFS share.
 
-use crate::spec::fields::{Fields, boolean, cut, inside, text};
+use crate::fields::{Fields, boolean, cut, inside, text};
 use disco_model::{
     services::container::{Mount, MountSource},
     volumes::nfs::NfsShare,
@@ -10,7 +10,7 @@ use serde_json::Value;
 /// The longest text that fsconfig(2) takes.
 const SOURCE_BYTES_MAX: usize = 255;
 
-pub(in crate::spec) fn read(at: &str, value: &Value) -> Result<Mount, String> {
+pub(crate) fn read(at: &str, value: &Value) -> Result<Mount, String> {
     let fields = Fields::of(value, &format!("{at}."), &["nfs", "at", "options", "read_only"], &[])?;
     let (Some(source), Some(path)) = (fields.read("nfs", text)?, fields.read("at", text)?) else {
         return Err(format!(

@@ -26,7 +26,7 @@ const OWN: &str = "s3";
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
-pub(crate) fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, String> {
+pub fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, String> {
     let mut backups = declared
         .get("backups")
         .map(target)
@@ -79,7 +79,7 @@ fn is_path(name: &str) -> bool {
 
 /// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and
 /// makes that the default.
-pub(crate) fn with_storage(
+pub fn with_storage(
     declared: &Value,
     storage: &Value,
 ) -> Result<Option<Box<BackupOptions>>, String> {

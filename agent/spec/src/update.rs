@@ -10,7 +10,7 @@ use disco_model::{
     },
 };
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.update.rollback = spec
         .health
         .as_ref()

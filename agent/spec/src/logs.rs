@@ -23,7 +23,7 @@ use disco_model::services::{
 
 const FIELDS: [&str; 7] = ["size", "to", "headers", "tag", "facility", "root", "requests"];
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(logs) = fields.inner("logs", &FIELDS, &[])? else {
         return Ok(());
     };

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::spec::{
+use crate::{
     fields::{Fields, boolean, cut, inside, integer, one_of, shown, texts},
     resources,
     secrets::joined,
@@ -20,7 +20,7 @@ use disco_model::{
 };
 
 /// `around`: what other fields have set.
-pub(in crate::spec) fn read(
+pub(crate) fn read(
     fields: &Fields,
     around: ContainerOptions,
     container: &mut ContainerSpec,
@@ -171,11 +171,11 @@ fn permissions(at: &str, value: &Value) -> Result<FilePermissions, String> {
 }
 
 #[cfg(test)]
-pub(in crate::spec) mod tests {
-    use crate::spec::parse;
+pub(crate) mod tests {
+    use crate::parse;
     use serde_json::{Value, json};
 
-    pub(in crate::spec) fn options(mut more: Value) -> Result<String, String> {
+    pub(crate) fn options(mut more: Value) -> Result<String, String> {
         more["image"] = json!("box");
         let usual = parse("web", &json!({ "image": "box" }))?.options();
         let changed =

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::spec::fields::{Fields, cut, map, text, texts};
+use crate::fields::{Fields, cut, map, text, texts};
 use disco_model::{
     base::limits::{ADDRESS_BYTES_MAX, LINKS_PER_SERVICE_MAX},
     network::link::is_link_name,
@@ -19,7 +19,7 @@ use disco_model::{
 /// The fields that an external service cannot have, because it runs nothing.
 const OF_TASKS: [&str; 5] = ["command", "image", "build", "replicas", "links"];
 
-pub(in crate::spec) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.links = fields.read("links", links)?.filter(|links| !links.is_empty());
     match fields.get("external") {
         Some(Value::Object(_)) => spec.docker = fields.read("external", container)?.map(Box::new),
@@ -82,7 +82,7 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
 }
 
 /// Whether this is like `db`, `blog/db` or `/db`.
-pub(in crate::spec) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
+pub(crate) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
     match name.split_once('/') {
         Some((project, short)) => ProjectName::parse(project).is_some() && is_short(short),
         None => is_short(name),
@@ -121,7 +121,7 @@ fn address(at: &str, value: &Value) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::spec::parse;
+    use crate::parse;
     use serde_json::json;
 
     #[test]

@@ -54,7 +54,7 @@ const URL_BYTES_MAX: usize = 512;
 ///
 /// # Errors
 /// An option is wrong. The message says how to write it.
-pub(crate) fn read(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
+pub fn read(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
     service(project, options).map_err(|why| format!("cluster.deploy(\"{}\"): {why}", cut(project)))
 }
 

@@ -14,9 +14,9 @@ use disco_model::{
 };
 
 /// [`content`] or [`joined`].
-pub(super) type Reader = fn(&str, &Value) -> Result<TextOrSecret, String>;
+pub(crate) type Reader = fn(&str, &Value) -> Result<TextOrSecret, String>;
 
-pub(super) fn contents(
+pub(crate) fn contents(
     at: &str,
     value: &Value,
     read: Reader,
@@ -31,7 +31,7 @@ pub(super) fn contents(
 }
 
 /// Reads a list whose items are strings or secrets.
-pub(super) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String> {
+pub(crate) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String> {
     let Value::Array(items) = value else {
         return Err(format!("`{at}` must be a list of strings, not {}", shown(value)));
     };
@@ -39,7 +39,7 @@ pub(super) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String
 }
 
 /// Like [`content`], but also reads a text with secrets in it, which is a list of its parts.
-pub(super) fn joined(at: &str, value: &Value) -> Result<TextOrSecret, String> {
+pub(crate) fn joined(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     let Some(items) = value.as_array().filter(|items| items.iter().any(Value::is_object)) else {
         return content(at, value);
     };
@@ -56,7 +56,7 @@ pub(super) fn joined(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     Ok(TextOrSecret::Secret(reference))
 }
 
-pub(super) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {
+pub(crate) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     if !value.is_object() {
         return text(at, value).map(TextOrSecret::Text);
     }
@@ -72,7 +72,7 @@ pub(super) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::spec::parse;
+    use crate::parse;
     use disco_model::services::container::TextOrSecret;
     use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use serde_json::Value;
 
-use crate::spec::{
+use crate::{
     fields::{Fields, address, boolean, cut, integer, map, shown, text, texts},
     network::links::is_in_project,
 };
@@ -32,7 +32,7 @@ const RESOLVER_ENTRIES_MAX: usize = 32;
 const MTU_MIN: u16 = 576;
 
 /// Call this after `ports` and `links` have been read.
-pub(in crate::spec) fn read(
+pub(crate) fn read(
     name: &str,
     fields: &Fields,
     spec: &mut ServiceSpec,
@@ -86,7 +86,7 @@ pub(super) fn fixed_addresses(
 }
 
 /// Checks that each service whose network another one shares has one to share.
-pub(crate) fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+pub fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
     for (name, spec) in services {
         let Some(NetworkMode::Service(owner)) =
             spec.container.as_deref().and_then(ContainerSpec::network_mode)
@@ -270,7 +270,7 @@ fn is_word(text: &str, signs: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::check_owners;
-    use crate::spec::{container::container_options::tests::options, parse};
+    use crate::{container::container_options::tests::options, parse};
     use serde_json::json;
 
     #[test]

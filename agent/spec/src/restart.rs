@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::fields::{Fields, duration, integer, one_of, texts};
 use disco_model::services::service::{RestartPolicy, RestartSpec, ServiceSpec};
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if let Some(word @ Value::String(_)) = fields.get("restart") {
         spec.restart.policy = policy("restart", word)?;
         return Ok(());

@@ -1,9 +1,9 @@
 //! Reads the container fields of a service's spec: the image that the service's tasks run, and the
 //! container's options.
 
-pub(super) mod container_options;
+pub(crate) mod container_options;
 pub(crate) mod network;
-pub(super) mod nfs;
+pub(crate) mod nfs;
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,7 @@ const CAPABILITIES: &[&str] = &[
     "WAKE_ALARM",
 ];
 
-pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let name = match (
         fields.read("image", image)?,
         fields.read("build", |_, value| Ok(BuildSpec::read(value)?.0))?,
@@ -383,7 +383,7 @@ fn hosts(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::parse;
+    use crate::parse;
     use serde_json::json;
 
     fn with(more: &Value) -> Value {

@@ -10,7 +10,7 @@ use disco_model::services::{
 
 const CPUS_MAX: f64 = 1024.0;
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.memory = fields.read("memory", size)?;
     spec.cpus_milli = fields.read("cpus", cpus)?;
     if let Some(reserve) = fields.inner("reserve", &["memory", "cpus"], &[])? {
@@ -23,7 +23,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 }
 
 /// Reads a size, and returns it in bytes.
-pub(super) fn size(at: &str, value: &Value) -> Result<u64, String> {
+pub(crate) fn size(at: &str, value: &Value) -> Result<u64, String> {
     // Above 2^53 a JavaScript number is no longer exact.
     let bytes = value
         .as_f64()
@@ -34,7 +34,7 @@ pub(super) fn size(at: &str, value: &Value) -> Result<u64, String> {
     })
 }
 
-pub(super) fn swap(at: &str, value: &Value) -> Result<SwapLimit, String> {
+pub(crate) fn swap(at: &str, value: &Value) -> Result<SwapLimit, String> {
     if value == "unlimited" {
         return Ok(SwapLimit::Unlimited);
     }
@@ -44,7 +44,7 @@ pub(super) fn swap(at: &str, value: &Value) -> Result<SwapLimit, String> {
     })
 }
 
-pub(super) fn oom_score(at: &str, value: &Value) -> Result<i16, String> {
+pub(crate) fn oom_score(at: &str, value: &Value) -> Result<i16, String> {
     let score = value.as_f64().filter(|score| score.fract() == 0.0 && score.abs() <= 1000.0);
     score.map(|score| score as i16).ok_or_else(|| {
         format!("`{at}` must be a whole number from -1000 to 1000, not {}", shown(value))

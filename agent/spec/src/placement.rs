@@ -12,7 +12,7 @@ use disco_model::{
     volumes::ties::{AT_MOST_ONE_LEASE_MS, HOST_GATEWAY, NETWORK, Placement},
 };
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.replicas = fields.read("replicas", replicas)?.unwrap_or(spec.replicas);
     let known = ["labels", "spread", "avoid", "volunteers", "node", "on_each_node", "at_most_one"];
     let Some(place) = fields.inner("place", &known, &[])? else {
@@ -37,7 +37,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 }
 
 /// Call this when the container and the order of updates have been read.
-pub(super) fn apply_at_most_one(spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn apply_at_most_one(spec: &mut ServiceSpec) -> Result<(), String> {
     if !spec.placement.as_ref().is_some_and(|placement| placement.at_most_one) {
         return Ok(());
     }
@@ -61,7 +61,7 @@ fn ties(at: &str, value: &Value) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
-pub(super) fn labels(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
+pub(crate) fn labels(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let labels = map(at, value)?;
     if labels.len() > LABELS_MAX {
         Err(format!("`{at}` has {} labels, but at most {LABELS_MAX} are allowed", labels.len()))

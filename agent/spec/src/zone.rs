@@ -16,14 +16,14 @@ use jiff::{
 use std::{fs, path::Path};
 
 /// Where Linux systems keep the files of the `tzdata` package.
-pub(crate) const ZONES: &str = "/usr/share/zoneinfo";
+pub const ZONES: &str = "/usr/share/zoneinfo";
 /// Clock changes count from 2026-12-01 on. The day is fixed, because the same declaration must give
 /// the same spec on every day.
 const FROM_S: i64 = 1_796_083_200;
 /// They count until the year 2100. The time zone database lists none after 2087.
 const UNTIL_S: i64 = 4_102_444_800;
 
-pub(super) fn find(name: &str) -> Result<DeclaredZone, String> {
+pub(crate) fn find(name: &str) -> Result<DeclaredZone, String> {
     find_in(Path::new(ZONES), name)
 }
 

@@ -23,7 +23,7 @@ const EVERY_MS_MIN: u64 = 100;
 const CHECKS: &[&str] = &["command", "http", "tcp"];
 const PATH_BYTES_MAX: usize = 1_024;
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if fields.get("health") == Some(&Value::Bool(false)) {
         spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
         return Ok(());
@@ -152,7 +152,7 @@ fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<HealthCheck, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::parse;
+    use crate::parse;
     use serde_json::json;
 
     #[test]

@@ -8,7 +8,7 @@ use super::{
     route_options,
     route_options::{OF_ALL, OF_ANSWERS, secret},
 };
-use crate::spec::fields::{Fields, boolean, cut, shown, text};
+use crate::fields::{Fields, boolean, cut, shown, text};
 use disco_model::{
     base::limits::PUBLIC_NAMES_MAX,
     network::{
@@ -19,11 +19,7 @@ use disco_model::{
 };
 
 /// Call this after `ports` has been read.
-pub(in crate::spec) fn read(
-    service: &str,
-    fields: &Fields,
-    spec: &mut ServiceSpec,
-) -> Result<(), String> {
+pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.public = fields.read("public", |at, value| public(service, at, value))?.map(Box::new);
     // A service of a Compose file gets the port of its image, as with Traefik.
     if spec.lacks_public_port() && fields.get("compose") != Some(&Value::Bool(true)) {

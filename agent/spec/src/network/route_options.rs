@@ -1,7 +1,7 @@
 //! Reads the options that stand beside the names of `public`, or in one of its routes.
 
 use super::{address_ranges, links::is_in_project};
-use crate::spec::{
+use crate::{
     fields::{Fields, boolean, cut, duration, integer, one_of, shown, text, texts},
     resources::size,
 };
@@ -50,7 +50,7 @@ const PATH_BYTES_MAX: usize = 2048;
 const PAGE_BYTES_MAX: usize = 32 * 1024;
 
 /// `route` has the defaults.
-pub(in crate::spec) fn read(
+pub(crate) fn read(
     service: &str,
     fields: &Fields,
     mut route: PublicRoute,
@@ -133,7 +133,7 @@ fn password(at: &str, value: &Value) -> Result<String, String> {
 }
 
 /// Accepts only the form `secret("name")`, because cluster.js must not contain the secret's value.
-pub(in crate::spec) fn secret(at: &str, value: &Value, expected: &str) -> Result<String, String> {
+pub(crate) fn secret(at: &str, value: &Value, expected: &str) -> Result<String, String> {
     if !value.is_object() {
         return Err(format!("`{at}` must be {expected}"));
     }

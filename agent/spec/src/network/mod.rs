@@ -1,0 +1,7 @@
+//! Reads how a service is reached, and what it may call.
+
+pub mod address_ranges;
+pub(crate) mod links;
+pub(crate) mod ports;
+pub(crate) mod public;
+pub(crate) mod route_options;
