@@ -12,7 +12,6 @@ mod buildah;
 mod cluster;
 mod commands;
 mod compat;
-mod compose;
 mod folder;
 mod install;
 mod project;

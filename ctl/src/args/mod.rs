@@ -14,10 +14,8 @@ pub mod units;
 
 pub use table::Command;
 
-use crate::{
-    compose::{read_options::CommandOverrides, stored::VariableFlags},
-    terminal::message::Failure,
-};
+use crate::terminal::message::Failure;
+use disco_compose::{read_options::CommandOverrides, stored::VariableFlags};
 use disco_model::base::spelling::nearest;
 use spec::ParsedArguments;
 use std::{ffi::OsString, path::PathBuf};

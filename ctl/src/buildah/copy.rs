@@ -4,10 +4,8 @@ use super::{
     expansion::{evaluate, translate},
     rewriter::Rewriter,
 };
-use crate::{
-    compose::dockerfile_syntax::{Instruction, unquote},
-    folder::sources::fits,
-};
+use crate::folder::sources::fits;
+use disco_compose::dockerfile_syntax::{Instruction, unquote};
 use std::{fs, path::Path};
 
 const WILDCARDS: [char; 3] = ['*', '?', '['];

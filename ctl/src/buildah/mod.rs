@@ -17,8 +17,8 @@ mod stages;
 mod tests;
 mod variables;
 
-use crate::compose::dockerfile_syntax::{Dockerfile, Instruction};
 use build::Build;
+use disco_compose::dockerfile_syntax::{Dockerfile, Instruction};
 use rewriter::{Output, Rewriter};
 use std::{
     env,

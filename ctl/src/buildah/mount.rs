@@ -1,6 +1,6 @@
 //! The flag `--mount` of `RUN`, read in all of BuildKit's spellings and written in Buildah's.
 
-use crate::compose::dockerfile_syntax::unquote;
+use disco_compose::dockerfile_syntax::unquote;
 use std::{collections::BTreeMap, fmt};
 
 #[derive(Clone, Default)]

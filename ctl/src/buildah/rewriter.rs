@@ -1,7 +1,7 @@
 //! What the rewriter knows about the instructions so far, and the output that it collects.
 
 use super::build::{Build, short_digest};
-use crate::compose::dockerfile_syntax::Instruction;
+use disco_compose::dockerfile_syntax::Instruction;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A folder that each `RUN` step sees. `disco-build` puts a static busybox and `touch-above` there.

@@ -6,7 +6,7 @@ use super::{
     mount::Mount,
     rewriter::{Rewriter, TOOLS, cache_key},
 };
-use crate::compose::dockerfile_syntax::{Instruction, split_words};
+use disco_compose::dockerfile_syntax::{Instruction, split_words};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 

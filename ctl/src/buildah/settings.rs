@@ -1,7 +1,7 @@
 //! Checks the parser directives, and rewrites `CMD`, `ENTRYPOINT` and `EXPOSE`.
 
 use super::{expansion::evaluate, rewriter::Rewriter};
-use crate::compose::dockerfile_syntax::{Directive, Instruction, split_words};
+use disco_compose::dockerfile_syntax::{Directive, Instruction, split_words};
 use serde_json::Value;
 
 /// Buildah reads lines of at most 64 KiB.

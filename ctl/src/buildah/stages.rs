@@ -5,7 +5,7 @@ use super::{
     rewriter::{Rewriter, Stage},
     variables,
 };
-use crate::compose::dockerfile_syntax::{Instruction, split_words};
+use disco_compose::dockerfile_syntax::{Instruction, split_words};
 
 /// Begins the stage of this `FROM`. Call [`finish`] first.
 pub fn begin(rewriter: &mut Rewriter, mut step: Instruction) {

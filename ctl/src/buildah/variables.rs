@@ -5,7 +5,7 @@ use super::{
     expansion::{evaluate, is_in_name},
     rewriter::{Argument, Rewriter, cache_key},
 };
-use crate::compose::dockerfile_syntax::{Instruction, split_words};
+use disco_compose::dockerfile_syntax::{Instruction, split_words};
 
 /// Defines the global arguments that BuildKit provides.
 pub fn define_builtin(rewriter: &mut Rewriter, steps: &[Instruction]) {

@@ -1,7 +1,6 @@
 //! Builds images on this machine with Docker, Podman or Buildah.
 
 use crate::{
-    compose::{dockerfile_syntax::Dockerfile, images_of_dockerfile, steps_of_dockerfile},
     folder::{
         guard::outside,
         modules::{BuildFlags, Draft},
@@ -10,6 +9,7 @@ use crate::{
     },
     terminal::{message::Failure, out::Out, text::plain},
 };
+use disco_compose::{dockerfile_syntax::Dockerfile, images_of_dockerfile, steps_of_dockerfile};
 use disco_os::digest::{Digest, Hasher, digest_of};
 use disco_pki::random_bytes;
 use disco_spec::{BuildSpec, BuildValue};

@@ -300,7 +300,7 @@ fn name_on_node(
     mounted_at: &str,
     list: &mut FileList,
 ) -> Result<(), Failure> {
-    let there = crate::compose::plain_path(&context.folder.join(path));
+    let there = disco_compose::plain_path(&context.folder.join(path));
     let refuse = || Failure::negative(format!("{mounted_at}: cannot mount {path}"));
     match guard::outside(&context.folder, &there) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_named_like_a_file(path) => {

@@ -15,10 +15,10 @@ use super::{
     version::is_commit,
 };
 use crate::{
-    compose::plain_path,
     folder::{context::Context, guard::outside, modules::Draft, sources::Listings},
     terminal::{message::Failure, out::Out, text::plain},
 };
+use disco_compose::plain_path;
 use disco_model::{
     base::codec,
     projects::{

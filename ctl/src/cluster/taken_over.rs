@@ -6,10 +6,10 @@
 
 use super::client::{CallError, Client};
 use crate::{
-    compose::{Stack, full_name, script},
     folder::{context::Context, guard, modules::Draft},
     terminal::message::{ErrorCode, Failure},
 };
+use disco_compose::{Stack, full_name, script};
 pub use disco_core::logic::state::MovePhase as Phase;
 use disco_model::{
     projects::{plan_line::PlannedChange, project::ProjectName, scope::PullPolicy},

@@ -1,17 +1,17 @@
-//! Reads a folder's modules, using the variables that the cluster has stored (`compose::stored`).
+//! Reads a folder's modules, using the variables that the cluster has stored (`disco_compose::stored`).
 
 use super::{
     client::{CallError, Client, mismatched},
     version::{self, is_commit},
 };
 use crate::{
-    compose::stored::{GIT, Known, Manifest, Memory, Place},
     folder::{
         context::Context,
         modules::{Draft, Modules},
     },
     terminal::message::Failure,
 };
+use disco_compose::stored::{GIT, Known, Manifest, Memory, Place};
 use disco_model::{
     base::codec,
     projects::{plan_line::PlannedChange, project::ProjectName, variables::StoredVariables},

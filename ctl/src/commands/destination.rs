@@ -11,16 +11,16 @@ use crate::{
         },
     },
     cluster::version::is_commit,
-    compose::{
-        PROJECT_NAME,
-        read_options::{Naming, ReadOptions, stack_name},
-    },
     folder::{context::Context, local_run, modules},
     terminal::{
         message::Failure,
         out::{Out, suggest_local_commands},
         text::{host_of, plain},
     },
+};
+use disco_compose::{
+    PROJECT_NAME,
+    read_options::{Naming, ReadOptions, stack_name},
 };
 use std::{io::IsTerminal as _, path::PathBuf};
 

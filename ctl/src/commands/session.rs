@@ -111,7 +111,7 @@ impl ClusterSession {
         let meant = declared
             .stack_services
             .iter()
-            .filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
+            .filter(|(name, stack)| **name == disco_compose::full_name(stack, service));
         let meant = meant.map(|(name, _)| name).chain(declared.service_of_container(service));
         let meant: Vec<&str> = meant.map(String::as_str).collect();
 
@@ -151,7 +151,7 @@ impl ClusterSession {
                 let mut all = declared
                     .stack_services
                     .values()
-                    .map(|stack| project.full_name(&crate::compose::full_name(stack, service)));
+                    .map(|stack| project.full_name(&disco_compose::full_name(stack, service)));
                 let found =
                     all.find(|name| status.services.iter().any(|known| known.name == *name));
                 Ok(found.map_or_else(
@@ -252,7 +252,7 @@ fn in_only_stack(services: &[v1::Service], full: &str) -> Option<String> {
     let usual = project.stems().chain([project.name()]).filter(|stack| members(*stack) > 0).last();
     let mut others = names.iter().filter_map(|name| name.strip_suffix(&format!("-{short}")));
     let stack = usual.or_else(|| others.find(|stack| members(*stack) == names.len()))?;
-    let name = crate::compose::full_name(stack, &short);
+    let name = disco_compose::full_name(stack, &short);
     names.iter().any(|known| *known == name).then(|| project.full_name(&name))
 }
 

@@ -12,11 +12,11 @@ use super::{
 };
 use crate::{
     args::{ComposeFlags, GlobalFlags, table::ComposeFiles},
-    compose::{
-        DEFAULTS, is_dockerfile, plain_path,
-        read_options::{Naming, ReadOptions, SEPARATOR, stack_name},
-    },
     terminal::{message::Failure, text::plain},
+};
+use disco_compose::{
+    DEFAULTS, is_dockerfile, plain_path,
+    read_options::{Naming, ReadOptions, SEPARATOR, stack_name},
 };
 use disco_model::projects::project::ProjectName;
 use std::{

@@ -28,7 +28,6 @@
 
 use crate::{
     args::ComposeFlags,
-    compose::read_options::ReadOptions,
     folder::{
         files::{read_whole, replace_file},
         guard::hide_from_git,
@@ -36,6 +35,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
+use disco_compose::read_options::ReadOptions;
 use disco_model::{
     base::{
         ids::{ClusterId, NodeId},

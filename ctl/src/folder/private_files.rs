@@ -119,10 +119,8 @@ fn resolve(workdir: &[String], path: &str) -> Names {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        compose::steps_of_dockerfile,
-        folder::sources::{Listings, Sources},
-    };
+    use crate::folder::sources::{Listings, Sources};
+    use disco_compose::steps_of_dockerfile;
     use std::fs;
 
     #[test]

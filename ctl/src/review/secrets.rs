@@ -5,10 +5,10 @@
 
 use super::plan::Plan;
 use crate::{
-    compose::stored::{Entry, Verdict},
     folder::{modules::Draft, origin::Origin},
     terminal::names::shown,
 };
+use disco_compose::stored::{Entry, Verdict};
 use disco_model::{projects::plan_line::PlannedChange, services::image::is_database};
 use std::collections::BTreeSet;
 

@@ -50,7 +50,7 @@ class Changes(unittest.TestCase):
         for file, wanted, unwanted in (
             ("agent/core/src/logic/state/volumes/mirrors.rs", "mirrors restic sim", "visitors machines"),
             ("agent/net/src/ingress/mod.rs", "visitors edge", "sim restic"),
-            ("ctl/src/compose/mod.rs", "docker", "mirrors"),
+            ("ctl/compose/src/lib.rs", "docker", "mirrors"),
             ("agent/spec/src/fields.rs", "ship", "mirrors"),
             ("sigv4-ec2/src/lib.rs", "cloud machines", "ship"),
             ("agent/model/src/command.rs", "gate sim", "full"),

@@ -8,7 +8,6 @@ use crate::{
         identity::{CANNOT_ISSUE, issued},
     },
     commands::session::ClusterSession,
-    compose::DEFAULTS,
     folder::context::{ClusterFile, Context, read_small},
     terminal::{
         message::{Exit, Failure},
@@ -16,6 +15,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::DEFAULTS;
 use disco_model::{cluster::admin::AdminScope, projects::project::ProjectName};
 use disco_pki::{PkiError, Subject};
 use proto::{Spawner, v1};

@@ -5,7 +5,6 @@ use crate::{
     args::table::FetchArgs,
     cluster::{client::mismatched, version},
     commands::session::ClusterSession,
-    compose::is_compose,
     folder::{
         context::Context,
         files::replace_file,
@@ -18,6 +17,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::is_compose;
 use disco_model::{
     projects::{
         project::ProjectName,

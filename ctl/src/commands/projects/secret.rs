@@ -6,7 +6,6 @@ use crate::{
     args::table::SecretCommand,
     cluster::client::{CallError, mismatched},
     commands::session::ClusterSession,
-    compose::read_env_file,
     render::json,
     terminal::{
         message::{Exit, Failure},
@@ -16,6 +15,7 @@ use crate::{
         text::age,
     },
 };
+use disco_compose::read_env_file;
 use disco_model::{base::limits::SECRET_BYTES_MAX, projects::secret::REGISTRY};
 use disco_os::syscall::{Resource, set_soft_limit};
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_reply};

@@ -10,9 +10,9 @@ use crate::{
         rollout, variables,
     },
     commands::session::ClusterSession,
-    compose::stored::{Manifest, Obstacle, Place},
     terminal::{message::Failure, out::Out, progress::Progress},
 };
+use disco_compose::stored::{Manifest, Obstacle, Place};
 use disco_model::{
     base::{codec, spelling::nearest},
     projects::{

@@ -255,7 +255,7 @@ fn change(
         container.privileged |= changes.privileged;
         if let Some(entrypoint) = &changes.entrypoint {
             (container.entrypoint, spec.command, spec.command_secrets) =
-                (Some(crate::compose::words(entrypoint)), Vec::new(), None);
+                (Some(disco_compose::words(entrypoint)), Vec::new(), None);
         }
     }
     if changes.detach && !command.is_empty() {

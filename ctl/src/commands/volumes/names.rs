@@ -1,12 +1,8 @@
 //! Finds the volume that a user means by a name from a Compose file, or by a path like `./data`.
 
 use super::volume::{find, find_trashed};
-use crate::{
-    cluster::taken_over,
-    commands::session::ClusterSession,
-    compose::{Stack, full_name, plain_path},
-    terminal::message::Failure,
-};
+use crate::{cluster::taken_over, commands::session::ClusterSession, terminal::message::Failure};
+use disco_compose::{Stack, full_name, plain_path};
 use disco_model::volumes::local_files;
 use proto::v1;
 use std::collections::BTreeSet;

@@ -1,10 +1,8 @@
 //! Finds the services that a command names, and their dependencies.
 
 use super::Modules;
-use crate::{
-    compose::full_name,
-    terminal::{message::Failure, names::likeliest},
-};
+use crate::terminal::{message::Failure, names::likeliest};
+use disco_compose::full_name;
 use disco_model::projects::project::ProjectName;
 use proto::v1;
 use serde_json::{Map, Value};

@@ -2,11 +2,11 @@
 //! selected, and the packed files.
 
 use super::Modules;
-use crate::compose::{
+use crate::folder::origin::Origin;
+use disco_compose::{
     ServiceImage, mounts_of,
     stored::{Findings, Manifest},
 };
-use crate::folder::origin::Origin;
 use disco_core::logic::kinds;
 use disco_model::{
     projects::{

@@ -1,7 +1,7 @@
 //! Compose's rules for images: when a tag is resolved, and which builds depend on other builds.
 
 use super::Modules;
-use crate::compose::ServiceImage;
+use disco_compose::ServiceImage;
 use disco_model::services::image::full_name;
 use disco_spec::BuildSpec;
 

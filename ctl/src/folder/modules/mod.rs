@@ -24,14 +24,13 @@ pub(super) use stacks::script_for;
 pub use stacks::{folder_name, is_imported, stack, stack_name_in, stacks_of};
 
 use crate::{
-    compose,
-    compose::{
-        Stack, is_compose,
-        read_options::ReadOptions,
-        stored::{Findings, Known, Obstacle},
-    },
     folder::{context::Context, guard},
     terminal::{message::Failure, out::Out, text::plain},
+};
+use disco_compose::{
+    Stack, is_compose,
+    read_options::ReadOptions,
+    stored::{Findings, Known, Obstacle},
 };
 use disco_model::{
     base::{
@@ -307,10 +306,13 @@ impl Modules {
     /// Notes what a stack needs, and returns the text of its module.
     fn add_stack(&mut self, mut stack: Stack) -> String {
         stack.avoid_secrets(|name| self.secrets.contains_key(name));
-        let text = compose::script::module(&stack);
+        let text = disco_compose::script::module(&stack);
         self.stacks.push(stack.clone());
         self.needs.extend(stack.services.iter().map(|(name, options)| {
-            (name.clone(), choice::ServiceDependencies::of(options, compose::secrets_of(options)))
+            (
+                name.clone(),
+                choice::ServiceDependencies::of(options, disco_compose::secrets_of(options)),
+            )
         }));
         self.file_scope.networks.extend(stack.shared_networks);
         self.file_scope.volumes.extend(stack.shared_volumes);
@@ -406,7 +408,7 @@ pub(super) fn variable_in(
     name: &str,
 ) -> Result<Option<String>, Failure> {
     let found = with_files(folder, name, |environment, read| {
-        compose::variable(folder, files, name, environment, read)
+        disco_compose::variable(folder, files, name, environment, read)
     });
     Ok(found?.0)
 }
@@ -416,7 +418,7 @@ pub(super) fn variable_in(
 fn with_files<T>(
     folder: &Path,
     name: &str,
-    work: impl FnOnce(BTreeMap<String, String>, compose::ReadFile) -> Result<T, String>,
+    work: impl FnOnce(BTreeMap<String, String>, disco_compose::ReadFile) -> Result<T, String>,
 ) -> Result<(T, BTreeSet<PathBuf>), Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
@@ -429,7 +431,7 @@ fn with_files<T>(
         let (mut bytes, outside) = guard::read(folder, path, COMPOSE_BYTES_MAX)?;
         // A Dockerfile has no `environment` through which they could reach the service.
         if let Some(text) = given
-            && compose::is_dockerfile(name)
+            && disco_compose::is_dockerfile(name)
         {
             bytes.extend(format!("\n{text}").bytes());
         }

@@ -9,7 +9,6 @@ use super::{
     syntax::{SyntaxError, line_of, parse},
 };
 use crate::{
-    compose,
     folder::{context::Context, machine::Machine},
     terminal::{message::Failure, text::plain},
 };
@@ -85,7 +84,7 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
 /// else the folder's name. A name that the folder already owns is preferred.
 fn local_project(context: &Context, script: &str) -> ProjectName {
     let stacks = stacks_of(script).into_iter().filter_map(|(_, reading)| match reading.name {
-        compose::read_options::Naming::Given(name) => Some(name),
+        disco_compose::read_options::Naming::Given(name) => Some(name),
         _ => None,
     });
     let mut names = Vec::from_iter(stacks.chain([folder_name(context), "local".into()]));

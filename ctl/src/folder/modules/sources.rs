@@ -4,12 +4,10 @@
 //! them, so that `disco project fetch` can bring a lost folder back.
 
 use super::{ENTRY, folder_name, project};
-use crate::{
-    compose::{
-        Stack,
-        read_options::{Naming, ReadOptions},
-    },
-    folder::{context::Context, modules::script_for},
+use crate::folder::{context::Context, modules::script_for};
+use disco_compose::{
+    Stack,
+    read_options::{Naming, ReadOptions},
 };
 use disco_model::base::limits::SECRET_BYTES_MAX;
 use flate2::{Compression, read::ZlibDecoder, write::ZlibEncoder};

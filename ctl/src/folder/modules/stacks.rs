@@ -1,13 +1,10 @@
 //! Finds the Compose files that cluster.js imports, and reads their stacks.
 
 use super::{ENTRY, imports, with_files};
-use crate::{
-    compose::{
-        self, Stack, is_compose,
-        read_options::{ReadOptions, stack_name},
-    },
-    folder::context::Context,
-    terminal::message::Failure,
+use crate::{folder::context::Context, terminal::message::Failure};
+use disco_compose::{
+    Stack, is_compose,
+    read_options::{ReadOptions, stack_name},
 };
 use disco_model::projects::project::ProjectName;
 use disco_script::resolve;
@@ -23,7 +20,7 @@ use std::{
 /// line.
 pub fn stack(context: &Context, name: &str, reading: &ReadOptions) -> Result<Stack, Failure> {
     let (mut stack, others) = with_files(&context.folder, name, |environment, read| {
-        compose::read(&context.folder, name, reading, environment, read)
+        disco_compose::read(&context.folder, name, reading, environment, read)
     })?;
     stack.outside_files = others;
     let named = |path: &PathBuf| {
@@ -40,7 +37,7 @@ pub fn stack_name_in(
     reading: &ReadOptions,
 ) -> Result<Option<String>, Failure> {
     with_files(&context.folder, name, |environment, read| {
-        compose::wanted_name(&context.folder, name, reading, environment, read)
+        disco_compose::wanted_name(&context.folder, name, reading, environment, read)
     })
     .map(|(name, _)| name)
 }

@@ -1,11 +1,8 @@
 //! Adapts the modules to one environment of an app: production, staging or a preview.
 
 use super::{ENTRY, Modules, project, stack_name_in, stacks_of};
-use crate::{
-    compose::{Stack, is_dockerfile, read_options::Naming},
-    folder::context::Context,
-    terminal::message::Failure,
-};
+use crate::{folder::context::Context, terminal::message::Failure};
+use disco_compose::{Stack, is_dockerfile, read_options::Naming};
 use disco_model::projects::{project::ProjectName, site::SITE_SERVICE};
 use serde_json::{Value, json};
 use std::{env, fs};

@@ -1,7 +1,7 @@
 //! Finds the part of a context that a Dockerfile copies, so that a build need not look at the rest.
 
 use super::fits;
-use crate::compose::instructions;
+use disco_compose::instructions;
 use std::{fs, path::Path};
 
 /// With these flags, a step reads only its sources.

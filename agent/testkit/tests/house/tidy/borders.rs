@@ -9,7 +9,7 @@ const NOT_FOR_ROOT: [&str; 9] =
     ["rustls", "ureq", "hyper", "tonic", "prost", "proto", "boa_engine", "disco-core", "redb"];
 
 /// Our crates, the lowest first, each with those of ours that it may use.
-const LAYERS: [(&str, &[&str]); 12] = [
+const LAYERS: [(&str, &[&str]); 13] = [
     ("disco-model", &[]),
     ("disco-copies", &[]),
     ("disco-http", &[]),
@@ -21,6 +21,7 @@ const LAYERS: [(&str, &[&str]); 12] = [
     ("disco-pki", &["disco-model", "disco-os"]),
     ("disco-provider", &["disco-http", "disco-model", "disco-os", "disco-pki"]),
     ("disco-net", &["disco-model", "disco-os", "disco-pki"]),
+    ("disco-compose", &["disco-model", "disco-os", "disco-pki", "disco-spec"]),
     (
         "ctl",
         &[
@@ -33,6 +34,7 @@ const LAYERS: [(&str, &[&str]); 12] = [
             "disco-script",
             "disco-pki",
             "disco-provider",
+            "disco-compose",
         ],
     ),
 ];
@@ -96,6 +98,12 @@ fn the_runner_has_no_tls_no_grpc_and_no_script_engine() {
 }
 
 #[test]
+fn the_compose_reader_has_no_script_engine() {
+    let boa = below("disco-compose", "normal").into_iter().filter(|name| name.starts_with("boa_"));
+    assert_none("the Compose reader depends on Boa", boa.collect());
+}
+
+#[test]
 fn the_model_needs_no_operating_system() {
     let root = fs::read_to_string(Path::new(ROOT).join("agent/model/src/lib.rs"))
         .expect("the crate exists");
@@ -152,7 +160,8 @@ fn only_what_another_crate_uses_is_public() {
         sources.iter().map(|source| source.text.lines().flat_map(words).collect()).collect();
     let mut broken = Vec::new();
     for (package, _) in LAYERS.iter().filter(|(package, _)| *package != "ctl") {
-        let folder = format!("agent/{}/src/", package.trim_start_matches("disco-"));
+        let parent = if *package == "disco-compose" { "ctl" } else { "agent" };
+        let folder = format!("{parent}/{}/src/", package.trim_start_matches("disco-"));
         let outside: Vec<_> = sources
             .iter()
             .zip(&names)

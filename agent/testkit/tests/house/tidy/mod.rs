@@ -312,9 +312,13 @@ fn the_code_map_names_every_crate() {
             folders.push(format!("{name}/"));
         }
     }
-    for entry in fs::read_dir(Path::new(ROOT).join("agent")).expect("the folder exists").flatten() {
-        if entry.path().join("Cargo.toml").exists() {
-            folders.push(format!("{}/", relative(&entry.path())));
+    for parent in ["agent", "ctl"] {
+        for entry in
+            fs::read_dir(Path::new(ROOT).join(parent)).expect("the folder exists").flatten()
+        {
+            if entry.path().join("Cargo.toml").exists() {
+                folders.push(format!("{}/", relative(&entry.path())));
+            }
         }
     }
     let missing: Vec<String> =

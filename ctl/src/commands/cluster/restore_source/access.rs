@@ -4,7 +4,6 @@
 use crate::{
     args::table::RestoreArgs,
     backups::storage::{Storage, cluster_id},
-    compose::plain_path,
     folder::context::Context,
     install::machine::Machine,
     project::{intent::PlannedSteps, options::Options},
@@ -12,6 +11,7 @@ use crate::{
     script::{hooks::Script, rehearsal},
     terminal::{message::Failure, out::Out, prompt::hidden, text::plain},
 };
+use disco_compose::plain_path;
 use disco_model::{
     base::ids::ClusterId,
     projects::secret::SecretValue,

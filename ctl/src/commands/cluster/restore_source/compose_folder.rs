@@ -10,7 +10,6 @@ use crate::{
         },
         session::ClusterSession,
     },
-    compose::plain_path,
     folder::{
         context::Context,
         machine::{Machine, Owner},
@@ -20,6 +19,7 @@ use crate::{
     provider::local,
     terminal::{message::Failure, out::Out, text::plain},
 };
+use disco_compose::plain_path;
 use disco_core::logic::state::{ClusterBackup, State};
 use disco_model::{projects::project::ProjectName, volumes::local_files::FileList};
 use std::fs::File;

@@ -4,7 +4,6 @@
 
 use crate::{
     args::{GlobalFlags, table::ComposeFiles},
-    compose::{config::yaml, plain_path, read_options::stack_name},
     folder::{
         call::default_file,
         context::Context,
@@ -16,6 +15,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::{config::yaml, plain_path, read_options::stack_name};
 use disco_model::volumes::neighbours::program_of;
 use serde_json::{Value, json};
 use std::{fs, path::Path};

@@ -6,11 +6,6 @@ pub mod docker_run;
 use super::init;
 use crate::{
     args::{GlobalFlags, table::ComposeFiles},
-    compose::{
-        DOCKERFILE_SERVICE, OVERRIDES, Stack, is_compose, is_dockerfile,
-        read_options::{Naming, ReadOptions},
-        script,
-    },
     folder::{
         call::{default_file, from_project, inside},
         cluster_js::with_lines,
@@ -23,6 +18,11 @@ use crate::{
         out::Out,
         text::plain,
     },
+};
+use disco_compose::{
+    DOCKERFILE_SERVICE, OVERRIDES, Stack, is_compose, is_dockerfile,
+    read_options::{Naming, ReadOptions},
+    script,
 };
 use std::{fs, path::Path};
 

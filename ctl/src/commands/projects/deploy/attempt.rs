@@ -10,10 +10,6 @@ use crate::{
         access::Access,
         version::{AUTHOR_VARIABLE, COMMIT_VARIABLE, SUBJECT_VARIABLE},
     },
-    compose::{
-        DEFAULTS, DOCKERFILE_SERVICE, is_dockerfile,
-        read_options::{ReadOptions, stack_name},
-    },
     folder::{
         context::Context,
         guard::OWN,
@@ -21,6 +17,10 @@ use crate::{
         modules::{ENTRY, ENTRY_VARIABLE, ENV_FILE_VARIABLE, SECRETS_VARIABLE},
     },
     terminal::{message::Failure, out::Out},
+};
+use disco_compose::{
+    DEFAULTS, DOCKERFILE_SERVICE, is_dockerfile,
+    read_options::{ReadOptions, stack_name},
 };
 use disco_model::projects::deploy::{APPLY_PREFIX, DeploySource};
 use disco_model::{network::public::is_wildcard, projects::site::SITE_SERVICE};

@@ -4,13 +4,13 @@
 use crate::{
     args::GlobalFlags,
     commands::{projects::fetch, session::ClusterSession},
-    compose::plain_path,
     folder::{
         context::Context,
         modules::{self, ENTRY, Modules},
     },
     terminal::{message::Failure, out::Out, prompt::ask, text::plain},
 };
+use disco_compose::plain_path;
 use disco_model::{
     projects::project::ProjectName,
     volumes::local_files::{FileList, PLACEHOLDERS},

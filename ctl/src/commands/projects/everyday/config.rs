@@ -2,13 +2,13 @@
 
 use crate::{
     args::{GlobalFlags, table::ConfigOutput},
-    compose::{Stack, config},
     folder::{call, context::Context, modules},
     terminal::{
         message::{Exit, Failure},
         out::Out,
     },
 };
+use disco_compose::{Stack, config};
 use serde_json::Value;
 
 pub fn run(global: &GlobalFlags, out: Out, choice: ConfigOutput) -> Result<Exit, Failure> {

@@ -27,7 +27,6 @@ use crate::{
         table::{EverydayCommand, ServiceCommand},
     },
     commands::session::ClusterSession,
-    compose::{PROJECT_NAME, read_options::stack_name},
     folder::{context::Context, machine::Machine, modules::Modules},
     review::Caller,
     terminal::{
@@ -35,6 +34,7 @@ use crate::{
         out::Out,
     },
 };
+use disco_compose::{PROJECT_NAME, read_options::stack_name};
 
 /// Completes the Compose flags: takes the project's name from the environment, and decides whether
 /// the command leaves orphans alone.

@@ -10,11 +10,11 @@ use crate::{
         services::changed_uploads::ChangedUploads,
         session::ClusterSession,
     },
-    compose::is_compose,
     folder::modules::Draft,
     review::{Caller, Command, Intent, Plan},
     terminal::{message::Failure, names::shown, out::Out, text::plain},
 };
+use disco_compose::is_compose;
 use disco_core::logic::kinds;
 use disco_model::{
     base::codec,

@@ -6,7 +6,6 @@ use crate::{
         Command, GlobalFlags,
         table::{EverydayCommand, ImageCommand, ProjectCommand, PsArgs},
     },
-    compose::{DOCKERFILE_SERVICE, is_dockerfile},
     folder::{
         call::default_file,
         context::Context,
@@ -17,6 +16,7 @@ use crate::{
     },
     terminal::{message::Failure, out::Out},
 };
+use disco_compose::{DOCKERFILE_SERVICE, is_dockerfile};
 use disco_os::syscall::effective_uid;
 use std::{
     env, fs,

@@ -9,7 +9,6 @@ use crate::{
         services::exec,
         session::ClusterSession,
     },
-    compose::{WatchRule, plain_path},
     folder::{
         modules::Draft,
         sources::{Patterns, Sources, walk},
@@ -20,6 +19,7 @@ use crate::{
         names,
     },
 };
+use disco_compose::{WatchRule, plain_path};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

@@ -3,9 +3,9 @@
 
 use crate::{
     cluster::taken_over::{TakenOver, list},
-    compose::{Stack, full_name, plain_path},
     folder::modules::{Draft, Modules},
 };
+use disco_compose::{Stack, full_name, plain_path};
 use disco_model::{
     projects::project::ProjectName,
     services::{

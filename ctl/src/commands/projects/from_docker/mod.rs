@@ -31,7 +31,6 @@ use crate::{
         taken_over::{Phase, TakenOver},
     },
     commands::{projects::apply::until_current, session::ClusterSession},
-    compose::Stack,
     folder::modules::Modules,
     terminal::{
         message::{Exit, Failure},
@@ -40,6 +39,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::Stack;
 use disco_model::volumes::neighbours::{NeighbourQuery, NeighbourReport};
 use host::Host;
 use proto::v1;

@@ -4,7 +4,8 @@
 //! proxy is an ordinary program.
 
 use super::{host::Host, ports::HostPort, survey::Survey};
-use crate::{compose::full_name, terminal::text::host_of};
+use crate::terminal::text::host_of;
+use disco_compose::full_name;
 use std::{
     collections::BTreeSet,
     time::{Duration, Instant},

@@ -13,9 +13,9 @@ use super::{
 };
 use crate::{
     cluster::taken_over::{FormerContainer, TakenOver, mounts},
-    compose::full_name,
     terminal::message::Failure,
 };
+use disco_compose::full_name;
 use disco_model::{services::container::contains, volumes::neighbours::program_of};
 use serde_json::{Map, Value};
 

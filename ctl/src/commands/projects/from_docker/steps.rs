@@ -17,7 +17,6 @@ use crate::{
         projects::{apply::stale, selection},
         session::ClusterSession,
     },
-    compose::Stack,
     folder::modules::Modules,
     terminal::{
         message::Failure,
@@ -27,6 +26,7 @@ use crate::{
         text::{plain, size},
     },
 };
+use disco_compose::Stack;
 use disco_model::{
     projects::project::ProjectName,
     services::service::{is_detached, single_of},

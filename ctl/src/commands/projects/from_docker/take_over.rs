@@ -24,11 +24,11 @@ use crate::{
         apply::{Planner, WaitOptions, until_current},
         selection,
     },
-    compose::is_override,
     folder::modules::{self, Draft},
     review::{Caller, Command, Guard, Intent, guards, review},
     terminal::{interrupt::Interruption, message::Failure, out::now_ms, text::size},
 };
+use disco_compose::is_override;
 use disco_model::{
     base::codec,
     projects::{plan_line::PlannedChange, project::ProjectName},

@@ -14,7 +14,6 @@ use crate::{
         GlobalFlags,
         table::{ComposeFiles, HostArgs},
     },
-    compose::{OVERRIDES, Stack, is_compose, is_dockerfile, read_options::ReadOptions},
     folder::{
         call::{default_file, files_of_env_file, inside, no_file},
         context::Context,
@@ -27,6 +26,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::{OVERRIDES, Stack, is_compose, is_dockerfile, read_options::ReadOptions};
 use server::Server;
 use site::Site;
 use std::{collections::BTreeMap, fs, path::Path};

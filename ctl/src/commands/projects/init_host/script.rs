@@ -5,12 +5,12 @@ use crate::{
         add::{CONFIGURE, identifier},
         init::TYPES_HEADER,
     },
-    compose::{
-        Stack,
-        read_options::{Naming, ReadOptions},
-        script::one_line,
-    },
     terminal::message::Failure,
+};
+use disco_compose::{
+    Stack,
+    read_options::{Naming, ReadOptions},
+    script::one_line,
 };
 use serde_json::{Value, json};
 

@@ -1,12 +1,12 @@
 //! The server that `--host` names: its login, its host key, and what Docker runs there.
 
 use crate::{
-    compose::{is_override, script::one_line},
     folder::context::Context,
     install::{error::SshError, session::Session, ssh_config::HostConfig},
     provider::inventory::check_login,
     terminal::{message::Failure, out::Out, prompt::ask, text::plain},
 };
+use disco_compose::{is_override, script::one_line};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, io::IsTerminal as _, net::Ipv6Addr, time::Duration};
 

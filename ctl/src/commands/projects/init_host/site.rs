@@ -1,10 +1,8 @@
 //! Finds the service and the port behind `--public`. A wrong guess would put something private on
 //! the internet, so in doubt the person is asked.
 
-use crate::{
-    compose::{Stack, full_name},
-    terminal::{message::Failure, out::Out, prompt, text::plain},
-};
+use crate::terminal::{message::Failure, out::Out, prompt, text::plain};
+use disco_compose::{Stack, full_name};
 use disco_model::network::public::{PublicName, is_wildcard};
 use serde_json::{Map, Value, json};
 use std::io::IsTerminal as _;
@@ -217,7 +215,7 @@ pub fn open_port_warnings(stack: &Stack) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compose::{self, read_options::ReadOptions};
+    use disco_compose::read_options::ReadOptions;
     use std::{io::ErrorKind, path::Path};
 
     fn stack(services: &str) -> Stack {
@@ -229,7 +227,7 @@ mod tests {
             true => Ok(format!("services: {{ {services} }}").into_bytes()),
             false => Err(ErrorKind::NotFound.into()),
         };
-        compose::read("/shop".as_ref(), "compose.yaml", reading, [].into(), &read).unwrap()
+        disco_compose::read("/shop".as_ref(), "compose.yaml", reading, [].into(), &read).unwrap()
     }
 
     #[test]

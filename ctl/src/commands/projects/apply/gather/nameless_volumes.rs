@@ -3,11 +3,11 @@
 
 use crate::{
     commands::{projects::selection, session::ClusterSession},
-    compose::mounts_of,
     folder::modules::Draft,
     review::{Line, Plan},
     terminal::message::Failure,
 };
+use disco_compose::mounts_of;
 use disco_model::{
     base::limits::NAME_BYTES_MAX,
     projects::{plan_line::PlannedChange, project::ProjectName},

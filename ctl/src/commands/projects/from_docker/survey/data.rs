@@ -7,8 +7,8 @@ use crate::{
         deployed::{Deployed, UploadVolume},
         inventory::{Container, Origin, PathContent, is_plain, label, text},
     },
-    compose::full_name,
 };
+use disco_compose::full_name;
 use disco_model::{services::container::contains, volumes::image_volumes};
 use serde_json::{Map, Value};
 use std::path::Path;

@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{
     cluster::taken_over::{TakenOver, TakenService},
-    compose::{Stack, full_name},
     terminal::message::Failure,
 };
+use disco_compose::{Stack, full_name};
 use disco_model::services::container::contains;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};

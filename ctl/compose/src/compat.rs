@@ -1,0 +1,53 @@
+//! The name of a stack whose import has no `name`, as f15b0fb3 wrote it.
+//!
+//! That release ignored `COMPOSE_PROJECT_NAME` and `COMPOSE_FILE`, read all override files, and set
+//! `${COMPOSE_PROJECT_NAME}` to the name of the folder even if the file had a `name`. Volumes and
+//! databases are named after both, so such a stack keeps both.
+
+use super::{
+    load::{Loader, name_in},
+    stored::PROJECT_NAME,
+    variables::Variables,
+};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
+
+/// Returns the `name` of the files, and the value of `${COMPOSE_PROJECT_NAME}`. `fallback`: the
+/// name of the folder or file.
+pub(crate) fn names(
+    loader: &Loader,
+    path: &Path,
+    variables: &Variables,
+    fallback: &str,
+) -> Result<(Option<String>, String), String> {
+    let folder = path.parent().unwrap_or(path);
+    let mut overrides = loader.overrides(path);
+    // The same order as today, except that this file came first.
+    overrides.sort_by_key(|path| !path.ends_with("compose.override.yaml"));
+    let paths: Vec<_> = [path.to_owned()].into_iter().chain(overrides).collect();
+    let variable = variables.get(PROJECT_NAME).unwrap_or(fallback).to_owned();
+    let variables = variables.with(PROJECT_NAME, &variable);
+    let name = name_in(&loader.documents(&paths, folder)?, &variables, loader.files.budget)?;
+    Ok((name, variable))
+}
+
+/// Warns if the stack now gets other files than that release read. Its volumes and ports may then
+/// be others, too.
+pub(crate) fn warn_of_other_files(loader: &Loader, path: &Path, paths: &[PathBuf]) {
+    let before: BTreeSet<PathBuf> =
+        [path.to_owned()].into_iter().chain(loader.overrides(path)).collect();
+    if before != paths.iter().cloned().collect() {
+        let names = |paths: Vec<&PathBuf>| {
+            paths.into_iter().map(|path| loader.files.name_of(path)).collect::<Vec<_>>().join(", ")
+        };
+        let now = names(paths.iter().collect());
+        let before = names(before.iter().collect());
+        let words = format!(
+            "like Compose, Disco reads {now}; earlier releases read {before}. Check the plan; \
+             `merge` in the import chooses the files"
+        );
+        loader.files.notes.warn(&loader.files.name_of(path), words);
+    }
+}

@@ -1,0 +1,366 @@
+//! Converts a Dockerfile into a stack with one service, so that commands also work in a folder
+//! without a Compose file.
+
+pub mod syntax;
+
+use self::syntax::{Dockerfile, Instruction, split_words, unquote};
+use super::{
+    budget::{SizeBudget, VALUE_BYTES},
+    files::Files,
+    read_options::ReadOptions,
+    stored::{Ledger, has_placeholder},
+    variables::{Variables, expand},
+};
+use serde_json::json;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    path::Path,
+};
+
+pub(crate) const DOCKERFILE: &str = "Dockerfile";
+/// The name of the service.
+pub const DOCKERFILE_SERVICE: &str = "web";
+
+pub fn is_dockerfile(path: impl AsRef<Path>) -> bool {
+    path.as_ref().ends_with(DOCKERFILE)
+}
+
+/// The Compose file that stands for the Dockerfile at `path`. `given`: the variables that the
+/// service gets from its files.
+pub(crate) fn as_compose(
+    files: &Files,
+    (path, text): (&Path, &str),
+    reading: &ReadOptions,
+    given: &Variables,
+    ledger: &Ledger,
+) -> Result<String, String> {
+    let mut service = json!({ "build": ".", "restart": "unless-stopped" });
+    // A folder `.env` is usually Python's.
+    let has_env = !(files.read)(&path.with_file_name(".env"))
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory));
+    let whole = |file: &String| files.project.join(file).to_string_lossy().replace('$', "$$");
+    let env_file = files.name_of(&path.with_file_name(".env"));
+    match &reading.env_files[..] {
+        [] if has_env || ledger.knows_file(&env_file) => service["env_file"] = json!([".env"]),
+        [] => ledger.note_unknown(&env_file),
+        named => service["env_file"] = named.iter().map(whole).collect(),
+    }
+
+    let name = files.name_of(path);
+    let passed = &reading.adjustments.build_args;
+    let (args, others): (Vec<_>, Vec<_>) =
+        arguments(text).into_iter().partition(|argument| passed.contains(argument));
+    if !args.is_empty() {
+        service["build"] = json!({ "context": ".", "args": args });
+    }
+    // Only a deploy passes any.
+    if !passed.is_empty() {
+        for argument in others.iter().filter(|argument| given.get(argument).is_some()) {
+            let why = format!(
+                "`ARG {argument}` gets no value: cluster.deploy() passes the texts of `env`, and a \
+                 secret only with `build_args: [\"{argument}\"]`"
+            );
+            files.notes.warn(&name, why);
+        }
+    }
+
+    // On a server, nobody has asked to open the port, and other apps may expose the same one.
+    match port(text, given, passed, files.budget).map_err(|why| format!("{name}: {why}"))? {
+        Some(port) if reading.at_localhost => service["ports"] = json!([format!("{port}:{port}")]),
+        Some(port) => service["expose"] = json!([port]),
+        None if reading.at_localhost => files.notes.warn(
+            &name,
+            "no port is published, because its last stage names none: add a line like `EXPOSE \
+             8080`",
+        ),
+        None => {}
+    }
+    Ok(json!({ "services": { DOCKERFILE_SERVICE: service } }).to_string())
+}
+
+/// The names that `ARG` declares, in any stage.
+fn arguments(text: &str) -> BTreeSet<String> {
+    let all = instructions(text);
+    let lines = all.iter().filter_map(|words| words.split_first());
+    let declared = lines.filter(|(verb, _)| verb.eq_ignore_ascii_case("ARG"));
+    declared.flat_map(|(_, words)| words).map(|word| name_of(word).to_owned()).collect()
+}
+
+fn name_of(argument: &str) -> &str {
+    argument.split_once('=').map_or(argument, |(name, _)| name)
+}
+
+type Values = BTreeMap<String, String>;
+
+#[derive(Clone, Default)]
+struct Stage {
+    args: Values,
+    env: Values,
+    port: Option<u16>,
+}
+
+/// The first TCP port that the last stage exposes, or else that of the stage it is made from.
+fn port(
+    text: &str,
+    given: &Variables,
+    passed: &[String],
+    budget: &SizeBudget,
+) -> Result<Option<u16>, String> {
+    let mut named: BTreeMap<String, Stage> = BTreeMap::new();
+    // The arguments before the first FROM.
+    let mut global: Option<Values> = None;
+    let (mut stage, mut name, mut has_own_port) = (Stage::default(), None, false);
+    // A form that only the builder knows, like `${A#b}`, names no port for us.
+    let filled = |word: &str, value_of: &dyn Fn(&str) -> Option<String>| {
+        expand(word, value_of, budget, &mut Vec::new()).map(|text| text.text).unwrap_or_default()
+    };
+
+    for words in instructions(text) {
+        let Some((verb, words)) = words.split_first() else { continue };
+        let known = |name: &str| stage.env.get(name).or(stage.args.get(name)).cloned();
+        match verb.to_ascii_uppercase().as_str() {
+            "FROM" => {
+                let global = global.get_or_insert_with(|| stage.args.clone());
+                named.extend(name.take().map(|name| (name, std::mem::take(&mut stage))));
+                let mut words = words.iter().filter(|word| !word.starts_with("--"));
+                let base = words.next().map(|word| filled(word, &|name| global.get(name).cloned()));
+                let base = named.get(&base.unwrap_or_default().to_ascii_lowercase());
+                stage = base.cloned().unwrap_or_default();
+                let values = stage.args.iter().chain(&stage.env);
+                budget.spend(values.map(|(a, b)| VALUE_BYTES + a.len() + b.len()).sum())?;
+                (name, has_own_port) = (words.nth(1).map(|name| name.to_ascii_lowercase()), false);
+            }
+            "ARG" => {
+                let pair = |word: &String| match word.split_once('=') {
+                    Some((name, value)) => Some((name.to_owned(), filled(value, &known))),
+                    None => Some((word.clone(), global.as_ref()?.get(word)?.clone())),
+                };
+                let pairs: Values = words.iter().filter_map(pair).collect();
+                stage.args.extend(pairs);
+                for name in
+                    passed.iter().filter(|name| words.iter().any(|word| name_of(word) == *name))
+                {
+                    stage.args.extend(given.get(name).map(|value| (name.clone(), value.into())));
+                }
+            }
+            "ENV" => {
+                let pairs = match words {
+                    [name, value @ ..] if !name.contains('=') => {
+                        Values::from([(name.clone(), filled(&value.join(" "), &known))])
+                    }
+                    _ => (words.iter().filter_map(|word| word.split_once('=')))
+                        .map(|(name, value)| (name.to_owned(), filled(value, &known)))
+                        .collect(),
+                };
+                stage.env.extend(pairs);
+            }
+            "EXPOSE" if !has_own_port => {
+                // The program listens where its variable says, and the service's replaces ENV.
+                let at_start = |name: &str| {
+                    let is_arg = stage.args.contains_key(name) && !stage.env.contains_key(name);
+                    if is_arg {
+                        return known(name);
+                    }
+                    given.get(name).map(str::to_owned).or_else(|| known(name))
+                };
+                let ports = filled(&words.join(" "), &at_start).to_ascii_lowercase();
+                if has_placeholder(&ports) {
+                    return Err(format!("EXPOSE {ports} names no port"));
+                }
+                let first = ports.split_whitespace().find_map(tcp_port);
+                (stage.port, has_own_port) = (first.or(stage.port), first.is_some());
+            }
+            _ => {}
+        }
+    }
+    Ok(stage.port)
+}
+
+/// The images from which the stages begin or copy. `given`: the arguments of the build.
+pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<String> {
+    let budget = SizeBudget::default();
+    let filled = |word: &str, args: &Values| {
+        let text = expand(word, &|name: &str| args.get(name).cloned(), &budget, &mut Vec::new());
+        text.map(|text| text.text).unwrap_or_default()
+    };
+    let mut args = given.clone();
+    let mut stages = Vec::new();
+    let mut images = Vec::new();
+    for words in instructions(text) {
+        let Some((verb, words)) = words.split_first() else { continue };
+        let (flags, rest) =
+            words.split_at(words.iter().take_while(|word| word.starts_with("--")).count());
+        let is_from = verb.eq_ignore_ascii_case("FROM");
+        let options = flags.iter().flat_map(|flag| flag.split(','));
+        let mut named: Vec<&str> =
+            options.filter_map(|option| Some(option.split_once("from=")?.1)).collect();
+        if is_from {
+            named.extend(rest.first().map(String::as_str));
+        }
+        let named = named.into_iter().map(|word| filled(word, &args));
+        images.extend(named.filter(|name| !stages.contains(&name.to_ascii_lowercase())));
+        if is_from {
+            stages.extend(rest.get(2).map(|name| name.to_ascii_lowercase()));
+        } else if verb.eq_ignore_ascii_case("ARG") {
+            for (name, value) in rest.iter().filter_map(|word| word.split_once('=')) {
+                let value = filled(value, &args);
+                args.entry(name.to_owned()).or_insert(value);
+            }
+        }
+    }
+    images
+}
+
+/// The words of each instruction, with the latest values of `ARG` and `ENV` filled in. `given`: the
+/// arguments of the build.
+pub fn steps_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<Vec<String>> {
+    let budget = SizeBudget::default();
+    let mut values = Values::new();
+    let mut steps = instructions(text);
+    for step in &mut steps {
+        let Some((verb, words)) = step.split_first_mut() else { continue };
+        for word in words.iter_mut() {
+            let value_of = |name: &str| given.get(name).or(values.get(name)).cloned();
+            if let Ok(filled) = expand(word, &value_of, &budget, &mut Vec::new()) {
+                *word = filled.text;
+            }
+        }
+        match (verb.as_str(), &*words) {
+            ("ENV", [name, value]) if !name.contains('=') => {
+                values.insert(name.clone(), value.clone());
+            }
+            ("ARG" | "ENV", words) => {
+                let pairs = words.iter().filter_map(|word| word.split_once('='));
+                values.extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            }
+            _ => {}
+        }
+    }
+    steps
+}
+
+/// Of `80`, `80/tcp` or `80-90`.
+fn tcp_port(word: &str) -> Option<u16> {
+    let ports = Some(word.trim_end_matches("/tcp")).filter(|ports| !ports.contains('/'))?;
+    ports.split('-').next()?.parse().ok().filter(|port| *port != 0)
+}
+
+/// The words of each instruction, without their quotes. The first word is in upper case.
+pub fn instructions(text: &str) -> Vec<Vec<String>> {
+    let Dockerfile { instructions, escape, .. } = Dockerfile::parse(text);
+    let words_of = |step: &Instruction| {
+        let first = [&step.verb].into_iter().chain(&step.flags).map(String::as_str);
+        let words = first.chain(split_words(&step.operands, escape));
+        words.map(|word| unquote(word, escape)).filter(|word| !word.is_empty()).collect()
+    };
+    instructions.iter().map(words_of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_are_told_from_stages() {
+        let text = "ARG A=a B=other\nfrom --platform=x ${A}:1 AS Base\nFROM base\nFROM $B AS b\n\
+                    COPY --from=base / /\nCOPY --from=c / /\nRUN --mount=type=bind,from=d ls --from=e";
+        let given = [("B".into(), "b".into())].into();
+        assert_eq!(images_of_dockerfile(text, &given), ["a:1", "b", "c", "d"]);
+    }
+
+    #[test]
+    fn a_passed_argument_replaces_its_default() {
+        let text = "ARG A\nFROM a\narg PORT=1 B\nEXPOSE $PORT";
+        assert_eq!(Vec::from_iter(arguments(text)), ["A", "B", "PORT"]);
+        let given = Variables::default().or([("PORT".into(), "7000".into())].into());
+        assert_eq!(port(text, &given, &["PORT".into()], &SizeBudget::default()), Ok(Some(7000)));
+    }
+
+    #[test]
+    fn the_port_is_the_first_that_the_last_stage_exposes() {
+        let given = Variables::default().or([("GIVEN".into(), "7000".into())].into());
+        for (text, expected) in [
+            ("FROM a\nEXPOSE 3000", Some(3000)),
+            ("from a\r\n  expose 3000/TCP\r\n", Some(3000)),
+            ("FROM a\nEXPOSE 53/udp 50-60/udp 9000-9005 80\nEXPOSE 22", Some(9000)),
+            ("FROM a\nEXPOSE \\ \r\n# 1\n\n  3000 \\", Some(3000)),
+            ("# escape=`\nFROM a\nWORKDIR c:\\\nEXPOSE `\n 3000", Some(3000)),
+            ("FROM a\n# EXPOSE 1\nRUN echo \\\n EXPOSE 2\nONBUILD EXPOSE 3", None),
+            ("FROM a\nEXPOSE 0 65536 http $NONE ${A#b}", None),
+            ("FROM a AS build\nEXPOSE 1\nFROM b", None),
+            ("FROM --platform=$P a as Base\nEXPOSE 1\nFROM b AS c\nEXPOSE 2\nFROM base", Some(1)),
+            ("FROM a AS base\nEXPOSE 1\nFROM base\nEXPOSE 2", Some(2)),
+            ("ARG B=base\nFROM a AS base\nENV PORT 4000\nFROM ${B}\nEXPOSE $PORT", Some(4000)),
+            ("FROM a\nENV A='b PORT=1' PORT=\"4000\"\nEXPOSE \"${PORT}/tcp\"", Some(4000)),
+            ("FROM a\nARG P=4000\nENV PORT=$P\nARG PORT=1\nEXPOSE $PORT", Some(4000)),
+            ("ARG PORT=4000\nFROM a\nARG PORT\nEXPOSE $PORT", Some(4000)),
+            ("ARG PORT=4000\nFROM a\nEXPOSE ${PORT:-5000}", Some(5000)),
+            ("FROM a\nENV GIVEN=1\nEXPOSE $GIVEN", Some(7000)),
+            ("FROM a\nARG GIVEN=1\nEXPOSE $GIVEN", Some(1)),
+            ("FROM a\nEXPOSE 1\nRUN python <<-'EOF'\nfrom os import path\n\tEOF", Some(1)),
+            ("FROM a\nCOPY <<A <<B /\nB\nA\nEXPOSE 1\nB\nRUN cat <<<a\nEXPOSE 2", Some(2)),
+            ("", None),
+        ] {
+            assert_eq!(port(text, &given, &[], &SizeBudget::default()), Ok(expected), "{text}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use proptest::{collection::vec, sample::select};
+    use testkit::property::{check, mutated};
+
+    /// `_` is a gap between words.
+    const LINES: [&str; 6] = [
+        "FROM_a_AS_base",
+        "ARG_P=80",
+        "expose_${P}/tcp",
+        "FROM_b",
+        "COPY_--from=c_/_/",
+        "FROM_base",
+    ];
+    /// These name no image and no port.
+    const OTHERS: [&str; 7] = [
+        "",
+        " # FROM x \\",
+        "RUN echo \\\n FROM x",
+        "RUN echo \"<<EOF\" 'a <<b'",
+        "RUN echo it's",
+        "RUN cat \"<<E\" <<EOF\n  EOF\nFROM x\nEOF",
+        "COPY <<-'EOF' /a\nEXPOSE 1\n\tEOF",
+    ];
+
+    fn read(text: &str) -> (Vec<String>, Result<Option<u16>, String>) {
+        let port = port(text, &Variables::default(), &[], &SizeBudget::default());
+        (images_of_dockerfile(text, &BTreeMap::new()), port)
+    }
+
+    #[test]
+    fn layout_and_scripts_change_neither_images_nor_port() {
+        let gap = "[ \t]{1,2}(\\\\ ?\n(# c\n|\n)? ?)?";
+        let layouts = vec((gap, select(OTHERS.to_vec())), LINES.len());
+        check(100, ("\u{feff}?", layouts, "\r?\n"), |(mut text, layouts, line_end)| {
+            for (line, (gap, other)) in LINES.iter().zip(layouts) {
+                text += &format!("{}\n{other}\n", line.replace('_', &gap)).replace('\n', &line_end);
+            }
+            let (images, port) = read(&text);
+            assert_eq!(images, ["a", "b", "c"], "{text}");
+            assert_eq!(port, Ok(Some(80)), "{text}");
+        });
+    }
+
+    #[test]
+    fn a_damaged_file_is_read_alike_with_both_line_ends() {
+        let sample = LINES.join("\n").replace('_', " ") + &OTHERS.join("\n");
+        let other = "# escape=`\nARG A=é\nFROM ${A:-${B}}\nENV B $A`\n$A\nEXPOSE 1-2 ${B:+3}";
+        check(300, mutated(vec![sample.into_bytes(), other.into()]), |bytes| {
+            let text = String::from_utf8_lossy(&bytes).replace('\r', "");
+            let [windows, unix] = [text.replace('\n', "\r\n"), text]
+                .map(|text| (read(&text), steps_of_dockerfile(&text, &BTreeMap::new())));
+            assert_eq!(windows, unix);
+        });
+    }
+}

@@ -1,0 +1,253 @@
+//! Reads files with variables: `.env`, and the files that the Compose field `env_file` lists.
+//!
+//! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values
+//! can refer to variables that are already known or that an earlier line or file sets.
+
+use super::{
+    budget::{ENTRIES_MAX, SizeBudget, VALUE_BYTES},
+    variables::expand,
+};
+use std::{cell::RefCell, collections::BTreeMap};
+
+/// The variables of one file that refers to no others.
+///
+/// # Errors
+/// As `EnvFiles::read`, or a value would lose a part.
+pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let budget = SizeBudget::default();
+    let named = RefCell::new(Vec::new());
+    let note = |name: &str, earlier: Option<&str>| {
+        named.borrow_mut().push(name.to_owned());
+        earlier.map(str::to_owned)
+    };
+    let set = EnvFiles::new(&note, &budget)
+        .read(text.trim_start_matches('\u{feff}'), false)
+        .map_err(|why| format!("line {why}"))?;
+    let values: BTreeMap<String, String> = set.into_iter().collect();
+    // The name may be a part of a password, so it is not shown.
+    if named.take().iter().any(|name| !values.contains_key(name)) {
+        return Err("a value has a `$` that names no variable of the file: put it in single \
+                    quotes"
+            .into());
+    }
+    Ok(values)
+}
+
+/// The value of `$NAME`, given the name and the value that earlier lines have set.
+type Lookup<'a> = &'a dyn Fn(&str, Option<&str>) -> Option<String>;
+
+/// Reads one file, or several in a row.
+pub(crate) struct EnvFiles<'a> {
+    known: Lookup<'a>,
+    budget: &'a SizeBudget,
+    /// What the files have set so far.
+    pub values: BTreeMap<String, String>,
+}
+
+impl<'a> EnvFiles<'a> {
+    pub(crate) fn new(known: Lookup<'a>, budget: &'a SizeBudget) -> EnvFiles<'a> {
+        EnvFiles { known, budget, values: BTreeMap::new() }
+    }
+
+    /// Returns the names and values that this file sets, in its order. With `is_raw`
+    /// (`format: raw`), all after the first `=` of a line is the value.
+    ///
+    /// # Errors
+    /// A line is neither a variable nor a comment, or its value is invalid. The error message
+    /// begins with the number of the line.
+    pub(crate) fn read(
+        &mut self,
+        text: &str,
+        is_raw: bool,
+    ) -> Result<Vec<(String, String)>, String> {
+        let mut set = Vec::new();
+        let mut rest = text.trim_start();
+        while !rest.is_empty() {
+            let before = &text[..text.len() - rest.len()];
+            let broken = |why: String| format!("{}: {why}", before.matches('\n').count() + 1);
+            if rest.starts_with('#') {
+                rest = first_line(rest).1.trim_start();
+                continue;
+            }
+            let (name, value, after) =
+                if is_raw { raw_statement(rest) } else { self.statement(rest).map_err(broken)? };
+            // A name alone passes a known variable on.
+            let value =
+                if name.is_empty() { None } else { value.or_else(|| (self.known)(name, None)) };
+            self.budget
+                .spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))
+                .map_err(broken)?;
+            if let Some(value) = value {
+                if set.len() == ENTRIES_MAX {
+                    return Err(broken(format!("a file may have at most {ENTRIES_MAX} variables")));
+                }
+                self.values.insert(name.to_owned(), value.clone());
+                set.push((name.to_owned(), value));
+            }
+            rest = after.trim_start();
+        }
+        Ok(set)
+    }
+
+    /// Returns the name and the value at the start of `text`, and the text after them.
+    fn statement<'t>(&self, text: &'t str) -> Result<(&'t str, Option<String>, &'t str), String> {
+        let text = text
+            .strip_prefix("export")
+            .filter(|rest| rest.starts_with([' ', '\t']))
+            .unwrap_or(text);
+        let (name, rest) = text.split_at(text.find(['=', ':', '\n']).unwrap_or(text.len()));
+        let name = name.trim();
+        if name.contains([' ', '"', '\'']) {
+            return Err(format!(
+                "`{}` is not a valid name for a variable",
+                name.chars().take(40).collect::<String>()
+            ));
+        }
+        let Some(rest) = rest.strip_prefix(['=', ':']) else { return Ok((name, None, rest)) };
+        let rest = rest.trim_start_matches(|c: char| c != '\n' && c.is_whitespace());
+        let (value, after) = match rest.chars().next() {
+            Some('\'') => {
+                return quoted(rest, '\'').map(|(value, after)| (name, Some(value), after));
+            }
+            Some('"') => quoted(rest, '"')?,
+            // Only a `#` after a space inside the value begins a comment, so `PASS=#9x` has a
+            // value.
+            _ => {
+                let (line, after) = first_line(rest);
+                (line.split(" #").next().unwrap_or_default().trim_end().to_owned(), after)
+            }
+        };
+        let earlier = |name: &str| (self.known)(name, self.values.get(name).map(String::as_str));
+        Ok((name, Some(expand(&value, &earlier, self.budget, &mut Vec::new())?.text), after))
+    }
+}
+
+fn raw_statement(text: &str) -> (&str, Option<String>, &str) {
+    let (line, after) = first_line(text);
+    match line.split_once('=') {
+        Some((name, value)) => {
+            (name, Some(value.strip_suffix('\r').unwrap_or(value).to_owned()), after)
+        }
+        None => (line.trim_end(), None, after),
+    }
+}
+
+fn first_line(text: &str) -> (&str, &str) {
+    text.split_once('\n').unwrap_or((text, ""))
+}
+
+/// `text` begins with `quote`. Returns what is inside, and the text after the closing quote, where
+/// the next variable may begin.
+fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
+    const ESCAPES: [(char, &str); 9] = [
+        ('a', "\x07"),
+        ('b', "\x08"),
+        ('f', "\x0c"),
+        ('n', "\n"),
+        ('r', "\r"),
+        ('t', "\t"),
+        ('v', "\x0b"),
+        ('\\', "\\"),
+        // `expand` turns two dollar signs into one.
+        ('$', "$$"),
+    ];
+
+    let mut value = String::new();
+    let mut chars = text.char_indices().skip(1).peekable();
+    while let Some((at, c)) = chars.next() {
+        if c == quote {
+            return Ok((value, &text[at + 1..]));
+        }
+        let Some((_, next)) = chars.next_if(|_| c == '\\') else {
+            value.push(c);
+            continue;
+        };
+
+        match ESCAPES.iter().find(|(letter, _)| *letter == next) {
+            _ if next == quote => value.push(quote),
+            Some((_, meaning)) if quote == '"' => value.push_str(meaning),
+            _ if quote == '"' && next == '0' => {
+                let digits: String = (0..3)
+                    .map_while(|_| Some(chars.next_if(|(_, c)| c.is_ascii_digit())?.1))
+                    .collect();
+                match u8::from_str_radix(&digits, 8) {
+                    Ok(code) if digits.len() == 3 => value.push(code.into()),
+                    _ => value.extend(["\\", &digits]),
+                }
+            }
+            _ => value.extend([c, next]),
+        }
+    }
+    Err(format!("the quote {quote} is not closed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_follow_the_rules_of_compose() {
+        let table = [
+            ("A=1\nB=2", "A=1 B=2"),
+            ("# a comment\n\n  A = 1  # one\n", "A=1"),
+            ("A=a#b", "A=a#b"),
+            ("A=", "A="),
+            ("A=#9x\nB= #y\nC=a\t#b", "A=#9x B=#y C=a\t#b"),
+            (r#"A="^\d+\.txt\\n\0123\'""#, r"A=^\d+\.txt\nS\'"),
+            ("A='a\\\\'\nB='x' C=3", r"A=a\\ B=x C=3"),
+            ("A=$ $1 pa$%x$", "A=$ $1 pa$%x$"),
+            ("A=${B:-{a}", "A={a"),
+            ("=1\nexport\tA=1\nexport=2", "A=1 export=2"),
+            ("HOME_OF=own\nB=$HOME_OF", "HOME_OF=own B=/home"),
+            ("export A=1", "A=1"),
+            ("A: 1", "A=1"),
+            ("A='four$five' # as it stands", "A=four$five"),
+            ("A='it\\'s'", "A=it's"),
+            ("A=\"a\\tb\" # c", "A=a\tb"),
+            ("A=\"\\$B $$C\"", "A=$B $C"),
+            ("A=\"two\nlines\"\nB=2", "A=two\nlines B=2"),
+            ("A=1\nB=${A}2$A", "A=1 B=121"),
+            ("A=${HOME_OF}/x", "A=/home/x"),
+            ("A=1\nA=2\nB=$A", "A=1 A=2 B=2"),
+            ("A=${B:-none}", "A=none"),
+            ("HOME_OF\nNOT_SET", "HOME_OF=/home"),
+            ("A=postgres://u:p@h/d?x=1", "A=postgres://u:p@h/d?x=1"),
+            ("A=1\r\nB=2\r\n", "A=1 B=2"),
+        ];
+        let known = |name: &str, earlier: Option<&str>| {
+            (name == "HOME_OF").then_some("/home").or(earlier).map(str::to_owned)
+        };
+        for (text, expected) in table {
+            let set = EnvFiles::new(&known, &SizeBudget::default()).read(text, false).expect(text);
+            assert_eq!(
+                set.into_iter()
+                    .map(|(name, value)| format!("{name}={value}"))
+                    .collect::<Vec<_>>()
+                    .join(" "),
+                expected,
+                "{text}"
+            );
+        }
+        assert_eq!(
+            EnvFiles::new(&known, &SizeBudget::default()).read("A='1' # x\n# y", true),
+            Ok(vec![("A".into(), "'1' # x".into())])
+        );
+    }
+
+    #[test]
+    fn a_wrong_line_is_reported_with_its_number() {
+        for (text, expected) in [
+            ("A=1\n\nB C=2", "3: `B C` is not a valid name for a variable"),
+            ("A='x", "1: the quote ' is not closed"),
+            ("A=1\nB='x'y'", "2: `y'` is not a valid name for a variable"),
+            ("A=${B", "1: `${B` has no closing `}`"),
+            ("A=${B:?set it}", "1: the variable B is required: set it"),
+        ] {
+            assert_eq!(
+                EnvFiles::new(&|_, _| None, &SizeBudget::default()).read(text, false),
+                Err(expected.to_owned()),
+                "{text}"
+            );
+        }
+    }
+}

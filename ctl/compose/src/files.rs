@@ -1,0 +1,76 @@
+//! Reads the files of a stack, in the encodings that editors save.
+
+use super::{budget::SizeBudget, notes::Warnings};
+use std::{cell::RefCell, collections::BTreeMap, io, path::Path};
+
+/// What it costs to open a file. A stack can open a few thousand.
+const FILE_BYTES: usize = 8 << 10;
+/// Parsing a byte takes longer than copying it.
+const BYTES_A_BYTE: usize = 4;
+
+/// Reads a file, or refuses it. Tests supply a function that reads from memory instead of the disk.
+pub type ReadFile<'a> = &'a dyn Fn(&Path) -> io::Result<Vec<u8>>;
+
+pub(crate) struct Files<'a> {
+    /// The absolute path of the project folder.
+    pub project: &'a Path,
+    pub read: ReadFile<'a>,
+    pub budget: &'a SizeBudget,
+    pub notes: &'a Warnings,
+    /// See `Stack::sources`.
+    pub sources: RefCell<BTreeMap<String, Option<String>>>,
+}
+
+impl Files<'_> {
+    /// Formats a path for use in messages.
+    pub(crate) fn name_of(&self, path: &Path) -> String {
+        path.strip_prefix(self.project).unwrap_or(path).display().to_string()
+    }
+
+    /// Notes the text of a file that is not meant for secrets.
+    pub(crate) fn keep(&self, path: &Path, text: &str) {
+        if path.starts_with(self.project) {
+            self.sources.borrow_mut().insert(self.name_of(path), Some(text.to_owned()));
+        }
+    }
+
+    /// A Compose file or a file with variables. It may be UTF-16, which begins with a byte order
+    /// mark. As in Compose, bytes that are not UTF-8 become U+FFFD, which does no harm in a
+    /// comment.
+    pub(crate) fn text(&self, path: &Path) -> io::Result<String> {
+        let bytes = self.bytes(path)?;
+        let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+            String::from_utf16_lossy(
+                &rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>(),
+            )
+        };
+        Ok(match &bytes[..] {
+            [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+            [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+            [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
+                let is_damaged = |line: &[u8]| {
+                    !line.trim_ascii_start().starts_with(b"#") && str::from_utf8(line).is_err()
+                };
+                if let Some(at) = rest.split(|byte| *byte == b'\n').position(is_damaged) {
+                    let place = format!("{}:{}", self.name_of(path), at + 1);
+                    self.notes.warn_once(
+                        &place,
+                        &place,
+                        "this line is not UTF-8, so its accents are lost: save the file as UTF-8",
+                    );
+                }
+                String::from_utf8_lossy(rest).into_owned()
+            }
+        })
+    }
+
+    pub(crate) fn bytes(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.budget.spend(FILE_BYTES).map_err(io::Error::other)?;
+        let bytes = (self.read)(path)?;
+        self.budget.spend(bytes.len() * BYTES_A_BYTE).map_err(io::Error::other)?;
+        if path != Path::new("/dev/null") {
+            self.sources.borrow_mut().entry(self.name_of(path)).or_default();
+        }
+        Ok(bytes)
+    }
+}

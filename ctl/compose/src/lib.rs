@@ -1,0 +1,497 @@
+//! Turns a Compose file into declarations of services. Users do not have to adapt the file to
+//! Disco.
+//!
+//! `disco` reads the file; nodes get only the result. The services of one Compose file are called a
+//! stack. A stack `blog` with the service `db` declares the service `blog-db`. The other services
+//! of the stack reach it under the name `db`.
+
+#![warn(unreachable_pub)]
+
+mod budget;
+mod compat;
+pub mod config;
+mod dockerfile;
+mod env_file;
+mod fields;
+mod files;
+mod indent;
+mod load;
+mod merge;
+mod names;
+mod notes;
+mod overrides;
+pub mod read_options;
+mod scalar;
+pub mod script;
+mod secrets;
+mod service;
+mod side_services;
+pub mod stored;
+mod traefik;
+mod variables;
+mod yaml;
+
+#[cfg(test)]
+mod tests;
+
+pub use dockerfile::{
+    DOCKERFILE_SERVICE, images_of_dockerfile, instructions, is_dockerfile, steps_of_dockerfile,
+    syntax as dockerfile_syntax,
+};
+pub use env_file::read_env_file;
+pub use files::ReadFile;
+pub use load::{DEFAULTS, OVERRIDES, is_override, plain_path};
+pub use secrets::secrets_of;
+pub use service::{NamelessVolume, ServiceImage, WatchRule, full_name, mounts_of};
+pub use stored::PROJECT_NAME;
+
+use budget::{SizeBudget, VALUE_BYTES};
+use disco_model::base::limits::{NAME_BYTES_MAX, SERVICES_MAX};
+use disco_model::projects::variables::VariableUse;
+use files::Files;
+use load::Loader;
+use names::Names;
+use notes::Warnings;
+use read_options::{Naming, ReadOptions};
+use secrets::Secrets;
+use serde_json::{Map as Options, Value as Json};
+use service::{Service, StackContext};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+    rc::Rc,
+};
+use stored::{Findings, Ledger};
+use traefik::Traefik;
+use variables::Variables;
+use yaml::{Entry, Map, Node, Value};
+
+/// What a Compose file declares.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Stack {
+    pub name: String,
+    /// The path inside the project folder.
+    pub file: String,
+    /// Each service's name in the project, and its declaration in the form that `cluster.service`
+    /// expects.
+    pub services: Vec<(String, Options<String, Json>)>,
+    /// The names in the project of the services whose profiles are not active.
+    pub inactive: Vec<String>,
+    /// The names of all profiles.
+    pub profiles: BTreeSet<String>,
+    /// See `config::document`.
+    pub document: Json,
+    /// See `Scope`.
+    pub shared_networks: BTreeSet<String>,
+    pub shared_volumes: BTreeSet<String>,
+    /// The options of `cluster.volume()` that volumes have in their `x-disco`, by their names.
+    pub volumes: Options<String, Json>,
+    pub descriptions: BTreeMap<String, String>,
+    /// The services' images, including those of services in inactive profiles.
+    pub images: Vec<ServiceImage>,
+    /// Maps the names that Docker would give to containers to their services in the project.
+    pub container_names: BTreeMap<String, String>,
+    pub watched: Vec<WatchRule>,
+    pub nameless_volumes: Vec<NamelessVolume>,
+    /// Whether a service has a `restart` with which Docker starts it at boot.
+    pub restarts: bool,
+    pub runs_traefik: bool,
+    /// See `ReadOptions::ingress_has_port_80`.
+    pub ingress_has_port_80: bool,
+    /// For services without ports: the port that visitors reach if `cluster.stack()` adds `public`.
+    pub exposed: BTreeMap<String, u16>,
+    /// The services whose labels lead to the port of their image.
+    pub at_port_of_image: BTreeSet<String>,
+    /// The volumes of the section `volumes` that no other stack can mean: those without `external`
+    /// and `name`.
+    pub private_volumes: Vec<String>,
+    /// Maps the name of each secret to its value. The declarations contain only the names of the
+    /// secrets.
+    pub secrets: BTreeMap<String, Vec<u8>>,
+    /// Where the variables are in these secrets.
+    pub uses: BTreeMap<String, Vec<VariableUse>>,
+    pub variables: Findings,
+    /// The private values that builds need, by the names that `{ env: NAME }` has in the
+    /// declarations. They stay on this machine.
+    pub build_values: BTreeMap<String, String>,
+    /// The file and line of each mount of a path in the project folder, by that path.
+    pub mounts: BTreeMap<String, String>,
+    /// Warnings about the parts of the file that have no effect in Disco.
+    pub warnings: Vec<String>,
+    /// The protections that services ask for and Disco cannot give: the name of the service, and a
+    /// message.
+    pub unprotected: Vec<(String, String)>,
+    /// The files that were read, by their paths in the project folder. Only the Compose files and
+    /// `configs` in that folder have their text: the others hold variables and secrets.
+    pub sources: BTreeMap<String, Option<String>>,
+    /// The names of the variables whose values came from the environment of `disco`.
+    pub shell_variables: BTreeSet<String>,
+    /// The files outside of the project folder that were read, with all links followed. The caller
+    /// of `read` fills this in.
+    pub outside_files: BTreeSet<PathBuf>,
+}
+
+impl Stack {
+    /// The volumes that belong to this stack alone: their names begin with the name of the stack.
+    pub fn own_volumes(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.services.iter().flat_map(|(_, options)| mounts_of(options));
+        let sources = mounts.map(|(source, _)| source);
+        sources.filter(|source| {
+            source.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('-'))
+        })
+    }
+}
+
+fn private_volumes(top: &Map, stack: &str) -> Vec<String> {
+    let Some(Value::Map(volumes)) = top.get("volumes").map(|node| &node.value) else {
+        return Vec::new();
+    };
+    let is_shared = |entry: &Entry| matches!(&entry.value.value, Value::Map(fields) if fields.get("external").or(fields.get("name")).is_some());
+    volumes
+        .0
+        .iter()
+        .filter(|entry| !is_shared(entry))
+        .map(|entry| full_name(stack, &entry.name))
+        .collect()
+}
+
+/// Splits a command line as Compose does.
+pub fn words(line: &str) -> Vec<String> {
+    let place = yaml::FilePosition {
+        file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(),
+        line: 1,
+    };
+    let words = Node { place, value: Value::Text(yaml::Text::new(line)), tag: None }.words();
+    words.map_or_else(
+        |_| vec![line.to_owned()],
+        |(words, _)| words.into_iter().map(|word| word.text).collect(),
+    )
+}
+
+/// Whether a module with this name is a Compose file, or stands for one.
+pub fn is_compose(name: &str) -> bool {
+    is_dockerfile(name) || [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
+}
+
+/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file`
+/// is relative. `environment`: the environment variables of the `disco` process. `read` reads a
+/// file.
+///
+/// # Errors
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and
+/// line.
+pub fn read(
+    project: &Path,
+    file: &str,
+    reading: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Stack, String> {
+    let name = match &reading.name {
+        Naming::Given(name) | Naming::Chosen(name) => name,
+        _ => file,
+    };
+    let ledger = Rc::new(Ledger::new(
+        &reading.adjustments.known,
+        name,
+        environment.keys().cloned().collect(),
+    ));
+    // An error about a placeholder is one about its variable.
+    let stack = read_with(project, file, reading, environment, read, &ledger)
+        .map_err(|why| ledger.check_shown(&why).err().unwrap_or(why))?;
+    ledger.check_shown(&serde_json::json!([stack.services, stack.descriptions]).to_string())?;
+    stack.uses.values().flatten().try_for_each(|used| ledger.check_stored(used))?;
+    Ok(stack)
+}
+
+fn read_with(
+    project: &Path,
+    file: &str,
+    reading: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+    ledger: &Rc<Ledger>,
+) -> Result<Stack, String> {
+    let notes = Warnings::default();
+    let budget = SizeBudget::default();
+    let files =
+        Files { project, read, budget: &budget, notes: &notes, sources: Default::default() };
+    let loader = Loader { files: &files, reading, ledger: ledger.clone() };
+
+    // Load and merge the files, then apply the command line's overrides.
+    let (documents, names, variables) = open(&loader, file, reading, environment)?;
+    let variables = variables.with(PROJECT_NAME, &names.variable);
+    let mut top = loader.stack(documents, &variables)?;
+    overrides::override_fields(&mut top, &names.stack, &reading.adjustments, &budget)?;
+    overrides::warn_of_misplaced_options(&top, &notes);
+    names.check(file, &reading.name, &variables, &notes)?;
+    let name = names.stack;
+
+    check_sections(&top, file)?;
+    let services = match top.get("services").map(|node| &node.value) {
+        Some(Value::Map(services)) if !services.0.is_empty() => services,
+        _ => return Err(format!("{file}: it has no `services`")),
+    };
+    if let Some(entry) = services.0.get(SERVICES_MAX) {
+        return Err(entry.place.error(format!(
+            "the stack has {} services, but a cluster has at most {SERVICES_MAX}",
+            services.0.len()
+        )));
+    }
+
+    // Select the services to start.
+    let (started, inactive) =
+        overrides::split_by_profiles(services, &name, &reading.adjustments, &variables)?;
+    stored::check_fields(ledger, |service| full_name(&name, service), &top, &started)?;
+    let document =
+        config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
+    let (started, left_out) = side_services::split(&started, &budget, &notes)?;
+
+    // Convert each selected service into a declaration.
+    let secrets = Secrets::new(&name, ledger.clone());
+    let traefik =
+        Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
+    let [active, left_out] = [&started, &left_out]
+        .map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
+    let shared = StackContext {
+        project,
+        stack: &name,
+        top: &top,
+        variables: &variables,
+        files: &files,
+        active,
+        left_out,
+        traefik,
+        at_localhost: reading.at_localhost,
+        ingress_has_port_80: reading.ingress_has_port_80,
+        is_on_machine: reading.adjustments.is_on_machine,
+        notes: &notes,
+        secrets: &secrets,
+    };
+    let declared = declare(&shared, &started)?;
+
+    // Collect the stack-wide information from the services.
+    let full = |service: &Service| full_name(&name, service.name);
+    let unprotected = declared
+        .iter()
+        .flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone())))
+        .collect();
+    let mut build_values: BTreeMap<_, _> =
+        declared.iter().flat_map(|service| service.build_values.clone()).collect();
+    build_values.values().try_for_each(|value| ledger.check_shown(value))?;
+    let mut images: Vec<_> = declared.iter().map(|service| service.image.clone()).collect();
+    for (image, values) in
+        inactive.iter().filter_map(|entry| service::image::of_inactive(&shared, entry))
+    {
+        images.push(image);
+        build_values.extend(values);
+    }
+    let container_name = |entry: &Entry| {
+        let given = entry.value.field("container_name").and_then(|name| name.string().ok());
+        (given.unwrap_or_else(|| format!("{name}-{}-1", entry.name)), full_name(&name, &entry.name))
+    };
+    let container_names = services.0.iter().map(container_name).collect();
+    let describe = |entry: &Entry| {
+        service::description(&name, entry, declared.iter().find(|one| one.name == entry.name))
+    };
+    let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
+    let exposed =
+        declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
+    let at_port_of_image =
+        declared.iter().filter(|service| service.at_port_of_image).map(full).collect();
+    let shared_networks =
+        declared.iter().flat_map(|service| service.shared_networks.clone()).collect();
+    let shared_volumes =
+        declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
+    let volumes = declared.iter().flat_map(|service| service.volume_options.clone()).collect();
+    let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
+    let nameless_volumes =
+        declared.iter().flat_map(|service| service.nameless_volumes.clone()).collect();
+    let descriptions =
+        services.0.iter().map(|entry| (full_name(&name, &entry.name), describe(entry))).collect();
+    let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
+    let restarts = started
+        .iter()
+        .filter_map(restart_of)
+        .any(|restart| ["always", "unless-stopped"].contains(&&*restart));
+    let runs_traefik = started.iter().any(|entry| side_services::is_traefik(entry));
+    let profiles = services.0.iter().flat_map(overrides::profiles_of).flatten().collect();
+    let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
+    let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
+    let shell_variables = variables.used_of_shell();
+    let sources = files.sources.take();
+    let outside_files = BTreeSet::new();
+    let file = file.to_owned();
+    let warnings = notes.into_texts();
+    let private_volumes = private_volumes(&top, &name);
+
+    let mut stack = Stack {
+        name,
+        file,
+        services,
+        inactive,
+        profiles,
+        document,
+        shared_networks,
+        shared_volumes,
+        volumes,
+        descriptions,
+        images,
+        container_names,
+        watched,
+        nameless_volumes,
+        restarts,
+        runs_traefik,
+        ingress_has_port_80: reading.ingress_has_port_80,
+        exposed,
+        at_port_of_image,
+        private_volumes,
+        secrets: BTreeMap::new(),
+        uses: BTreeMap::new(),
+        variables: Findings::default(),
+        build_values,
+        mounts,
+        warnings,
+        unprotected,
+        sources,
+        shell_variables,
+        outside_files,
+    };
+    secrets.finish(&mut stack);
+    Ok(stack)
+}
+
+/// The name that the files or their variables give to the stack. The arguments are those of
+/// [`read`].
+pub fn wanted_name(
+    project: &Path,
+    file: &str,
+    reading: &ReadOptions,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Option<String>, String> {
+    let files = Files {
+        project,
+        read,
+        budget: &SizeBudget::default(),
+        notes: &Warnings::default(),
+        sources: Default::default(),
+    };
+    open(&Loader { files: &files, reading, ledger: Rc::default() }, file, reading, environment)
+        .map(|(_, names, _)| names.wanted)
+}
+
+/// The value that `${NAME}` has in the Compose files of this folder. `env_files`: in place of `.env`.
+///
+/// # Errors
+/// A file with variables is invalid.
+pub fn variable(
+    folder: &Path,
+    env_files: &[PathBuf],
+    name: &str,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Option<String>, String> {
+    let (budget, notes) = &Default::default();
+    let files = Files { project: folder, read, budget, notes, sources: Default::default() };
+    let loader = Loader { files: &files, reading: &ReadOptions::default(), ledger: Rc::default() };
+    let variables = loader.with_env(&Variables::of_shell(environment), env_files, folder)?;
+    Ok(variables.get(name).map(str::to_owned))
+}
+
+/// Reads the stack's YAML documents, without interpolating variables.
+fn open(
+    loader: &Loader,
+    file: &str,
+    reading: &ReadOptions,
+    environment: BTreeMap<String, String>,
+) -> Result<(Vec<Node>, Names, Variables), String> {
+    let project = loader.files.project;
+    let path = project.join(file);
+    let in_project = |paths: &[String]| {
+        paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>()
+    };
+    let variables = loader.with_env(
+        &Variables::of_shell(environment).with_ledger(loader.ledger.clone()),
+        &in_project(&reading.env_files),
+        path.parent().unwrap_or(project),
+    )?;
+
+    if reading.merge.is_none() {
+        loader.ledger.check_shown(variables.get("COMPOSE_FILE").unwrap_or_default())?;
+    }
+    let paths = match &reading.merge {
+        Some(more) => [vec![path.clone()], in_project(more)].concat(),
+        None => {
+            let mut paths = loader.paths(&path, &variables);
+            if reading.skips_override {
+                paths.retain(|other| *other == path || !is_override(other));
+            }
+            paths
+        }
+    };
+    if reading.merge.is_none() && matches!(reading.name, Naming::Earlier) {
+        compat::warn_of_other_files(loader, &path, &paths);
+    }
+
+    let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
+    let names = Names::of(loader, &path, &documents, &reading.name, &variables)?;
+    Ok((documents, names, variables))
+}
+
+fn declare<'a>(
+    shared: &'a StackContext<'a>,
+    entries: &[&'a Entry],
+) -> Result<Vec<Service<'a>>, String> {
+    let full = |service: &str| full_name(shared.stack, service);
+    let mut taken = BTreeMap::new();
+    for entry in entries {
+        let name = full(&entry.name);
+        // The name is repeated in warnings and links.
+        if entry.name.len() > 4 * NAME_BYTES_MAX {
+            return Err(entry.place.error(format!(
+                "the name of a service may have at most {} bytes",
+                4 * NAME_BYTES_MAX
+            )));
+        }
+        // Some fields look at all other services.
+        shared
+            .files
+            .budget
+            .spend(entries.len() * VALUE_BYTES)
+            .map_err(|why| entry.place.error(why))?;
+        if let Some(other) = taken.insert(name.clone(), &entry.name) {
+            return Err(entry.place.error(format!(
+                "`{other}` and `{}` would both be called `{name}`: rename one",
+                entry.name
+            )));
+        }
+    }
+
+    let declared = entries
+        .iter()
+        .map(|entry| service::declare(shared, entry))
+        .collect::<Result<Vec<Service>, _>>()?;
+    service::check_order(&declared)?;
+    Ok(declared)
+}
+
+fn check_sections(top: &Map, file: &str) -> Result<(), String> {
+    let known = ["version", "name", "services", "networks", "volumes", "secrets", "configs"];
+    if let Some(entry) = top
+        .0
+        .iter()
+        .find(|entry| !known.contains(&entry.name.as_str()) && !entry.name.starts_with("x-"))
+    {
+        let why = if entry.name == "models" {
+            "there are no language models"
+        } else {
+            "a Compose file has no such field"
+        };
+        return Err(entry.place.error(format!("`{}` is not supported: {why}", entry.name)));
+    }
+    match top.get("services") {
+        Some(_) => Ok(()),
+        None => Err(format!("{file}: it has no `services`")),
+    }
+}

@@ -1,0 +1,184 @@
+//! Merges one part of a Compose file into another: an override file into the main file, or a
+//! service into the base service that it `extends`.
+//!
+//! Maps are merged by key, and lists are concatenated. One part may have the short form of a field
+//! and the other the long form, so the short form is first converted to the long form. If two list
+//! entries mount something at the same path in the container, the later entry replaces the earlier
+//! one.
+
+use super::yaml::{Entry, FilePosition, Map, Node, Tag, Value};
+use std::collections::BTreeMap;
+
+/// The top-level sections in which the user chooses the names of the entries.
+const SECTIONS: [&str; 5] = ["services", "volumes", "networks", "secrets", "configs"];
+/// The fields that are a map, or a list with items like `NAME=VALUE`.
+const PAIRS: [&str; 6] = ["environment", "labels", "annotations", "sysctls", "args", "extra_hosts"];
+
+/// Merges a whole file into another one.
+pub(crate) fn files(base: &mut Map, over: Map) {
+    for entry in over.0 {
+        let is_section = SECTIONS.contains(&entry.name.as_str()) && entry.value.tag.is_none();
+        let known = base.0.iter_mut().find(|known| known.name == entry.name);
+        match (known.map(|known| &mut known.value.value), entry.value.value) {
+            (Some(Value::Map(known)), Value::Map(items)) if is_section => {
+                items.0.into_iter().for_each(|item| field(known, item, MapKind::Section))
+            }
+            (Some(_), Value::Null) if is_section => {}
+            (Some(Value::List(known)), Value::List(more)) if entry.name == "include" => {
+                known.extend(more)
+            }
+            (_, value) => base.put(Entry { value: Node { value, ..entry.value }, ..entry }),
+        }
+    }
+}
+
+/// Merges a service into another one.
+pub(crate) fn services(base: &mut Map, over: Map) {
+    over.0.into_iter().for_each(|entry| field(base, entry, MapKind::Fields));
+}
+
+/// Merges an entry of a section, like a service, into the entry of that name in `section`.
+pub(crate) fn entry(section: &mut Map, over: Entry) {
+    field(section, over, MapKind::Section);
+}
+
+/// Removes the values with `!reset` that had nothing to remove.
+pub(crate) fn drop_resets(map: &mut Map) {
+    map.0.retain(|entry| entry.value.tag != Some(Tag::Reset));
+    for entry in &mut map.0 {
+        if let Value::Map(inner) = &mut entry.value.value {
+            drop_resets(inner);
+        }
+    }
+}
+
+/// What the names in a map are.
+#[derive(Clone, Copy, PartialEq)]
+enum MapKind {
+    /// The user's names for services, volumes and so on.
+    Section,
+    /// Fields like `ports`. The name selects the merge rule.
+    Fields,
+    /// Variables or labels, for which no value is a value, too.
+    Pairs,
+}
+
+fn field(base: &mut Map, new: Entry, within: MapKind) {
+    match new.value.tag {
+        Some(Tag::Reset) => {
+            base.take(&new.name);
+            return;
+        }
+        Some(Tag::Override) => return base.put(new),
+        None => {}
+    }
+
+    let Some(known) = base.0.iter_mut().find(|known| known.name == new.name) else {
+        return base.0.push(new);
+    };
+    let name = if within == MapKind::Fields { new.name.as_str() } else { "" };
+    let is_replaced = ["command", "entrypoint", "test"].contains(&name);
+    if new.value.is_null() && !is_replaced && within != MapKind::Pairs {
+        return;
+    }
+
+    let before = Node {
+        value: std::mem::replace(&mut known.value.value, Value::Null),
+        ..known.value.clone()
+    };
+    let before = long_form(name, before);
+    let after = long_form(name, new.value);
+    known.value = match (before.value, after.value) {
+        (Value::Map(mut fields), Value::Map(more)) => {
+            let within = if PAIRS.contains(&name) { MapKind::Pairs } else { MapKind::Fields };
+            more.0.into_iter().for_each(|entry| field(&mut fields, entry, within));
+            Node { value: Value::Map(fields), ..before }
+        }
+        (Value::List(items), Value::List(more)) if !is_replaced => {
+            Node { value: Value::List(joined(name, items, more)), ..before }
+        }
+        (_, value) => Node { value, place: after.place, tag: None },
+    };
+}
+
+/// Joins two lists. If two entries have the same text or the same path in the container, keeps only
+/// the later one.
+fn joined(name: &str, before: Vec<Node>, more: Vec<Node>) -> Vec<Node> {
+    let mut all = Vec::new();
+    let mut places = BTreeMap::new();
+    for node in before.into_iter().chain(more) {
+        match target_of(name, &node)
+            .map(|target| *places.entry(target).or_insert(all.len()))
+            .and_then(|at| all.get_mut(at))
+        {
+            Some(known) => *known = node,
+            None => all.push(node),
+        }
+    }
+    all
+}
+
+fn target_of(name: &str, node: &Node) -> Option<String> {
+    match &node.value {
+        Value::Text(text) => {
+            let mut parts = text.text.split(':');
+            match name {
+                // `SOURCE:TARGET:OPTIONS`, or only a target.
+                "volumes" => parts.nth(1).or(Some(&text.text)).map(str::to_owned),
+                _ => Some(text.text.clone()),
+            }
+        }
+        Value::Map(map) if ["volumes", "secrets", "configs"].contains(&name) => {
+            match &map.get("target").or(map.get("source"))?.value {
+                Value::Text(target) => Some(target.text.clone()),
+                _ => None,
+            }
+        }
+        _ => None,
+    }
+}
+
+/// Converts a field to its long form, if Compose defines both a short and a long form for it.
+fn long_form(name: &str, node: Node) -> Node {
+    let Node { place, value, tag } = node;
+    let entry = |name: &str, value: Value, place: FilePosition| Entry {
+        name: name.to_owned(),
+        value: Node { place: place.clone(), value, tag: None },
+        place,
+    };
+
+    let value = match (name, value) {
+        (_, Value::List(items)) if PAIRS.contains(&name) => {
+            let mut map = Map::default();
+            for item in items {
+                let Value::Text(text) = item.value else { continue };
+                let separator = text
+                    .text
+                    .find('=')
+                    .or_else(|| if name == "extra_hosts" { text.text.find(':') } else { None });
+                let (name, value) = match separator {
+                    Some(at) => (text.text[..at].to_owned(), Value::Text(text.after(at + 1))),
+                    None => (text.text, Value::Null),
+                };
+                map.put(entry(&name, value, item.place));
+            }
+            Value::Map(map)
+        }
+        ("depends_on" | "networks", Value::List(items)) => {
+            let names = items.into_iter().filter_map(|item| match item.value {
+                Value::Text(text) => Some(entry(&text.text, Value::Null, item.place)),
+                _ => None,
+            });
+            Value::Map(Map(names.collect()))
+        }
+        ("build", Value::Text(text)) => {
+            Value::Map(Map(vec![entry("context", Value::Text(text), place.clone())]))
+        }
+        (
+            "env_file" | "tmpfs" | "dns" | "dns_search" | "dns_opt" | "label_file",
+            Value::Text(text),
+        ) => Value::List(vec![Node { place: place.clone(), value: Value::Text(text), tag: None }]),
+        (_, value) => value,
+    };
+    Node { place, value, tag }
+}

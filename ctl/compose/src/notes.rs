@@ -1,0 +1,27 @@
+//! Warnings about a valid Compose file, for example about fields that have no effect here.
+
+use std::{cell::RefCell, collections::BTreeSet, fmt::Display};
+
+#[derive(Debug, Default)]
+pub(crate) struct Warnings {
+    texts: RefCell<Vec<String>>,
+    /// Of several warnings with the same subject, only the first is printed.
+    subjects: RefCell<BTreeSet<String>>,
+}
+
+impl Warnings {
+    pub(crate) fn warn(&self, place: &dyn Display, why: impl Display) {
+        self.texts.borrow_mut().push(format!("{place}: {why}"));
+    }
+
+    /// Adds a warning, unless there is already one about this subject.
+    pub(crate) fn warn_once(&self, subject: &str, place: &dyn Display, why: impl Display) {
+        if self.subjects.borrow_mut().insert(subject.to_owned()) {
+            self.warn(place, why);
+        }
+    }
+
+    pub(crate) fn into_texts(self) -> Vec<String> {
+        self.texts.into_inner()
+    }
+}

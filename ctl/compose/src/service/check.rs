@@ -1,0 +1,112 @@
+//! Checks a declaration with the cluster's own code, so that the error names the line in the
+//! Compose file and not one in cluster.js.
+
+use super::{Service, full_name};
+use crate::yaml::{FilePosition, Value};
+use disco_model::base::limits::SECRET_BYTES_MAX;
+use disco_spec::read_service;
+use serde_json::{Value as Json, json};
+use std::{collections::BTreeMap, iter::successors};
+
+/// The fields from which an option comes, unless the field has the option's name.
+const SOURCES: [(&str, &[&str]); 18] = [
+    ("after", &["depends_on", "links", "volumes_from", "network_mode"]),
+    ("capabilities", &["cap_add", "cap_drop"]),
+    ("cwd", &["working_dir"]),
+    ("dns_options", &["dns_opt"]),
+    ("env", &["environment", "env_file"]),
+    ("files", &["configs", "secrets"]),
+    ("groups", &["group_add"]),
+    ("health", &["healthcheck"]),
+    ("hosts", &["extra_hosts"]),
+    ("limits", &["ulimits"]),
+    ("memory", &["mem_limit", "deploy"]),
+    ("mtu", &["networks"]),
+    ("network", &["network_mode"]),
+    ("public", &["labels"]),
+    ("replicas", &["scale", "deploy"]),
+    ("shm", &["shm_size"]),
+    ("stop", &["stop_signal", "stop_grace_period"]),
+    ("update", &["deploy"]),
+];
+
+pub(crate) fn declaration(service: &Service) -> Result<(), String> {
+    for (option, value) in &service.options {
+        if let Some(name) = service.shared.secrets.longer_than(SECRET_BYTES_MAX, value) {
+            let why = format!(
+                "the secret `{name}` has more than {SECRET_BYTES_MAX} bytes: mount it as a file"
+            );
+            return Err(place(service, option).error(why));
+        }
+    }
+    let name = full_name(service.shared.stack, service.name);
+    let Err(error) = read_service(&name, &service.options.clone().into()) else { return Ok(()) };
+    // The option to blame is the one without which this error goes away.
+    let is_cause = |option: &&String| {
+        let mut others = service.options.clone();
+        others.remove(*option);
+        if !others.contains_key("build") {
+            others.entry("image").or_insert(json!("any"));
+        }
+        read_service(&name, &Json::Object(others)).err().as_ref() != Some(&error)
+    };
+    // Each try copies all options, and there can be thousands of unknown ones.
+    let cause = service.options.keys().take(64).find(is_cause);
+    Err(cause.map_or(service.place, |option| place(service, option)).error(error))
+}
+
+/// Rejects dependency cycles between services.
+pub(crate) fn order(services: &[Service]) -> Result<(), String> {
+    let mut waiting: BTreeMap<String, &Service> = services
+        .iter()
+        .map(|service| (full_name(service.shared.stack, service.name), service))
+        .collect();
+    let awaited = |service: &Service, waiting: &BTreeMap<String, &Service>| {
+        service
+            .options
+            .get("after")?
+            .as_object()?
+            .keys()
+            .find(|name| waiting.contains_key(*name))
+            .cloned()
+    };
+
+    // Repeatedly remove the services that have no remaining dependency.
+    loop {
+        let free: Vec<String> = waiting
+            .iter()
+            .filter(|(_, service)| awaited(service, &waiting).is_none())
+            .map(|(name, _)| name.clone())
+            .collect();
+        if free.is_empty() {
+            break;
+        }
+        free.iter().for_each(|name| _ = waiting.remove(name));
+    }
+
+    // Each one that is left waits for another one, so this way ends in a circle.
+    let way = successors(waiting.values().next().copied(), |service| {
+        waiting.get(&awaited(service, &waiting)?).copied()
+    });
+    let mut way = way.skip(waiting.len());
+    let Some(first) = way.next() else { return Ok(()) };
+    let others: String = way
+        .take_while(|other| other.name != first.name)
+        .flat_map(|other| [other.name, " -> "])
+        .collect();
+    Err(place(first, "after").error(format!(
+        "these services would wait for each other for ever: {0} -> {others}{0}",
+        first.name
+    )))
+}
+
+fn place<'a>(service: &Service<'a>, option: &str) -> &'a FilePosition {
+    if let Some(Value::Map(own)) = service.get("x-disco").map(|node| &node.value)
+        && let Some(entry) = own.0.iter().find(|entry| entry.name == option)
+    {
+        return &entry.place;
+    }
+    let fields =
+        SOURCES.iter().filter(|(known, _)| *known == option).flat_map(|(_, fields)| *fields);
+    service.place_of(fields.copied().find(|field| service.get(field).is_some()).unwrap_or(option))
+}

@@ -1,0 +1,98 @@
+//! `develop.watch`: what `disco up --watch` does after an edit.
+
+use super::{Service, full_name, mounts_of};
+use crate::{load::plain_path, yaml::Node};
+use disco_spec::BuildSpec;
+use std::path::{Path, PathBuf};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WatchRule {
+    /// Its name in the project.
+    pub service: String,
+    /// Absolute.
+    pub path: PathBuf,
+    /// Where changed files go in the container. `None`: they are not copied.
+    pub target: Option<String>,
+    pub rebuilds: bool,
+    pub restarts: bool,
+    /// Runs in the container afterwards, unless it is empty.
+    pub command: Vec<String>,
+    /// Whether all files are copied when the watch begins.
+    pub syncs_at_first: bool,
+    /// Patterns as in `.dockerignore`, from `path` on.
+    pub ignored: Vec<String>,
+    /// Empty: all.
+    pub included: Vec<String>,
+    /// The context and the Dockerfile of the service. Their `.dockerignore` holds for the rule too.
+    pub build: Option<(PathBuf, String)>,
+    /// Whether the service mounts `path` at `target`.
+    pub is_mounted: bool,
+}
+
+impl WatchRule {
+    /// For a mounted path that is sent to the nodes: an edit applies all services again.
+    pub fn of_upload(path: PathBuf) -> WatchRule {
+        WatchRule { path, rebuilds: true, ..WatchRule::default() }
+    }
+}
+
+/// Only `--watch` needs the rules, so a faulty one is a warning.
+pub(crate) fn read(service: &mut Service) {
+    let items = service
+        .get("develop")
+        .and_then(|develop| develop.field("watch")?.items().ok())
+        .unwrap_or_default();
+    for item in items {
+        match rule(service, item) {
+            Ok(rule) => service.watched.push(rule),
+            Err(why) => service
+                .shared
+                .notes
+                .warn(&item.place, format!("this rule of `develop.watch` has no effect: {why}")),
+        }
+    }
+}
+
+fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
+    let text = |name: &str| {
+        node.field(name)
+            .and_then(|value| value.string().ok())
+            .ok_or_else(|| format!("it needs `{name}`"))
+    };
+    let texts = |name: &str| node.field(name).map_or(Ok(Vec::new()), Node::strings);
+    let action = text("action")?;
+    if !["rebuild", "restart", "sync", "sync+restart", "sync+exec"].contains(&action.as_str()) {
+        return Err(format!("there is no action `{action}`"));
+    }
+
+    let command =
+        node.field("exec").and_then(|exec| exec.field("command")).map(Node::words).transpose()?;
+    let path = plain_path(&node.place.file.folder.join(text("path")?));
+    let target = action.starts_with("sync").then(|| text("target")).transpose()?;
+    let absolute = |path: &str| plain_path(&service.shared.project.join(path));
+    let build = service.options.get("build").and_then(|build| BuildSpec::read(build).ok());
+    let build = build.filter(|(_, it)| !BuildSpec::is_address(&it.context)).map(|(_, it)| {
+        (absolute(&it.context), it.dockerfile.unwrap_or_else(|| "Dockerfile".into()))
+    });
+
+    // Check whether a bind mount already maps the watched path to the target.
+    let is_mounted = mounts_of(&service.options).any(|(source, at)| {
+        let below = path.strip_prefix(absolute(source)).map(|below| Path::new(at).join(below));
+        source.starts_with('.') && below.is_ok_and(|at| Some(at) == target.as_ref().map(Into::into))
+    });
+    let at_first = node.field("initial_sync").or_else(|| node.field("x-initialSync"));
+
+    Ok(WatchRule {
+        service: full_name(service.shared.stack, service.name),
+        rebuilds: action == "rebuild",
+        restarts: action.ends_with("restart"),
+        command: command.into_iter().flat_map(|(words, _)| words).map(|word| word.text).collect(),
+        syncs_at_first: at_first.map_or(Ok(false), Node::boolean)? && target.is_some(),
+        ignored: texts("ignore")?,
+        included: texts("include")?,
+        build,
+        is_mounted,
+        target,
+        path,
+    })
+}

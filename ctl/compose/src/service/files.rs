@@ -1,0 +1,131 @@
+//! The files that a service gets from `secrets` and `configs`.
+
+use super::Service;
+use crate::load::plain_path;
+use crate::yaml::{Node, Value};
+use serde_json::{Map as Options, Value as Json, json};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    for section in ["secrets", "configs"] {
+        for item in service.get(section).map_or(Ok(&[][..]), Node::items)? {
+            let (path, content) = file(service, section, item)?;
+            service.set_in("files", &path, content);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the path in the container and the content of a secret or configuration.
+fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
+    let mut source = String::new();
+    let mut target = None;
+    let mut permissions = Options::new();
+    match &item.value {
+        Value::Text(text) => source.clone_from(&text.text),
+        _ => {
+            for (field, value) in item.fields(&["source", "target", "uid", "gid", "mode"])? {
+                match field {
+                    "source" => source = value.string()?,
+                    "target" => target = Some(value.string()?),
+                    "mode" => {
+                        _ = permissions
+                            .insert(field.to_owned(), json!(format!("{:o}", value.mode()? & 0o777)))
+                    }
+                    _ => _ = permissions.insert(field.to_owned(), json!(value.number::<u32>()?)),
+                }
+            }
+        }
+    }
+
+    let place = &item.place;
+    let folder = if section == "secrets" { "/run/secrets/" } else { "/" };
+    let path = match target {
+        Some(path) if path.starts_with('/') => path,
+        name => format!("{folder}{}", name.as_deref().unwrap_or(&source)),
+    };
+
+    // Get the content from the top-level `secrets` or `configs` entry.
+    let secrets = service.shared.secrets;
+    for (field, value) in service.defined(section, &source, place)?.fields(&[
+        "file",
+        "environment",
+        "content",
+        "external",
+        "name",
+        "labels",
+    ])? {
+        let content = match field {
+            _ if value.is_null() => continue,
+            "file" => {
+                let path = value.string()?;
+                let file = plain_path(
+                    &value.place.file.folder.join(service.at_home(&path, &value.place)?),
+                );
+                let text = service.shared.files.bytes(&file);
+                let is_declared = |name: &String| {
+                    permissions.contains_key(if name == "adapt" { "uid" } else { name })
+                };
+                let own: Vec<_> = permissions_of(&file)
+                    .into_iter()
+                    .filter(|(name, _)| !is_declared(name))
+                    .collect();
+                permissions.extend(own);
+                let text =
+                    text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
+                // A declaration holds only text.
+                if section != "secrets"
+                    && let Ok(text) = str::from_utf8(&text)
+                {
+                    service.shared.files.keep(&file, text);
+                    json!(text)
+                } else {
+                    secrets.keep(&source, service.name, &text)
+                }
+            }
+            "environment" => {
+                let name = value.string()?;
+                let text = service
+                    .variable(&name)?
+                    .or(service.shared.variables.ledger.is_outline().then_some(""))
+                    .ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
+                secrets.variable(&name, service.name, text)
+            }
+            "content" => secrets.value(value.text()?, service.name, &source),
+            "external" if section == "secrets" && value.external()?.0 => {
+                json!({ "secret": source })
+            }
+            _ => continue,
+        };
+
+        if permissions.is_empty() {
+            return Ok((path, content));
+        }
+        permissions.insert("content".to_owned(), content);
+        return Ok((path, permissions.into()));
+    }
+    Err(place
+        .error(format!("`{source}` in `{section}` needs a `file`, `environment` or `content`")))
+}
+
+/// Docker mounts such a file, so it has its own permissions. They are left out if all may read it
+/// and none may run it, because they would differ between two checkouts, and restart the service.
+fn permissions_of(file: &Path) -> Options<String, Json> {
+    let Some(about) = fs::metadata(file).ok().filter(|about| about.mode() & 0o115 != 0o004) else {
+        return Options::new();
+    };
+    let mut permissions =
+        Options::from_iter([("mode".to_owned(), json!(format!("{:o}", about.mode() & 0o777)))]);
+    if about.mode() & 0o004 == 0 {
+        // A container without root has no larger numbers.
+        let [uid, gid] = [about.uid(), about.gid()].map(|id| json!(u16::try_from(id).unwrap_or(0)));
+        permissions.extend([
+            ("uid".to_owned(), uid),
+            ("gid".to_owned(), gid),
+            ("adapt".to_owned(), json!(true)),
+        ]);
+    }
+    permissions
+}

@@ -1,0 +1,97 @@
+//! The health check of a service.
+
+use super::{Service, process::duration};
+use crate::yaml::{Node, Text, Value};
+use disco_model::services::health::GRACE_MS;
+use serde_json::{Map as Options, Value as Json, json};
+
+/// The environment variable that holds the health check's command if that command contains private
+/// values.
+const VARIABLE: &str = "HEALTHCHECK";
+
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    let Some(node) = service.get("healthcheck") else { return Ok(()) };
+    let mut health = Options::new();
+    for (field, value) in node.fields(&[
+        "test",
+        "interval",
+        "timeout",
+        "retries",
+        "start_period",
+        "start_interval",
+        "disable",
+    ])? {
+        match field {
+            _ if value.is_null() => {}
+            "disable" if value.boolean()? => {
+                service.set("health", false);
+                return Ok(());
+            }
+            // Docker takes an empty test and a 0 for "as in the image".
+            "test" if value.items().is_ok_and(<[Node]>::is_empty) => {}
+            "interval" | "timeout" if value.duration_ms()? == 0 => {}
+            "retries" if value.number::<u32>()? == 0 => {}
+            "test" => match test(value)? {
+                Some(command) => {
+                    _ = health.insert("command".into(), without_secrets(service, command))
+                }
+                None => {
+                    service.set("health", false);
+                    return Ok(());
+                }
+            },
+            "interval" => _ = health.insert("every".into(), duration(value.duration_ms()?)),
+            "timeout" => _ = health.insert("timeout".into(), duration(value.duration_ms()?)),
+            "retries" => _ = health.insert("failures".into(), json!(value.number::<u32>()?)),
+            // If checks still fail after this period, Compose only marks the container as
+            // unhealthy, but Disco ends the task. A short period could therefore end a database
+            // that is still creating its files. So use the period only if it is longer than Disco's
+            // default, `GRACE_MS`.
+            "start_period" => match value.duration_ms()? {
+                0..=GRACE_MS => {}
+                ms => _ = health.insert("grace".into(), duration(ms)),
+            },
+            // Ignore `start_interval`: Disco always checks a starting service frequently.
+            _ => {}
+        }
+    }
+
+    if !health.is_empty() {
+        service.set("health", health);
+    }
+    Ok(())
+}
+
+/// Returns the command of the check. `None` disables all checks, including the image's own.
+fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
+    let shell = |script: &Text| Some(vec![Text::new("/bin/sh"), Text::new("-c"), script.clone()]);
+    let words = match &node.value {
+        Value::Text(script) => return Ok(shell(script)),
+        _ => node.words()?.0,
+    };
+    match (words.first().map(|word| word.text.as_str()), &words[..]) {
+        (Some("NONE"), _) => Ok(None),
+        (Some("CMD"), [_, command @ ..]) if !command.is_empty() => Ok(Some(command.to_vec())),
+        // Docker gives all words to `sh -c`, so only the first one is the script.
+        (Some("CMD-SHELL"), [_, script, more @ ..]) => {
+            Ok(shell(script).map(|words| [&words, more].concat()))
+        }
+        _ => Err(node
+            .place
+            .error("`test` must be a string, or a list that begins with CMD, CMD-SHELL or NONE")),
+    }
+}
+
+/// A check's command is visible to all users of the cluster. So if the command contains private
+/// values, the whole command becomes a secret. The container gets that secret in an environment
+/// variable, and the check runs the variable's content as a shell command.
+fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
+    if !command.iter().any(Text::is_private) {
+        return command.into_iter().map(|word| word.text).collect();
+    }
+    let name = format!("{}-{VARIABLE}", service.name);
+    let secret = service.shared.secrets.keep_script(&name, service.name, &command);
+    let environment = service.options.entry("env").or_insert_with(|| Json::Object(Options::new()));
+    environment[VARIABLE] = secret;
+    json!(["/bin/sh", "-c", format!("eval \"${VARIABLE}\"")])
+}

@@ -1,0 +1,88 @@
+//! Where the image of a service comes from: `image`, `build` and `pull_policy`.
+
+use super::{Service, StackContext, build, full_name};
+use crate::yaml::Entry;
+use disco_model::projects::scope::PullPolicy;
+use serde_json::Value as Json;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ServiceImage {
+    /// Its name in the project.
+    pub service: String,
+    /// The field `image`.
+    pub name: Option<String>,
+    /// The option `build`, if the service has that field itself.
+    pub build: Option<Json>,
+    pub policy: Option<PullPolicy>,
+    /// Whether `pull_policy` prefers a registry's image to the build.
+    pub is_published: bool,
+    /// Whether `pull_policy` is `build`.
+    pub is_always_built: bool,
+}
+
+impl ServiceImage {
+    /// The name that Compose gives to its build.
+    pub fn tag(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.service.to_ascii_lowercase())
+    }
+}
+
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    let name = service.get("image").map(|node| node.string()).transpose()?;
+    match (build::of(service), &name) {
+        (Some(node), _) => build::read(service, node)?,
+        (None, Some(name)) => service.set("image", name.clone()),
+        (None, None) => {
+            let why = format!("the service `{}` has neither `image` nor `build`", service.name);
+            return Err(service.place.error(why));
+        }
+    }
+    let (policy, is_published) = policy(service)?;
+    let name = name.filter(|name| name.chars().all(|c| c.is_ascii_graphic()));
+    service.image = ServiceImage {
+        service: full_name(service.shared.stack, service.name),
+        build: service.get("build").and(service.options.get("build").cloned()),
+        is_published: is_published && name.is_some(),
+        is_always_built: service
+            .get("pull_policy")
+            .is_some_and(|node| node.string().is_ok_and(|word| word == "build")),
+        name,
+        policy,
+    };
+    Ok(())
+}
+
+/// The image of a service that does not start, with the private values of its build. Base images
+/// often have a profile.
+pub(crate) fn of_inactive(
+    shared: &StackContext,
+    entry: &Entry,
+) -> Option<(ServiceImage, BTreeMap<String, String>)> {
+    let mut service = Service::new(shared, entry).ok()?;
+    read(&mut service).ok()?;
+    Some((service.image, service.build_values))
+}
+
+/// Also returns whether it asks for a registry's image.
+fn policy(service: &Service) -> Result<(Option<PullPolicy>, bool), String> {
+    let Some(node) = service.get("pull_policy") else { return Ok((None, false)) };
+    let word = node.string()?;
+    Ok(match word.as_str() {
+        "always" => (None, true),
+        "missing" | "if_not_present" => (Some(PullPolicy::Missing), true),
+        "never" => (Some(PullPolicy::Never), false),
+        "build" | "" => (None, false),
+        _ if ["daily", "weekly", "refresh"].contains(&&*word) || word.starts_with("every_") => {
+            let why = format!("`pull_policy: {word}` of `{}` counts as `always`", service.name);
+            service.shared.notes.warn(&node.place, why);
+            (None, true)
+        }
+        _ => {
+            let known = "always, missing, never or build";
+            let why = format!("`pull_policy: {word}` has no effect: write {known}");
+            service.shared.notes.warn(&node.place, why);
+            (None, false)
+        }
+    })
+}

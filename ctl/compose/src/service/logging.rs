@@ -1,0 +1,146 @@
+//! `logging`: the sizes of Docker's drivers `json-file` and `local`, and its driver `syslog`,
+//! become the option `logs`. What cannot be carried over is a warning: the service still works.
+
+use super::{Node, Service, container::size, entries, is_empty};
+use disco_model::{
+    base::limits::TASK_LOG_BYTES_MIN,
+    services::log_drain::{FACILITIES, LogReceiver, is_tag},
+};
+use serde_json::json;
+
+pub(crate) fn read(service: &mut Service) {
+    let Some(node) = service.get("logging").filter(|node| !is_empty(node)) else { return };
+    let driver = node.field("driver").and_then(|driver| driver.string().ok()).unwrap_or_default();
+    match driver.as_str() {
+        "" | "json-file" => read_size(service, node, None, 1),
+        "local" => read_size(service, node, Some(20 << 20), 5),
+        "syslog" => read_syslog(service, node),
+        _ => service.shared.notes.warn(
+            service.place_of("logging"),
+            format!(
+                "`logging` of `{}` has no effect: `disco logs` keeps the last 4 MiB of each task",
+                service.name
+            ),
+        ),
+    }
+}
+
+/// Converts `max-size` and `max-file` into `logs.size`. `file_bytes` and `files` are the logging
+/// driver's defaults, used only if at least one of the options is set.
+fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mut files: u64) {
+    let notes = service.shared.notes;
+    let name = service.name;
+    let options = node.field("options").map_or(&[][..], entries);
+    let has_size = file_bytes.is_some() || options.iter().any(|option| option.name == "max-size");
+    let mut is_set = false;
+
+    for option in options.iter().filter(|option| !is_empty(&option.value)) {
+        let value = option.value.string().unwrap_or_default();
+        let lost = |why: &str| {
+            notes.warn(
+                &option.place,
+                format!("`logging.options.{}` of `{name}` has no effect: {why}", option.name),
+            )
+        };
+        match option.name.as_str() {
+            "max-size" => match option.value.size() {
+                Ok(bytes @ 1..) => (file_bytes, is_set) = (Some(bytes), true),
+                _ => lost("it is not a size like `10m`"),
+            },
+            "max-file" if !has_size => lost("it needs `max-size`"),
+            "max-file" => match value.parse::<u64>() {
+                Ok(count @ 1..) => (files, is_set) = (count, true),
+                _ => lost("it is not a number like `3`"),
+            },
+            "mode" if value == "non-blocking" => {}
+            // These only change the format of Docker's own log files.
+            "compress" | "tag" | "labels" | "env" => {}
+            _ => lost("Disco reads max-size and max-file"),
+        }
+    }
+
+    if let Some(bytes) = file_bytes
+        && is_set
+    {
+        let bytes = bytes.saturating_mul(files).clamp(TASK_LOG_BYTES_MIN, 1 << 50);
+        service.set_in("logs", "size", size(bytes));
+    }
+}
+
+fn read_syslog(service: &mut Service, node: &Node) {
+    let notes = service.shared.notes;
+    let name = service.name;
+    let mut logs = json!({ "to": "syslog+unix:///dev/log" });
+    for option in node
+        .field("options")
+        .map_or(&[][..], entries)
+        .iter()
+        .filter(|option| !is_empty(&option.value))
+    {
+        let value = option.value.string().unwrap_or_default();
+        let lost = |why: &str| {
+            notes.warn(
+                &option.place,
+                format!("`logging.options.{}` of `{name}` has no effect: {why}", option.name),
+            )
+        };
+
+        match option.name.as_str() {
+            "syslog-address" => match address(&value) {
+                Some(to) if option.value.text().is_ok_and(|text| text.is_private()) => {
+                    logs["to"] =
+                        service.shared.secrets.keep(&format!("{name}-syslog-address"), name, &to);
+                }
+                Some(to) => logs["to"] = to.into(),
+                None => {
+                    return lost(
+                        "nothing is sent, because it is not like tcp://HOST:PORT, udp://…, \
+                         tcp+tls://… or unixgram:///PATH",
+                    );
+                }
+            },
+            "syslog-facility" => {
+                match FACILITIES
+                    .iter()
+                    .enumerate()
+                    .find(|(number, known)| **known == value || value.parse() == Ok(*number))
+                {
+                    Some((_, facility)) => logs["facility"] = json!(facility),
+                    None => lost("there is no such facility"),
+                }
+            }
+            "tag" => {
+                match value.replace("{{.Name}}", &super::full_name(service.shared.stack, name)) {
+                    tag if is_tag(&tag) && !tag.contains("{{") => logs["tag"] = tag.into(),
+                    _ => lost("a tag is one short word, and its only template is {{.Name}}"),
+                }
+            }
+            "syslog-format" if value.starts_with("rfc5424") => {}
+            "syslog-format" => lost("messages have the format rfc5424"),
+            "mode" if value == "non-blocking" => {}
+            "mode" | "max-buffer-size" => {
+                lost("the task never waits, and its log of 4 MiB is the buffer")
+            }
+            "syslog-tls-ca-cert" | "syslog-tls-skip-verify" => {
+                lost("the receiver needs a certificate that the nodes trust, or `logs.root`")
+            }
+            _ => lost("Disco reads syslog-address, syslog-facility and tag"),
+        }
+    }
+    service.set("logs", logs);
+}
+
+fn address(given: &str) -> Option<String> {
+    let (scheme, rest) = given.split_once("://")?;
+    let to = match scheme {
+        // Docker's default port is 514 for TLS too.
+        "tcp+tls" if rest.ends_with(']') || !rest.contains(':') => {
+            format!("syslog+tls://{rest}:514")
+        }
+        "tcp+tls" => format!("syslog+tls://{rest}"),
+        "unixgram" => format!("syslog+unix://{rest}"),
+        "tcp" | "udp" | "unix" => format!("syslog+{given}"),
+        _ => return None,
+    };
+    LogReceiver::parse(&to).is_some().then_some(to)
+}

@@ -1,0 +1,518 @@
+//! Converts a Compose service into a Disco service declaration. Each file in this folder handles
+//! one group of fields.
+//!
+//! `FIELDS` lists every field of the Compose specification, so no field is ignored by mistake. An
+//! unsupported field is an error if the service would not work without it. If the service would
+//! still work, but differently, the field causes only a warning.
+
+mod build;
+mod check;
+mod container;
+mod container_options;
+mod deploy;
+mod develop;
+mod devices;
+mod files;
+mod health;
+pub(crate) mod image;
+mod logging;
+mod mounts;
+mod network;
+mod order;
+mod ports;
+mod process;
+mod public;
+mod resolver;
+mod x_disco;
+
+use super::{
+    files::Files,
+    load::plain_path,
+    notes::Warnings,
+    secrets::Secrets,
+    side_services::NO_DOCKER,
+    traefik::Traefik,
+    variables::Variables,
+    yaml::{Entry, FilePosition, Map, Node, Value},
+};
+use disco_model::{
+    base::{limits::NAME_BYTES_MAX, spelling::nearest},
+    services::docker_api::shows_variable,
+};
+use disco_pki::sha256;
+use serde_json::{Map as Options, Value as Json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+pub(crate) use check::order as check_order;
+pub use develop::WatchRule;
+pub use image::ServiceImage;
+pub use mounts::{NamelessVolume, mounts_of};
+
+/// How Disco treats a field of a Compose service.
+enum Effect {
+    Read,
+    /// The field has no effect, and the service works as intended without it.
+    None,
+    /// The field has no effect. A warning with this text says why.
+    Lost(&'static str),
+    /// The field is refused, because the service would not work without it. This text gives the
+    /// reason.
+    Refused(&'static str),
+}
+use Effect::{Lost, None as NoEffect, Read, Refused};
+
+const FIELDS: &[(&str, Effect)] = &[
+    ("annotations", Lost("annotations have no effect")),
+    ("attach", NoEffect),
+    ("blkio_config", Lost("there are no limits for disks")),
+    ("build", Read),
+    ("cap_add", Read),
+    ("cap_drop", Read),
+    ("cgroup", Lost("tasks have control groups of their own")),
+    ("cgroup_parent", Lost("tasks have control groups of their own")),
+    ("command", Read),
+    ("configs", Read),
+    ("container_name", Read),
+    ("cpu_count", Lost("use `cpus`")),
+    ("cpu_percent", Lost("use `cpus`")),
+    ("cpu_period", Lost("use `cpus`")),
+    ("cpu_quota", Lost("use `cpus`")),
+    ("cpu_rt_period", Lost("there is no real-time scheduling")),
+    ("cpu_rt_runtime", Lost("there is no real-time scheduling")),
+    ("cpu_shares", NoEffect),
+    ("cpus", Read),
+    ("cpuset", Lost("tasks may use every core")),
+    ("credential_spec", Refused("it is for Windows")),
+    ("depends_on", Read),
+    ("deploy", Read),
+    ("develop", Read),
+    ("device_cgroup_rules", Read),
+    ("devices", Read),
+    ("dns", Read),
+    ("dns_opt", Read),
+    ("dns_search", Read),
+    ("domainname", Read),
+    ("entrypoint", Read),
+    ("env_file", Read),
+    ("environment", Read),
+    ("expose", NoEffect),
+    ("external_links", Refused("let both stacks join a network that is `external`")),
+    ("extra_hosts", Read),
+    ("gpus", Read),
+    ("group_add", Read),
+    ("healthcheck", Read),
+    ("hostname", Read),
+    ("image", Read),
+    ("init", Read),
+    ("ipc", Read),
+    ("isolation", Lost("it is for Windows")),
+    ("label_file", Lost("write them in `labels`")),
+    ("labels", Read),
+    ("links", Read),
+    ("logging", Read),
+    ("mac_address", Lost("the node chooses the hardware address")),
+    ("mem_limit", Read),
+    ("mem_reservation", Read),
+    ("mem_swappiness", Lost("the node decides about swapping")),
+    ("memswap_limit", Read),
+    ("models", Refused("there are no language models")),
+    ("network_mode", Read),
+    ("networks", Read),
+    ("oom_kill_disable", Lost("the kernel ends a task that uses too much memory")),
+    ("oom_score_adj", Read),
+    ("pid", Read),
+    ("pids_limit", Read),
+    ("platform", NoEffect),
+    ("ports", Read),
+    ("post_start", Read),
+    ("pre_stop", Refused("no command runs before the stop")),
+    ("privileged", Read),
+    ("profiles", NoEffect),
+    ("provider", Refused("only `docker compose` can call other programs for a service")),
+    ("pull_policy", Read),
+    ("pull_refresh_after", Lost("`disco apply` looks for the newest image")),
+    ("read_only", Read),
+    ("restart", Read),
+    ("runtime", Read),
+    ("scale", Read),
+    ("secrets", Read),
+    ("security_opt", Read),
+    ("shm_size", Read),
+    ("stdin_open", Read),
+    ("stop_grace_period", Read),
+    ("stop_signal", Read),
+    ("storage_opt", Lost("the size of a container's files has no limit")),
+    ("sysctls", Read),
+    ("tmpfs", Read),
+    ("tty", Read),
+    ("ulimits", Read),
+    ("use_api_socket", Refused("mount /var/run/docker.sock")),
+    ("user", Read),
+    ("userns_mode", Lost("containers have the users of their node")),
+    ("uts", Lost("a container has a host name of its own")),
+    ("volumes", Read),
+    ("volumes_from", Read),
+    ("working_dir", Read),
+];
+
+/// What all services of a stack share.
+pub(crate) struct StackContext<'a> {
+    /// The absolute path of the project folder.
+    pub project: &'a Path,
+    pub stack: &'a str,
+    /// The whole file, in which services look up volumes, networks, secrets and configs.
+    pub top: &'a Map,
+    pub variables: &'a Variables,
+    pub files: &'a Files<'a>,
+    /// The services to start. A service is started if it has no profile, or if one of its profiles
+    /// is active.
+    pub active: BTreeSet<String>,
+    /// The side services whose work Disco does.
+    pub left_out: BTreeSet<String>,
+    pub traefik: Traefik,
+    /// See `Reading::at_localhost`.
+    pub at_localhost: bool,
+    pub ingress_has_port_80: bool,
+    /// See `CommandOverrides::is_on_machine`.
+    pub is_on_machine: bool,
+    pub notes: &'a Warnings,
+    pub secrets: &'a Secrets,
+}
+
+/// A service whose declaration is being built.
+pub(crate) struct Service<'a> {
+    pub shared: &'a StackContext<'a>,
+    /// The name inside the stack.
+    pub name: &'a str,
+    pub place: &'a FilePosition,
+    fields: &'a Map,
+    /// The declaration, in the form that `cluster.service` expects.
+    pub options: Options<String, Json>,
+    /// The protections that the service asks for and does not get, as messages.
+    pub unprotected: Vec<String>,
+    /// See `Stack::mounts`.
+    pub mounts: Vec<(String, String)>,
+    /// See `Stack::build_values`.
+    pub build_values: BTreeMap<String, String>,
+    /// See `Scope`.
+    pub shared_networks: Vec<String>,
+    pub shared_volumes: Vec<String>,
+    /// See `Stack::volumes`.
+    pub volume_options: Vec<(String, serde_json::Value)>,
+    /// One of its networks that is `external` or has a `name`.
+    named_network: Option<String>,
+    pub watched: Vec<WatchRule>,
+    pub nameless_volumes: Vec<NamelessVolume>,
+    pub at_port_of_image: bool,
+    pub image: ServiceImage,
+}
+
+/// See `Scope::descriptions`. `declared`: `None` if the service does not start.
+pub(crate) fn description(stack: &str, service: &Entry, declared: Option<&Service>) -> String {
+    let field = |name: &str| service.value.field(name);
+    let pairs = field("labels").and_then(|labels| labels.pairs(&['=']).ok()).unwrap_or_default();
+    let mut labels: Json = pairs
+        .into_iter()
+        .map(|pair| (pair.name, pair.value.map(|value| value.text).unwrap_or_default()))
+        .collect();
+    (labels["com.docker.compose.project"], labels["com.docker.compose.service"]) =
+        (stack.into(), service.name.clone().into());
+    let exposed = field("expose").and_then(|ports| ports.strings().ok()).unwrap_or_default();
+    // Earlier releases read only numbers.
+    let port =
+        |text: String| text.trim_end_matches("/tcp").parse::<u16>().map_or(text.into(), Json::from);
+    let exposed: Json = exposed.into_iter().map(port).collect();
+    let name = field("container_name").and_then(|name| name.string().ok());
+    let mut description = serde_json::json!({ "name": name, "labels": labels, "expose": exposed });
+    if let Some(ms) =
+        field("healthcheck").and_then(|check| check.field("start_period")?.duration_ms().ok())
+    {
+        description["start_period_ms"] = ms.into();
+    }
+    if let Some(declared) = declared {
+        let env = declared.options.get("env").and_then(Json::as_object).into_iter().flatten();
+        for (name, value) in env.filter(|(name, _)| shows_variable(name)) {
+            // A domain usually comes from .env, so the declaration has only the name of a secret.
+            if let Some(text) = declared.shared.secrets.text_of(value) {
+                description["env"][name] = text.into();
+            }
+        }
+    }
+    description.to_string()
+}
+
+/// # Errors
+/// A field is invalid or refused. The message names the file and line.
+pub(crate) fn declare<'a>(
+    shared: &'a StackContext<'a>,
+    entry: &'a Entry,
+) -> Result<Service<'a>, String> {
+    let mut service = Service::new(shared, entry)?;
+    service.check()?;
+    service.set("compose", true);
+    logging::read(&mut service);
+    process::read(&mut service)?;
+    image::read(&mut service)?;
+    container::read(&mut service)?;
+    let owner = network::read(&mut service)?;
+    order::read(&mut service, owner)?;
+    resolver::read(&mut service)?;
+    ports::read(&mut service)?;
+    mounts::read(&mut service)?;
+    files::read(&mut service)?;
+    container_options::read(&mut service)?;
+    health::read(&mut service)?;
+    develop::read(&mut service);
+    deploy::read(&mut service)?;
+    devices::runtime(&mut service)?;
+    devices::cgroup_rules(&mut service)?;
+    container::swap(&mut service)?;
+    public::read(&mut service)?;
+    x_disco::read(&mut service)?;
+    x_disco::read_volume_defaults(&mut service)?;
+    check::declaration(&service)?;
+    Ok(service)
+}
+
+impl<'a> Service<'a> {
+    fn new(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
+        let Value::Map(fields) = &entry.value.value else {
+            return Err(entry
+                .place
+                .error(format!("the service `{}` needs fields like `image`", entry.name)));
+        };
+        Ok(Service {
+            image: ServiceImage::default(),
+            shared,
+            name: &entry.name,
+            place: &entry.place,
+            fields,
+            options: Options::new(),
+            unprotected: Vec::new(),
+            mounts: Vec::new(),
+            build_values: Default::default(),
+            shared_networks: Vec::new(),
+            shared_volumes: Vec::new(),
+            volume_options: Vec::new(),
+            named_network: None,
+            watched: Vec::new(),
+            nameless_volumes: Vec::new(),
+            at_port_of_image: false,
+        })
+    }
+
+    /// The only port in `expose`, if the declaration has no ports.
+    pub(crate) fn exposed(&self) -> Option<u16> {
+        if self.options.contains_key("ports") { None } else { ports::only(self) }
+    }
+
+    fn check(&self) -> Result<(), String> {
+        for Entry { name, place, value } in
+            self.fields.0.iter().filter(|entry| !entry.name.starts_with("x-"))
+        {
+            match FIELDS.iter().find(|(known, _)| known == name) {
+                Some((_, Read | NoEffect)) => {}
+                Some(_) if is_empty(value) => {}
+                Some((_, Lost(why))) => self
+                    .shared
+                    .notes
+                    .warn(place, format!("`{name}` of `{}` has no effect: {why}", self.name)),
+                Some((_, Refused(why))) => {
+                    return Err(
+                        place.error(format!("`{name}` of `{}` is not supported: {why}", self.name))
+                    );
+                }
+                None => {
+                    let near = nearest(name, FIELDS.iter().map(|(known, _)| String::from(*known)));
+                    let near =
+                        near.map_or(String::new(), |near| format!("; did you mean `{near}`?"));
+                    return Err(place.error(format!("a service has no field `{name}`{near}")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the field, unless it is missing, null or an empty text, as an unset variable leaves
+    /// it.
+    fn get(&self, name: &str) -> Option<&'a Node> {
+        let is_set = |node: &&Node| {
+            !node.is_null()
+                && (["command", "entrypoint", "build"].contains(&name)
+                    || node.string() != Ok(String::new()))
+        };
+        self.fields.get(name).filter(is_set)
+    }
+
+    /// The place of a field, or else that of the service.
+    fn place_of(&self, field: &str) -> &'a FilePosition {
+        self.fields
+            .0
+            .iter()
+            .find(|entry| entry.name == field)
+            .map_or(self.place, |entry| &entry.place)
+    }
+
+    /// Pays for work that the size of the file does not bound.
+    pub(crate) fn spend(&self, bytes: usize) -> Result<(), String> {
+        self.shared.files.budget.spend(bytes).map_err(|why| self.place.error(why))
+    }
+
+    /// The value of a variable that the service gets.
+    fn variable(&self, name: &str) -> Result<Option<&'a str>, String> {
+        let value = self.shared.variables.get(name);
+        self.spend(value.map_or(0, str::len)).map(|()| value)
+    }
+
+    fn set(&mut self, option: &str, value: impl Into<Json>) {
+        self.options.insert(option.to_owned(), value.into());
+    }
+
+    /// Sets one field of an option that is an object.
+    fn set_in(&mut self, option: &str, field: &str, value: impl Into<Json>) {
+        self.options.entry(option).or_insert_with(|| Options::new().into())[field] = value.into();
+    }
+
+    /// Call this after `network_mode` has been read.
+    fn is_on_host(&self) -> bool {
+        self.options.get("network").is_some_and(|network| network == "host")
+    }
+
+    /// Like `get`, for a field that has an effect only in the service's own network or that of its
+    /// node. Warns of it otherwise.
+    fn network_field(&self, field: &str) -> Option<&'a Node> {
+        let node = self.get(field).filter(|node| !is_empty(node))?;
+        if self.options.contains_key("network") && !self.is_on_host() {
+            let why = format!(
+                "`{field}` of `{}` has no effect: with its `network_mode`, it has no network of \
+                 its own",
+                self.name
+            );
+            self.shared.notes.warn(self.place_of(field), why);
+            return None;
+        }
+        Some(node)
+    }
+
+    /// All services of the file.
+    fn all(&self) -> &'a [Entry] {
+        self.shared.top.get("services").map_or(&[], entries)
+    }
+
+    /// Lets this service start after another one of the stack, unless `depends_on` says more.
+    /// Returns whether that is new.
+    fn start_after(&mut self, other: &str) -> bool {
+        let other = full_name(self.shared.stack, other);
+        let is_new = self.options.get("after").is_none_or(|after| after.get(&other).is_none());
+        if is_new {
+            self.set_in("after", &other, "started");
+        }
+        is_new
+    }
+
+    /// Fails if the service `name` does not exist, or if none of its profiles is active.
+    fn must_run(&self, name: &str, place: &FilePosition) -> Result<(), String> {
+        if self.shared.active.contains(name) {
+            return Ok(());
+        }
+        if self.shared.left_out.contains(name) {
+            return Err(place.error(format!(
+                "`{}` needs the service `{name}`, which cannot run: {NO_DOCKER}",
+                self.name
+            )));
+        }
+        self.defined("services", name, place)?;
+        Err(place.error(format!(
+            "`{}` needs the service `{name}`, whose profile is not active (COMPOSE_PROFILES)",
+            self.name
+        )))
+    }
+
+    /// An entry of one of the file's sections, like `volumes`.
+    fn defined(&self, section: &str, name: &str, place: &FilePosition) -> Result<&'a Node, String> {
+        let Some(Value::Map(all)) = self.shared.top.get(section).map(|node| &node.value) else {
+            return Err(
+                place.error(format!("`{name}` is not defined: the file has no `{section}`"))
+            );
+        };
+        let node = all
+            .get(name)
+            .ok_or_else(|| place.error(format!("`{name}` is not defined in `{section}`")))?;
+        self.spend(all.0.len() + node.weight()).map(|()| node)
+    }
+
+    /// Replaces a `~` at the start of a path.
+    fn at_home(&self, given: &str, place: &FilePosition) -> Result<String, String> {
+        let Some(rest) =
+            given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'))
+        else {
+            return Ok(given.to_owned());
+        };
+        Ok(self
+            .variable("HOME")?
+            .ok_or_else(|| place.error("`~` needs the variable HOME"))?
+            .to_owned()
+            + rest)
+    }
+
+    /// Converts a path in the Compose file to the path for the declaration. In the result, `./data`
+    /// is relative to the folder of cluster.js, and `/srv/data` is a path on the node.
+    fn path(&self, given: &str, place: &FilePosition) -> Result<String, String> {
+        let path = plain_path(&place.file.folder.join(self.at_home(given, place)?));
+        match path.strip_prefix(self.shared.project) {
+            Ok(inside) => Ok(format!("./{}", inside.display())),
+            Err(_) if given.starts_with(['/', '~']) => Ok(path.display().to_string()),
+            Err(_) => {
+                let way = |(up, folder): (usize, &Path)| {
+                    Some(format!(
+                        "./{}{}",
+                        "../".repeat(up),
+                        path.strip_prefix(folder).ok()?.display()
+                    ))
+                };
+                self.shared
+                    .project
+                    .ancestors()
+                    .enumerate()
+                    .find_map(way)
+                    .ok_or_else(|| place.error(format!("`{given}` leads nowhere")))
+            }
+        }
+    }
+}
+
+/// The entries of a map. Any other value has none.
+fn entries(node: &Node) -> &[Entry] {
+    if let Value::Map(map) = &node.value { &map.0 } else { &[] }
+}
+
+/// Whether a field asks for nothing.
+fn is_empty(node: &Node) -> bool {
+    match &node.value {
+        Value::Null => true,
+        Value::Text(text) => text.text.is_empty() || text.text == "false",
+        Value::List(items) => items.is_empty(),
+        Value::Map(map) => map.0.is_empty(),
+    }
+}
+
+/// Converts `name` to a valid name for a service or volume of a project.
+pub(crate) fn plain_name(name: &str) -> String {
+    name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect()
+}
+
+/// The name that a service of a stack has in its project.
+pub fn full_name(stack: &str, service: &str) -> String {
+    fitting(format!("{stack}-{}", plain_name(service)))
+}
+
+/// Shortens the name of a service, volume or network if it is too long. A digest keeps it unique.
+fn fitting(name: String) -> String {
+    if name.len() <= NAME_BYTES_MAX {
+        return name;
+    }
+    format!("{}-{}", &name[..NAME_BYTES_MAX - 9], hex::encode(&sha256(name.as_bytes())[..4]))
+}

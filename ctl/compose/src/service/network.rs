@@ -1,0 +1,293 @@
+//! A service's networks and its host names there, or the network that it uses in their place.
+
+use super::{Service, entries, fitting, full_name, is_empty};
+use crate::yaml::{Entry, FilePosition, Node, Value};
+use disco_model::network::{link::is_link_name, table::Ipv4Address};
+
+/// The network for services that do not list any networks.
+const DEFAULT: &str = "default";
+const MTU: &str = "com.docker.network.driver.mtu";
+
+/// An entry of the file's `networks`.
+struct Network {
+    /// Stacks share a network by giving it the same name.
+    name: String,
+    is_external: bool,
+    is_named: bool,
+    is_internal: bool,
+    mtu: Option<u16>,
+}
+
+/// Returns the service that `network_mode` names.
+pub(crate) fn read<'a>(service: &mut Service<'a>) -> Result<Option<&'a str>, String> {
+    let Some(node) = service.get("network_mode") else { return join(service).map(|()| None) };
+    let mode = node.string()?;
+    match mode.as_str() {
+        "host" | "none" => service.set("network", mode),
+        // In Docker's default network, containers cannot find each other by name. In Disco they
+        // can, which does no harm.
+        "bridge" | "default" => join(service)?,
+        _ => return share(service, node).map(Some),
+    }
+    Ok(None)
+}
+
+/// Makes the service share another service's network, and returns that service's name. Follows a
+/// chain of `network_mode` references to the service that owns the network.
+fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> {
+    let first = named(service, mode)?;
+    let mut owner = first;
+    for _ in service.all() {
+        let network = match owner
+            .value
+            .field("network_mode")
+            .map(|node| (node, node.string().unwrap_or_default()))
+        {
+            Some((node, mode)) if mode.contains(':') => {
+                owner = named(service, node)?;
+                continue;
+            }
+            Some((_, mode)) if mode == "host" => mode,
+            _ => format!("service:{}", full_name(service.shared.stack, &owner.name)),
+        };
+
+        if network != "host"
+            && owner.value.field("cap_add").is_some_and(|all| {
+                all.strings().is_ok_and(|all| all.iter().any(|one| one.ends_with("NET_ADMIN")))
+            })
+        {
+            let why = format!(
+                "`{}` has a resolv.conf of its own: its questions for names leave from the node, \
+                 not through a tunnel of `{}`",
+                service.name, owner.name
+            );
+            service.shared.notes.warn(&mode.place, why);
+        }
+
+        service.set("network", network);
+        return Ok(&first.name);
+    }
+    Err(mode.place.error(format!(
+        "`network_mode` of `{}` leads in a circle: one service must have the network",
+        service.name
+    )))
+}
+
+/// The service that `service:NAME` or `container:NAME` stands for.
+fn named<'a>(service: &Service<'a>, node: &Node) -> Result<&'a Entry, String> {
+    let mode = node.string()?;
+    let stack = service.shared.stack;
+    service.spend(service.all().iter().map(|other| other.name.len()).sum())?;
+    let container = |other: &Entry| {
+        other
+            .value
+            .field("container_name")
+            .and_then(|name| name.string().ok())
+            .unwrap_or_else(|| format!("{stack}-{}-1", other.name))
+    };
+    let found = match mode.split_once(':') {
+        Some(("service", name)) => service.all().iter().find(|other| other.name == name),
+        Some(("container", name)) => service.all().iter().find(|other| container(other) == name),
+        _ => {
+            return Err(node.place.error(format!(
+                "`network_mode: {mode}` is not supported: list that network in `networks`"
+            )));
+        }
+    };
+    let owner = found.ok_or_else(|| {
+        node.place
+            .error(format!("`network_mode: {mode}` names nothing in this stack: put both into one"))
+    })?;
+    service.must_run(&owner.name, &node.place).map(|()| owner)
+}
+
+fn join(service: &mut Service) -> Result<(), String> {
+    let listed: Vec<(&str, &FilePosition, &[Entry])> = match service
+        .get("networks")
+        .filter(|node| !is_empty(node))
+    {
+        None => vec![(DEFAULT, service.place, &[])],
+        Some(Node { value: Value::Map(map), .. }) => {
+            map.0.iter().map(|entry| (&*entry.name, &entry.place, entries(&entry.value))).collect()
+        }
+        Some(node) => {
+            node.texts()?.into_iter().map(|(place, name)| (&*name.text, place, &[][..])).collect()
+        }
+    };
+
+    let mut networks = Vec::new();
+    for (name, place, options) in listed {
+        let network = network(service, name, place)?;
+        service.set_in("networks", &network.name, names(service, place, options)?);
+        if let Some(address) = fixed_address(service, name, options)? {
+            service.set_in("ipv4_addresses", &network.name, address);
+        }
+        service.shared_networks.extend(
+            (network.is_external || service.shared.is_on_machine).then(|| network.name.clone()),
+        );
+        service.named_network = service
+            .named_network
+            .take()
+            .or((network.is_external || network.is_named).then(|| network.name.clone()));
+        networks.push(network);
+    }
+
+    // A container has one interface for all its networks.
+    if let Some(mtu) = networks.iter().filter_map(|network| network.mtu).min() {
+        service.set("mtu", mtu);
+    }
+    if networks.iter().all(|network| network.is_internal) {
+        service.set("internal", true);
+    }
+    Ok(())
+}
+
+/// Reads `ipv4_address` from the options with which the service joins this network of the file.
+fn fixed_address(
+    service: &Service,
+    network: &str,
+    options: &[Entry],
+) -> Result<Option<String>, String> {
+    let entry = options.iter().find(|it| it.name == "ipv4_address" && !is_empty(&it.value));
+    let Some(Entry { place, value, .. }) = entry else { return Ok(None) };
+    let address = value.string()?;
+
+    service.spend(service.all().len())?;
+    let has_address = |other: &&Entry| {
+        let node =
+            other.value.field("networks").and_then(|it| it.field(network)?.field("ipv4_address"));
+        service.shared.active.contains(&other.name)
+            && node.is_some_and(|node| node.string().as_ref() == Ok(&address))
+    };
+    let mut earlier = service.all().iter().take_while(|other| other.name != service.name);
+
+    let why = if Ipv4Address::parse_fixed(&address).is_none() {
+        "write an address like 172.20.0.2".to_owned()
+    } else if let Some(owner) = earlier.find(has_address) {
+        format!("`{}` has it already", owner.name)
+    } else {
+        return Ok(Some(address));
+    };
+    let warning = format!("the address {address} of `{}` has no effect: {why}", service.name);
+    service.shared.notes.warn(place, warning);
+    Ok(None)
+}
+
+/// The names of the service in a network that it joins with these options.
+fn names(
+    service: &Service,
+    place: &FilePosition,
+    options: &[Entry],
+) -> Result<Vec<String>, String> {
+    let notes = service.shared.notes;
+    let mut names = vec![service.name.to_owned()];
+    for field in ["container_name", "hostname"] {
+        names.extend(service.get(field).map(Node::string).transpose()?);
+    }
+    for Entry { name, place, value } in options {
+        match name.as_str() {
+            "aliases" => names.extend(value.strings()?),
+            "ipv4_address" => {}
+            "ipv6_address" => {
+                notes.warn(
+                    place,
+                    format!(
+                        "the address {} of `{}` has no effect: call it by its name",
+                        value.string()?,
+                        service.name
+                    ),
+                );
+            }
+            name if name.starts_with("x-") => {}
+            name => notes.warn(place, format!("`{name}` of a network has no effect")),
+        }
+    }
+
+    service.spend(names.iter().map(|name| names.len() + name.len()).sum())?;
+    let mut kept = Vec::new();
+    for name in names.into_iter().filter(|name| !name.is_empty()) {
+        if !is_link_name(&name) {
+            notes.warn_once(
+                &format!("host {name}"),
+                place,
+                format!("other services cannot call `{name}`: choose another host name"),
+            );
+        } else if !kept.contains(&name) {
+            kept.push(name);
+        }
+    }
+    Ok(kept)
+}
+
+fn network(service: &Service, name: &str, place: &FilePosition) -> Result<Network, String> {
+    let options = match service.defined("networks", name, place) {
+        Ok(node) => entries(node),
+        Err(_) if name == DEFAULT => &[],
+        Err(why) => return Err(why),
+    };
+    let lost = |option: &str, place: &FilePosition| {
+        let why = format!("`{option}` of the network `{name}` has no effect");
+        service.shared.notes.warn_once(&why, place, &why);
+    };
+
+    let mut is_external = false;
+    let mut named = None;
+    let mut is_internal = false;
+    let mut mtu = None;
+    for Entry { name: option, place, value } in options {
+        match option.as_str() {
+            _ if is_empty(value) => {}
+            "external" => {
+                let (external, name) = value.external()?;
+                (is_external, named) = (external, name.or(named));
+            }
+            "name" => named = Some(value.string()?),
+            "driver" if ["macvlan", "ipvlan"].contains(&value.string()?.as_str()) => {
+                let why = format!(
+                    "the network `{name}` is not supported: containers have no address in the \
+                     network of their node"
+                );
+                return Err(value
+                    .place
+                    .error(format!("{why}; `network_mode: host` uses the node's address")));
+            }
+            // `ipv4_address` works without an address pool.
+            "ipam" => {}
+            "internal" => is_internal = value.boolean()?,
+            "driver_opts" => {
+                for option in entries(value) {
+                    match option.name.as_str() {
+                        MTU if !is_empty(&option.value) => {
+                            mtu = Some(option.value.number()?).filter(|mtu| *mtu > 0)
+                        }
+                        other => lost(other, &option.place),
+                    }
+                }
+            }
+            // In Disco, each network spans all nodes, so these options change nothing.
+            "driver" | "attachable" | "enable_ipv4" | "enable_ipv6" => {}
+            option if option.starts_with("x-") => {}
+            option => lost(option, place),
+        }
+    }
+
+    let unnamed =
+        || if is_external { name.to_owned() } else { format!("{}_{name}", service.shared.stack) };
+    let is_named = named.is_some();
+    let name = named.filter(|name| !name.is_empty()).unwrap_or_else(unnamed);
+    // Docker takes any name. The code of a character keeps different names apart.
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() || "-_.".contains(c) {
+            c.to_string()
+        } else {
+            format!(".{:x}.", u32::from(c))
+        }
+    };
+    Ok(Network {
+        name: fitting(name.chars().map(plain).collect()),
+        is_external,
+        is_named,
+        is_internal,
+        mtu,
+    })
+}

@@ -1,0 +1,295 @@
+//! The published ports of a service.
+
+use super::Service;
+use crate::yaml::{FilePosition, Node, Value};
+use disco_model::base::limits::PORTS_PER_SERVICE_MAX;
+use serde_json::{Value as Json, json};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
+};
+
+/// What a port takes in a declaration.
+const PORT_BYTES: usize = 1024;
+
+/// With these for a port, the node chooses one.
+const ANY: [&str; 2] = ["", "0"];
+
+/// The UDP ports of SSDP, WS-Discovery and mDNS.
+const MULTICAST: [u16; 3] = [1900, 3702, 5353];
+
+/// One entry of `ports`.
+struct Published<'a> {
+    place: &'a FilePosition,
+    /// The ports inside the container.
+    inside: RangeInclusive<u16>,
+    /// The ports on the node. `None`: the node chooses them.
+    outside: Option<RangeInclusive<u16>>,
+    address: Option<String>,
+    is_udp: bool,
+    is_host_mode: bool,
+}
+
+/// One port of a declaration.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Port {
+    inside: u16,
+    public: Option<u16>,
+    is_udp: bool,
+    at: Option<IpAddr>,
+    is_host_mode: bool,
+}
+
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    let Some(node) = service.network_field("ports") else { return Ok(()) };
+    let mut ports = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut is_confined = false;
+    for item in node.items()? {
+        let entry = published(item)?;
+        let address = entry.address.as_deref().map(|address| {
+            address
+                .trim_matches(['[', ']'])
+                .parse::<IpAddr>()
+                .map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
+        });
+        let at = address.transpose()?.filter(|address| !address.is_unspecified());
+        if !is_kept(service, &entry, at) {
+            continue;
+        }
+
+        let is_local =
+            service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
+        if is_local && at.is_none() && entry.address.is_some() {
+            let port = entry.inside.start();
+            let name = service.name;
+            let why = format!(
+                "port {port} of `{name}` is open at localhost only, because its import has \
+                 `ports: \"localhost\"`, unless it was taken over from Docker"
+            );
+            service.shared.notes.warn(entry.place, why);
+        }
+        is_confined |= at.is_some_and(|at| at.is_loopback());
+        let at = at.or(is_local.then_some(Ipv4Addr::LOCALHOST.into()));
+
+        let inside = entry.inside.clone();
+        let outside = entry.outside.clone();
+        // For one port, Docker takes a free one of the range. We take the first.
+        if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len())
+        {
+            return Err(entry.place.error("both ranges of ports must have the same length"));
+        }
+        if inside.len() > PORTS_PER_SERVICE_MAX {
+            return Err(entry.place.error(format!(
+                "`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`",
+                service.name
+            )));
+        }
+        service.spend(inside.len() * PORT_BYTES)?;
+        let public = |inside: u16| {
+            outside.as_ref().map(|range| range.start() + (inside - entry.inside.start()))
+        };
+        let all = inside.map(|inside| Port {
+            inside,
+            public: public(inside),
+            is_udp: entry.is_udp,
+            at,
+            is_host_mode: entry.is_host_mode,
+        });
+        ports.extend(all.filter(|port| seen.insert(*port)));
+    }
+
+    // If the ingress owns TCP port 80, the service does not publish that port itself.
+    let is_for_ingress =
+        |port: &Port| service.shared.ingress_has_port_80 && port.public == Some(80) && !port.is_udp;
+    let behind_ingress = ports.iter().copied().find(is_for_ingress);
+    ports.retain(|port| !is_for_ingress(port));
+
+    // A port that is not published says only that the service has it, so it counts once.
+    let mut named: BTreeSet<u16> =
+        ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
+    ports.retain(|port| port.public.is_some() || named.insert(port.inside));
+    ports.retain(|port| port.at.is_none() || !seen.contains(&Port { at: None, ..*port }));
+    if service.shared.is_on_machine
+        && !is_confined
+        && ports.iter().any(|port| port.at.is_some_and(|at| at.is_loopback()))
+    {
+        service.set("hairpin", true);
+    }
+
+    if !ports.is_empty() {
+        service.set("ports", ports.into_iter().map(option).collect::<Json>());
+    }
+    if let Some(port) = behind_ingress {
+        if let Some(at) = port.at
+            && !service.shared.at_localhost
+        {
+            let why = format!(
+                "port 80 is not limited to {at}: `port_80: \"ingress\"` in cluster.js gives it to \
+                 the public names"
+            );
+            service.shared.notes.warn(&node.place, why);
+        }
+        put_first(service, port.inside);
+    }
+    Ok(())
+}
+
+/// Visitors reach the first of `ports`. A port that only routes need is closed to other machines,
+/// as it is with Docker.
+pub(crate) fn put_first(service: &mut Service, port: u16) {
+    let mut all =
+        service.options.get("ports").and_then(Json::as_array).cloned().unwrap_or_default();
+    let is_it =
+        |known: &Json| *known == port || known["port"] == port && known.get("protocol").is_none();
+    let added =
+        if service.is_on_host() { json!(port) } else { json!({ "port": port, "private": false }) };
+    let first = all.iter().position(is_it).map_or(added, |at| all.remove(at));
+    all.insert(0, first);
+    service.set("ports", all);
+}
+
+/// Warns of what the entry does not get. Returns false if that is everything.
+fn is_kept(service: &Service, entry: &Published, at: Option<IpAddr>) -> bool {
+    let name = service.name;
+    let port = entry.inside.start();
+    let warn = |why: String| service.shared.notes.warn(entry.place, why);
+    if service.is_on_host()
+        && (at.is_some() || entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside))
+    {
+        warn(format!(
+            "`ports` of `{name}` has no effect: in the node's network, its own ports are the \
+             node's"
+        ));
+        return false;
+    }
+    if let (Some(at), None) = (at, &entry.outside) {
+        warn(format!(
+            "port {port} of `{name}` is not published: name the port that it gets at {at}"
+        ));
+        return false;
+    }
+    if entry.is_udp && MULTICAST.contains(port) && !service.is_on_host() {
+        warn(format!(
+            "multicast does not reach port {port} of `{name}`: use `network_mode: host` if \
+             devices must discover it"
+        ));
+    }
+    true
+}
+
+fn option(Port { inside, public, is_udp, at, is_host_mode }: Port) -> Json {
+    if public.is_none() && !is_udp {
+        return json!(inside);
+    }
+    let at = at.map(|at| at.to_string());
+    let fields = [
+        ("port", json!(inside)),
+        ("public", json!(public)),
+        ("protocol", json!(is_udp.then_some("udp"))),
+        ("at", json!(at)),
+    ];
+    let mode = ("mode", if is_host_mode && public.is_some() { json!("host") } else { json!(null) });
+    fields.into_iter().chain([mode]).filter(|(_, value)| !value.is_null()).collect()
+}
+
+/// The TCP port in the container, if `expose` and `ports` name exactly one.
+pub(crate) fn only(service: &Service) -> Option<u16> {
+    let items = ["expose", "ports"]
+        .into_iter()
+        .filter_map(|field| service.get(field)?.items().ok())
+        .flatten();
+    let all = items.filter_map(|item| published(item).ok()).filter(|entry| !entry.is_udp);
+    let ends: BTreeSet<u16> =
+        all.flat_map(|entry| [*entry.inside.start(), *entry.inside.end()]).collect();
+    if ends.len() == 1 { ends.first().copied() } else { None }
+}
+
+fn published(item: &Node) -> Result<Published<'_>, String> {
+    if let Value::Map(_) = item.value { long(item) } else { short(&item.place, &item.string()?) }
+}
+
+/// `[[ADDRESS:][PORT]:]PORT[/PROTOCOL]`, where each port can be a range.
+fn short<'a>(place: &'a FilePosition, text: &str) -> Result<Published<'a>, String> {
+    let wrong = || place.error(format!("`{text}` is not a port like \"8080:80\""));
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (before, inside) =
+        ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
+    let (address, outside) = match before.map(|before| {
+        before.rsplit_once(':').map_or((None, before), |(address, port)| (Some(address), port))
+    }) {
+        Some((address, port)) => {
+            (address.map(str::to_owned), Some(port).filter(|port| !ANY.contains(port)))
+        }
+        None => (None, None),
+    };
+    Ok(Published {
+        place,
+        inside: range(inside).ok_or_else(wrong)?,
+        outside: outside.map(|port| range(port).ok_or_else(wrong)).transpose()?,
+        address: address.filter(|address| !address.is_empty()),
+        is_udp: is_udp(place, protocol)?,
+        is_host_mode: false,
+    })
+}
+
+fn long(node: &Node) -> Result<Published<'_>, String> {
+    let mut port = Published {
+        place: &node.place,
+        inside: 0..=0,
+        outside: None,
+        address: None,
+        is_udp: false,
+        is_host_mode: false,
+    };
+
+    for (field, value) in node.fields(&[
+        "target",
+        "published",
+        "host_ip",
+        "protocol",
+        "mode",
+        "name",
+        "app_protocol",
+    ])? {
+        let ports =
+            || range(&value.string()?).ok_or_else(|| value.place.error("this is not a valid port"));
+        match field {
+            _ if value.is_null() => {}
+            "target" => port.inside = ports()?,
+            "published" if !ANY.contains(&value.string()?.as_str()) => {
+                port.outside = Some(ports()?)
+            }
+            "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
+            "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
+            "mode" => port.is_host_mode = value.string()? == "host",
+            // `name` and `app_protocol` are only descriptions.
+            _ => {}
+        }
+    }
+
+    if *port.inside.start() == 0 {
+        Err(node.place.error("a port needs a `target`"))
+    } else {
+        Ok(port)
+    }
+}
+
+fn is_udp(place: &FilePosition, protocol: &str) -> Result<bool, String> {
+    match protocol.to_ascii_lowercase().as_str() {
+        "tcp" | "" => Ok(false),
+        "udp" => Ok(true),
+        other => {
+            Err(place
+                .error(format!("the protocol `{other}` is not supported: only tcp and udp are")))
+        }
+    }
+}
+
+fn range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let first: u16 = first.trim().parse().ok()?;
+    let last: u16 = last.trim().parse().ok()?;
+    (first > 0 && first <= last).then_some(first..=last)
+}

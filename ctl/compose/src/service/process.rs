@@ -1,0 +1,256 @@
+//! The program of a service: its command, environment, user and folder, and how it is stopped.
+
+use super::{Service, StackContext};
+use crate::load::plain_path;
+use crate::yaml::{Entry, Node, Text, TextStyle, Value};
+use crate::{budget::VALUE_BYTES, env_file::EnvFiles, fields::Pair, scalar, stored::Obstacle};
+use serde_json::{Map as Options, Value as Json, json};
+use std::{collections::BTreeMap, io::ErrorKind};
+
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    read_command(service)?;
+
+    let mut environment = Options::new();
+    let pairs = service.get("environment").map_or(Ok(Vec::new()), |node| node.pairs(&['=']))?;
+    if let Some(files) = service.get("env_file") {
+        read_files(service, files, &pairs, &mut environment)?;
+    }
+
+    let mut unset = Vec::new();
+    for pair in pairs {
+        let secrets = service.shared.secrets;
+        let name = &pair.name;
+        let value = match pair.value {
+            Some(text) => Some(secrets.environment(&text, service.name, name)),
+            // An entry without a value takes its value from the variables that `disco` knows. If
+            // there is no variable of that name, the container does not get one, not even the
+            // image's.
+            None => {
+                service.variable(name)?.map(|value| secrets.variable(name, service.name, value))
+            }
+        };
+        match value {
+            Some(value) => environment.insert(pair.name, value),
+            None => {
+                unset.push(name.clone());
+                service.shared.variables.ledger.note(name, Obstacle::Unset);
+                environment.remove(name)
+            }
+        };
+    }
+
+    if !unset.is_empty() {
+        service.set("unset_env", unset);
+    }
+    warn_of_numbers(service);
+    if !environment.is_empty() {
+        service.set("env", environment);
+    }
+
+    for (field, option) in [("user", "user"), ("working_dir", "cwd")] {
+        if let Some(node) = service.get(field) {
+            service.set(option, node.string()?);
+        }
+    }
+
+    let mut stop = Options::new();
+    if let Some(node) = service.get("stop_signal") {
+        stop.insert("signal".into(), signal(node)?.into());
+    }
+    if let Some(node) = service.get("stop_grace_period") {
+        stop.insert("timeout".into(), duration(node.duration_ms()?));
+    }
+    if !stop.is_empty() {
+        service.set("stop", stop);
+    }
+    Ok(())
+}
+
+/// Few people expect that `PIN: 0123` gives `83`.
+fn warn_of_numbers(service: &Service) {
+    let Some(Value::Map(variables)) = service.get("environment").map(|node| &node.value) else {
+        return;
+    };
+    for Entry { name, place, value } in &variables.0 {
+        let Some(text) = value.text().ok().filter(|text| text.form == TextStyle::Plain) else {
+            continue;
+        };
+        if let Some(number) =
+            scalar::typed(&text.text).filter(Json::is_number).map(|number| scalar::printed(&number))
+            && number != text.text
+        {
+            service.shared.notes.warn(
+                place,
+                format!(
+                    "{name} is `{number}`, as with Compose: for `{}`, put it in quotes",
+                    text.text
+                ),
+            );
+        }
+    }
+}
+
+fn read_command(service: &mut Service) -> Result<(), String> {
+    let words = |name: &str| {
+        let Some(node) = service.get(name) else { return Ok(None) };
+        // Splitting makes a value of every other byte.
+        service.spend(node.text().map_or(0, |line| line.text.len() * VALUE_BYTES / 8))?;
+        let (words, operator) = node.words()?;
+        if let Some(operator) = operator {
+            service.shared.notes.warn(
+                &node.place,
+                format!(
+                    "`{name}` ends before the `{operator}`, as with Compose: no shell reads it"
+                ),
+            );
+        }
+        Ok::<_, String>(Some((&node.place, words)))
+    };
+
+    let mut entrypoint = words("entrypoint")?;
+    let mut command = words("command")?;
+    if let (None, Some((place, words))) = (&entrypoint, &command)
+        && words.is_empty()
+    {
+        service
+            .shared
+            .notes
+            .warn(place, "an empty `command` has no effect: the image's command runs");
+        command = None;
+    }
+
+    // Only `command` can contain secrets. So if `entrypoint` has a private value, keep only its
+    // first word, and move its other words to the start of `command`. The command line stays the
+    // same, because the container runs `entrypoint` followed by `command`.
+    if let Some((place, words)) = &mut entrypoint
+        && words.iter().any(Text::is_private)
+    {
+        let mut arguments = words.split_off(1);
+        for part in &words[0].private {
+            service.shared.variables.ledger.note(&part.variable, Obstacle::NoSecret);
+        }
+        if !std::mem::take(&mut words[0].private).is_empty() {
+            service.shared.notes.warn(
+                place,
+                "the program's name comes from a variable; it is not kept as a secret",
+            );
+        }
+        arguments.extend(command.into_iter().flat_map(|(_, words)| words));
+        command = Some((place, arguments));
+    }
+
+    for (option, words) in [("entrypoint", entrypoint), ("command", command)] {
+        if let Some((_, words)) = words {
+            service.set(option, words_of(service, &words, option));
+        }
+    }
+    Ok(())
+}
+
+/// The words of a command. A word with a private part is a secret.
+fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
+    let StackContext { secrets, variables, .. } = service.shared;
+    let word = |(at, word): (usize, &Text)| {
+        let name = format!("{}-{option}-{at}", service.name);
+        // `disco` may have split the value of a variable into several words. In that case, each
+        // word needs a secret of its own.
+        match word.variable() {
+            Some(variable) if variables.get(variable) != Some(&word.text) => {
+                secrets.keep_text(&name, service.name, word)
+            }
+            _ => secrets.value(word, service.name, &format!("{option}-{at}")),
+        }
+    };
+    words.iter().enumerate().map(word).collect()
+}
+
+/// Formats milliseconds as a string like `30s`.
+pub(crate) fn duration(ms: u64) -> Json {
+    let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let unit = units.into_iter().find(|(length, _)| ms > 0 && ms.is_multiple_of(*length));
+    unit.map_or_else(
+        || json!(format!("{ms}ms")),
+        |(length, unit)| json!(format!("{}{unit}", ms / length)),
+    )
+}
+
+fn signal(node: &Node) -> Result<String, String> {
+    const NUMBERS: [(&str, &str); 7] = [
+        ("1", "SIGHUP"),
+        ("2", "SIGINT"),
+        ("3", "SIGQUIT"),
+        ("9", "SIGKILL"),
+        ("10", "SIGUSR1"),
+        ("12", "SIGUSR2"),
+        ("15", "SIGTERM"),
+    ];
+    let name = node.string()?.to_ascii_uppercase();
+    Ok(match NUMBERS.iter().find(|(number, _)| *number == name) {
+        Some((_, known)) => (*known).to_owned(),
+        None if name.starts_with("SIG") => name,
+        None => format!("SIG{name}"),
+    })
+}
+
+/// Adds the variables of `env_file` to `environment`. The files can refer to `own`, the service's
+/// Compose field `environment`.
+fn read_files(
+    service: &Service,
+    node: &Node,
+    own: &[Pair],
+    environment: &mut Options<String, Json>,
+) -> Result<(), String> {
+    let StackContext { variables, files, secrets, .. } = service.shared;
+    let own: BTreeMap<&str, &str> = own
+        .iter()
+        .filter_map(|pair| Some((pair.name.as_str(), pair.value.as_ref()?.text.as_str())))
+        .collect();
+    let known = |name: &str, earlier: Option<&str>| {
+        variables.nested(name, own.get(name).copied().or(earlier))
+    };
+    let mut env_files = EnvFiles::new(&known, files.budget);
+
+    let items = match &node.value {
+        Value::List(items) => items.as_slice(),
+        _ => std::slice::from_ref(node),
+    };
+    for item in items {
+        let mut path = None;
+        let mut required = true;
+        let mut raw = false;
+        if let Value::Text(text) = &item.value {
+            path = Some(text.text.clone());
+        } else {
+            for (field, value) in item.fields(&["path", "required", "format"])? {
+                match field {
+                    "path" => path = Some(value.string()?),
+                    "required" => required = value.boolean()?,
+                    "format" => raw = value.string()? == "raw",
+                    _ => {}
+                }
+            }
+        }
+
+        let path = path.ok_or_else(|| item.place.error("an `env_file` needs a `path`"))?;
+        let whole = plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?));
+        // Outside of the project folder, the whole path differs between checkouts.
+        let file =
+            if whole.starts_with(files.project) { files.name_of(&whole) } else { path.clone() };
+        let may_lack = !required || variables.ledger.knows_file(&file);
+        let lines = match files.text(&whole) {
+            Err(e) if e.kind() == ErrorKind::NotFound && may_lack => None,
+            Err(e) => return Err(item.place.error(format!("cannot read {path}: {e}"))),
+            Ok(text) => Some(
+                env_files
+                    .read(&text, raw)
+                    .map_err(|why| item.place.error(format!("{path}:{why}")))?,
+            ),
+        };
+
+        for (name, value) in variables.ledger.file(&file, lines) {
+            let secret = secrets.variable(&name, service.name, &value);
+            environment.insert(name, secret);
+        }
+    }
+    Ok(())
+}

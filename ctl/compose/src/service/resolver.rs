@@ -1,0 +1,121 @@
+//! What a service finds in /etc/resolv.conf and /etc/hosts.
+
+use super::{Service, entries, is_empty};
+use crate::{
+    fields::Pair,
+    yaml::{Entry, Node, Value},
+};
+use disco_model::network::table::NAME_SERVER;
+use serde_json::{Map as Options, json};
+use std::net::IpAddr;
+
+/// Call this after `network_mode` has been read.
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    for option in ["hostname", "domainname"] {
+        if let Some(node) = service.get(option) {
+            service.set(option, node.string()?);
+        }
+    }
+    for (field, option) in
+        [("dns", "dns"), ("dns_search", "dns_search"), ("dns_opt", "dns_options")]
+    {
+        let texts = service.network_field(field).map_or(Ok(Vec::new()), Node::strings)?;
+        let mut words = Vec::new();
+        // An unset variable leaves an empty text.
+        for word in texts.iter().flat_map(|text| text.split_whitespace()) {
+            if field != "dns" || can_ask(service, word)? {
+                words.push(word);
+            }
+        }
+        if !words.is_empty() {
+            service.set(option, words);
+        }
+    }
+    service.get("extra_hosts").map_or(Ok(()), |node| hosts(service, node))
+}
+
+/// Whether this entry of `dns` is kept. The node sends DNS queries on behalf of the container, and
+/// would wait in vain for a server that it cannot reach.
+fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
+    let networks =
+        service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
+    service.spend(
+        service.all().len() + networks.clone().map(|network| network.value.weight()).sum::<usize>(),
+    )?;
+    let mut fixed = networks
+        .flat_map(|network| {
+            ["ipv4_address", "ipv6_address"].map(|field| network.value.field(field))
+        })
+        .flatten();
+    let why = match server.parse::<IpAddr>() {
+        // Disco's own name server is always asked first.
+        Ok(address) if address == NAME_SERVER => return Ok(false),
+        Ok(address) if address.is_loopback() && !service.is_on_host() => {
+            "the node asks for the container"
+        }
+        _ if is_neighbour(service, server) => return Ok(true),
+        _ if fixed.any(|address| address.string().is_ok_and(|address| address == server)) => {
+            "only the `ipv4_address` of an active service in the same network answers"
+        }
+        _ => return Ok(true),
+    };
+    let why = format!(
+        "`dns: {server}` of `{}` has no effect: {why}; publish the server's port 53, and name a \
+         node's address",
+        service.name
+    );
+    service.shared.notes.warn(service.place_of("dns"), why);
+    Ok(false)
+}
+
+/// Whether this is the `ipv4_address` of an active service in one of the service's networks.
+fn is_neighbour(service: &Service, address: &str) -> bool {
+    let joined: Vec<String> = match service.get("networks").filter(|node| !is_empty(node)) {
+        _ if service.is_on_host() => Vec::new(),
+        None => vec!["default".into()],
+        Some(Node { value: Value::Map(map), .. }) => {
+            map.0.iter().map(|network| network.name.clone()).collect()
+        }
+        Some(list) => list.strings().unwrap_or_default(),
+    };
+
+    let active = service.all().iter().filter(|other| service.shared.active.contains(&other.name));
+    active.filter_map(|other| other.value.field("networks")).flat_map(entries).any(|network| {
+        let fixed = network.value.field("ipv4_address").and_then(|node| node.string().ok());
+        fixed.as_deref() == Some(address) && joined.contains(&network.name)
+    })
+}
+
+fn hosts(service: &mut Service, node: &Node) -> Result<(), String> {
+    let mut pairs = Vec::new();
+    if let Value::Map(names) = &node.value {
+        for Entry { name, value, .. } in &names.0 {
+            service.spend(name.len() * value.items().map_or(1, <[Node]>::len))?;
+            pairs.extend(value.texts()?.into_iter().map(|(place, text)| Pair {
+                name: name.clone(),
+                place: place.clone(),
+                value: Some(text.clone()),
+            }));
+        }
+    } else {
+        pairs = node.pairs(&['=', ':'])?;
+    }
+    let mut hosts = Options::new();
+    for Pair { name, place, value } in pairs {
+        let address = value.ok_or_else(|| place.error("this must be like \"name:10.0.0.9\""))?.text;
+        let address = if address == "host-gateway" {
+            "node"
+        } else {
+            address.trim().trim_matches(['[', ']'])
+        };
+        // Programs take the first address of a name.
+        if *hosts.entry(&name).or_insert(json!(address)) != address {
+            service
+                .shared
+                .notes
+                .warn(&place, format!("{address} has no effect: `{name}` has an address already"));
+        }
+    }
+    service.set("hosts", hosts);
+    Ok(())
+}

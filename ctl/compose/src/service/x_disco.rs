@@ -1,0 +1,208 @@
+//! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second
+//! argument of `cluster.stack()` is. In a volume, it has the options of `cluster.volume()`.
+
+use super::{Service, full_name, ports, public};
+use crate::{
+    scalar,
+    yaml::{Node, TextStyle, Value},
+};
+use disco_spec::{
+    SERVICE_OPTIONS,
+    ScalarKind::{self, Text, TextOrSecret, TypedOrSecret},
+    check_volume,
+};
+use serde_json::{Map as Options, Value as Json, json};
+
+/// The fields inside options in which a number is text, too.
+const INNER_TEXTS: [&str; 2] = ["before", "labels"];
+
+/// Merges `x-disco` into the service's options. Call this last, because it overrides the other
+/// fields.
+pub(crate) fn read(service: &mut Service) -> Result<(), String> {
+    let Some(node) = service.get("x-disco") else { return Ok(()) };
+    let Value::Map(options) = &node.value else {
+        return Err(node.place.error("`x-disco` must have options, like `public: example.org`"));
+    };
+
+    for entry in &options.0 {
+        let option = entry.name.as_str();
+        let mut value = json_of(service, &entry.value, option, option, false);
+        name_services(service, option, &mut value);
+
+        // Normalize short forms, and remove the options that conflict with this one.
+        match (option, &value) {
+            ("image", Json::String(_)) => _ = service.options.remove("build"),
+            ("build", Json::String(_) | Json::Object(_)) => _ = service.options.remove("image"),
+            ("network", Json::String(network)) if network != "own" => {
+                service.options.retain(|option, _| option != "networks" && option != "mtu")
+            }
+            ("networks", Json::Array(networks)) if networks.iter().all(Json::is_string) => {
+                let is_new = |network: &&str| {
+                    service.options.get("networks").is_none_or(|known| known.get(network).is_none())
+                };
+                value = networks
+                    .iter()
+                    .filter_map(Json::as_str)
+                    .filter(is_new)
+                    .map(|network| (network, json!([])))
+                    .collect();
+            }
+            ("restart", Json::String(policy)) => value = json!({ "policy": policy }),
+            ("health", _) if ["http", "tcp"].iter().any(|check| value.get(check).is_some()) => {
+                service
+                    .options
+                    .get_mut("health")
+                    .and_then(Json::as_object_mut)
+                    .map(|health| health.remove("command"));
+            }
+            _ => {}
+        }
+        merge(&mut service.options, option, value);
+    }
+
+    if service.options.contains_key("public")
+        && let Some(port) = service.exposed()
+    {
+        ports::put_first(service, port);
+    }
+    // A check without a port needs one also before cluster.js makes the service public.
+    if let Some(port) = service.exposed()
+        && let Some(Json::String(path)) =
+            service.options.get_mut("health").and_then(|health| health.get_mut("http"))
+        && path.starts_with('/')
+    {
+        path.insert_str(0, &format!(":{port}"));
+    }
+    Ok(())
+}
+
+/// Gives all volumes of the service the options in `x-disco.volumes` at the top of the file.
+pub(crate) fn read_volume_defaults(service: &mut Service) -> Result<(), String> {
+    let defaults = service.shared.top.get("x-disco").and_then(|own| own.field("volumes"));
+    // A list is the option of a service, and is there for its anchor.
+    if let Some(node) = defaults
+        && matches!(node.value, Value::Map(_))
+    {
+        let pattern = format!("{}:*", full_name(service.shared.stack, service.name));
+        let options = json_of(service, node, "volume", "volume", false);
+        check_volume("*", &options).map_err(|error| node.place.error(error))?;
+        service.volume_options.push((pattern, options));
+    }
+    Ok(())
+}
+
+/// `volume`: an entry of the section `volumes`.
+pub(crate) fn of_volume(service: &Service, volume: &Node) -> Result<Option<Json>, String> {
+    let Some(node) = volume.field("x-disco") else { return Ok(None) };
+    let Value::Map(_) = &node.value else {
+        return Err(node.place.error("`x-disco` must have options, like `size: 10GiB`"));
+    };
+    Ok(Some(json_of(service, node, "volume", "volume", false)))
+}
+
+fn scalars(name: &str) -> Option<ScalarKind> {
+    SERVICE_OPTIONS.iter().find(|option| option.name == name).map(|option| option.scalars)
+}
+
+fn has_texts(name: &str) -> bool {
+    INNER_TEXTS.contains(&name) || matches!(scalars(name), Some(Text | TextOrSecret))
+}
+
+/// `name` is the path to the value, for the name of a secret.
+fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
+    let inner = |node: &Node, key: &str| {
+        let is_text = is_text
+            || has_texts(option)
+            || option != "files" && has_texts(key)
+            || key == "mode"
+            || key == "headers";
+        json_of(service, node, option, &format!("{name}-{key}"), is_text)
+    };
+    match &node.value {
+        Value::Null => Json::Null,
+        Value::List(items) => {
+            items.iter().enumerate().map(|(at, item)| inner(item, &at.to_string())).collect()
+        }
+        Value::Map(map) => map
+            .0
+            .iter()
+            .map(|entry| (entry.name.clone(), inner(&entry.value, &entry.name)))
+            .collect(),
+        Value::Text(text)
+            if matches!(scalars(option), Some(TextOrSecret | TypedOrSecret))
+                && text.is_private() =>
+        {
+            service.shared.secrets.value(text, service.name, name)
+        }
+        Value::Text(text) if is_text || has_texts(option) || text.form == TextStyle::Quoted => {
+            json!(text.text)
+        }
+        Value::Text(text) => scalar::typed(&text.text).unwrap_or_else(|| json!(text.text)),
+    }
+}
+
+/// Replaces the short names of the stack's services with their names in the project.
+fn name_services(service: &Service, option: &str, value: &mut Json) {
+    let full = |name: &str| {
+        if service.shared.active.contains(name) {
+            full_name(service.shared.stack, name)
+        } else {
+            name.to_owned()
+        }
+    };
+    if let ("links", Json::Array(names)) = (option, &*value) {
+        let short = |name: &Json| {
+            name.as_str().and_then(|name| name.rsplit('/').next()).unwrap_or_default().to_owned()
+        };
+        *value = names.iter().map(|name| (short(name), name.clone())).collect();
+    }
+
+    let names: Vec<&mut Json> = match (option, value) {
+        ("after", Json::Object(all)) => {
+            *all =
+                std::mem::take(all).into_iter().map(|(name, state)| (full(&name), state)).collect();
+            return;
+        }
+        ("network", Json::String(network)) => {
+            if let Some(owner) = network.strip_prefix("service:") {
+                *network = format!("service:{}", full(owner));
+            }
+            return;
+        }
+        ("public", value) => return public::prepare(value, &full),
+        ("links", Json::Object(all)) => all.values_mut().collect(),
+        ("volumes_from", Json::Array(all)) => all.iter_mut().collect(),
+        ("restart" | "place", Json::Object(all)) => {
+            all.values_mut().filter_map(Json::as_array_mut).flatten().collect()
+        }
+        _ => return,
+    };
+
+    for name in names {
+        if let Json::String(text) = name {
+            let (name, mode) = text.split_at(text.find(':').unwrap_or(text.len()));
+            *text = full(name) + mode;
+        }
+    }
+}
+
+/// Objects are merged, null removes an entry, and all else replaces what was there.
+fn merge(options: &mut Options<String, Json>, name: &str, new: Json) {
+    let is_secret = |fields: &Options<String, Json>| {
+        name != "env" && fields.len() == 1 && fields.contains_key("secret")
+    };
+    match (options.remove(name), new) {
+        (_, Json::Null) => {}
+        (known, Json::Object(more)) if !is_secret(&more) => {
+            let mut fields = known
+                .as_ref()
+                .and_then(Json::as_object)
+                .filter(|known| !is_secret(known))
+                .cloned()
+                .unwrap_or_default();
+            more.into_iter().for_each(|(name, value)| merge(&mut fields, &name, value));
+            options.insert(name.to_owned(), fields.into());
+        }
+        (_, new) => _ = options.insert(name.to_owned(), new),
+    }
+}

@@ -1,0 +1,137 @@
+//! Omits auxiliary services whose job Disco does itself.
+//!
+//! Many stacks have a service that uses Docker's socket only to route requests, update images or
+//! show logs. Such a service is kept if another service calls it, or if the stack has no ordinary
+//! service and it only reads from the socket.
+
+use super::{
+    budget::SizeBudget,
+    notes::Warnings,
+    yaml::{Entry, Node, Value},
+};
+use disco_model::services::docker::is_socket;
+
+pub(crate) const NO_DOCKER: &str =
+    "it changes containers through the Docker API, of which Disco has only the calls that read";
+
+const TRAEFIK: &str = "traefik";
+const UPDATES: &str = "`disco service update --all` gets newer images";
+const LOGS: &str = "`disco logs` and `disco ui` show the logs";
+/// The last part of an image's name, and what replaces it.
+const SIDES: [(&str, &str); 10] = [
+    (TRAEFIK, "the nodes route clients to each service with `public`"),
+    ("watchtower", UPDATES),
+    ("diun", UPDATES),
+    ("wud", UPDATES),
+    ("whats-up-docker", UPDATES),
+    ("dozzle", LOGS),
+    ("logspout", LOGS),
+    ("promtail", LOGS),
+    ("vector", LOGS),
+    ("autoheal", "Disco restarts a task whose health check keeps failing"),
+];
+
+const WRITERS: [&str; 2] = ["watchtower", "autoheal"];
+
+/// Returns the services that stay, and those that are left out.
+///
+/// # Errors
+/// No service would stay.
+pub(crate) fn split<'a>(
+    services: &[&'a Entry],
+    budget: &SizeBudget,
+    notes: &Warnings,
+) -> Result<(Vec<&'a Entry>, Vec<&'a Entry>), String> {
+    let (sides, others): (Vec<&Entry>, Vec<&Entry>) =
+        services.iter().partition(|service| replacement(service).is_some());
+    let mut left_out = Vec::new();
+    for side in sides {
+        others.iter().try_for_each(|other| other.value.spend(budget))?;
+        if !others.iter().any(|other| calls(other, &side.name)) {
+            left_out.push(side);
+        }
+    }
+
+    if left_out.len() == services.len() {
+        left_out.retain(|side| program(side).is_some_and(|program| WRITERS.contains(&program)));
+    }
+    let kept: Vec<&Entry> = services
+        .iter()
+        .copied()
+        .filter(|service| left_out.iter().all(|side| side.name != service.name))
+        .collect();
+
+    for (side, instead) in left_out.iter().filter_map(|side| Some((side, replacement(side)?))) {
+        if kept.is_empty() {
+            return Err(side
+                .place
+                .error(format!("`{}` cannot run: {NO_DOCKER}; instead, {instead}", side.name)));
+        }
+        notes.warn(
+            &side.place,
+            format!(
+                "`{}` is left out, because it needs Docker's socket; instead, {instead}",
+                side.name
+            ),
+        );
+    }
+    Ok((kept, left_out))
+}
+
+pub(crate) fn is_traefik(service: &Entry) -> bool {
+    program(service) == Some(TRAEFIK)
+}
+
+/// All texts in these fields of a service. For an entry of a map, that is `NAME=VALUE`.
+pub(crate) fn texts_in(service: &Entry, fields: &[&str]) -> Vec<String> {
+    fn add(node: &Node, name: &str, all: &mut Vec<String>) {
+        match &node.value {
+            Value::Null => {}
+            Value::Text(text) => all.push(format!("{name}{}", text.text)),
+            Value::List(items) => items.iter().for_each(|item| add(item, "", all)),
+            Value::Map(map) => {
+                map.0.iter().for_each(|entry| add(&entry.value, &format!("{}=", entry.name), all))
+            }
+        }
+    }
+    let mut all = Vec::new();
+    fields
+        .iter()
+        .filter_map(|field| service.value.field(field))
+        .for_each(|node| add(node, "", &mut all));
+    all
+}
+
+/// `traefik` for the image `docker.io/library/traefik:v3`.
+fn program(service: &Entry) -> Option<&str> {
+    service.value.field("image")?.text().ok()?.text.rsplit('/').next()?.split([':', '@']).next()
+}
+
+fn replacement(service: &Entry) -> Option<&'static str> {
+    if service.value.field("x-disco").is_some_and(|options| options.field("docker_api").is_some()) {
+        return None;
+    }
+    let (_, instead) = SIDES.iter().find(|(name, _)| program(service) == Some(name))?;
+    texts_in(service, &["volumes"])
+        .iter()
+        .any(|mount| mount.split(':').next().is_some_and(is_socket))
+        .then_some(instead)
+}
+
+/// Whether a service has an address like `http://NAME` or `NAME:8080` in its settings. It would not
+/// work without that service.
+fn calls(service: &Entry, name: &str) -> bool {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    texts_in(service, &["environment", "command", "entrypoint"]).iter().any(|text| {
+        text.match_indices(name).any(|(at, _)| {
+            let before = &text[..at];
+            let after = &text[at + name.len()..];
+            let has_port = after
+                .strip_prefix(':')
+                .is_some_and(|port| port.starts_with(|c: char| c.is_ascii_digit()));
+            !before.ends_with(is_name)
+                && !after.starts_with(is_name)
+                && (before.ends_with("//") || has_port)
+        })
+    })
+}

@@ -1,0 +1,311 @@
+//! Tracks the project variables that are stored in the cluster.
+//!
+//! The cluster stores the values but does not reveal them. Each version has a [`Manifest`] that
+//! lists its variables. The folder has a [`Memory`], which distinguishes an edited value from an
+//! outdated value. A line that has not been edited since the folder's last apply does not replace a
+//! newer value in the cluster.
+
+mod fields;
+mod findings;
+mod flags;
+mod ledger;
+mod memory;
+
+pub(crate) use fields::check_fields;
+pub use findings::{Findings, Verdict};
+pub use flags::VariableFlags;
+pub use ledger::PROJECT_NAME;
+pub(crate) use ledger::{INTERPOLATED, Ledger, has_placeholder};
+pub use memory::Memory;
+
+use disco_model::projects::variables::StoredVariables;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// `Known::folder` of all commits, so that each may take out what an earlier one had.
+pub const GIT: &str = "git";
+
+/// The default knows nothing, so that files are read as Compose reads them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Known {
+    pub cluster: StoredVariables,
+    pub manifest: Manifest,
+    pub memory: Memory,
+    /// This folder, as `Entry::giver` names it.
+    pub folder: String,
+    pub flags: VariableFlags,
+    /// Only the names of services and volumes are wanted, so no missing value is an error.
+    pub is_outline: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Manifest {
+    pub entries: Vec<Entry>,
+    /// The variables that a person has removed, and when, so that no outdated line brings them back.
+    pub removed: Vec<Entry>,
+    /// See `VariableUse::replaced_ms`.
+    pub replaced: BTreeMap<String, u64>,
+    /// The variables that `disco secret set` does not reach everywhere.
+    pub unreached: BTreeMap<String, Obstacle>,
+    /// An unset variable in `environment` makes a secret, which `disco secret set` can fill. In a
+    /// project of an earlier release, that would restart services.
+    pub fills_unset: bool,
+    /// False while services may have variables from an earlier release, which has noted none.
+    pub is_complete: bool,
+    /// Each `env_file` that a version has named, also if it was missing.
+    pub env_files: BTreeSet<String>,
+    /// The variables of `entries` that the files no longer read.
+    pub unused: BTreeSet<String>,
+}
+
+/// A variable that has a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Entry {
+    /// The stack's name, or its file if cluster.js gives it no name.
+    pub stack: String,
+    /// The `env_file` that has it. Empty for `${NAME}`.
+    pub file: String,
+    pub name: String,
+    /// The folder that has applied the value last.
+    pub giver: String,
+    pub place: Place,
+    /// Of the value, with `Comparison::salt`. `None`: an earlier release has given it.
+    pub digest: Option<String>,
+    /// When the value has last changed. A rollback brings this time back along with the value.
+    pub given_ms: u64,
+}
+
+/// Where the cluster has the value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Place {
+    #[default]
+    Nowhere,
+    Empty,
+    Secret(String),
+    PartOf(String),
+}
+
+/// Why `disco secret set` does not reach a variable, ordered from the easiest to overcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Obstacle {
+    /// It had no value, so no secret has a place for it.
+    Unset,
+    /// A file with variables builds another value from it.
+    Nested,
+    /// It is used in a field that takes no secret.
+    NoSecret,
+}
+
+impl Manifest {
+    pub fn of(stored: &StoredVariables) -> Option<Manifest> {
+        let mut manifest: Manifest = serde_json::from_str(stored.manifest.as_ref()?).ok()?;
+        // Releases up to 5608299a note no times, and a cluster's clock can be set back.
+        if let Some(comparison) = &stored.comparison {
+            for entry in manifest
+                .entries
+                .iter_mut()
+                .filter(|entry| entry.given_ms == 0 || entry.given_ms > comparison.now_ms + 1)
+            {
+                entry.given_ms = comparison.applied_ms;
+            }
+        }
+        Some(manifest)
+    }
+}
+
+impl Entry {
+    fn key(&self) -> (&str, &str, &str) {
+        (&self.stack, &self.file, &self.name)
+    }
+
+    pub fn secret(&self) -> Option<&String> {
+        match &self.place {
+            Place::Secret(name) | Place::PartOf(name) => Some(name),
+            Place::Nowhere | Place::Empty => None,
+        }
+    }
+}
+
+fn digest(salt: &str, text: &str) -> String {
+    hex::encode(&disco_pki::sha256(format!("{salt} {text}").as_bytes())[..6])
+}
+
+impl Known {
+    /// 0: the node is of an earlier release.
+    fn now_ms(&self) -> u64 {
+        self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms)
+    }
+
+    /// `Entry::given_ms` for this apply. The clock stands still between log entries, and the value
+    /// must be newer than the lines of a folder that has just found nothing to change.
+    fn given_ms(&self) -> u64 {
+        self.cluster.comparison.as_ref().map_or(0, |comparison| comparison.now_ms + 1)
+    }
+
+    /// The main rule: whether the line with this digest is unedited, and older than `stored`.
+    fn is_outdated(&self, digest: &str, stored: &Entry) -> bool {
+        let counted_ms = match self.memory.counted_ms.get(&stored.name) {
+            // A later time says nothing, because the clock has been set back.
+            Some(ms) if *ms <= self.given_ms() => *ms,
+            _ => 0,
+        };
+        self.memory.is_edited(&stored.name, digest) == Some(false) && stored.given_ms > counted_ms
+            || self.memory.is_undone(&stored.name, digest, stored.given_ms)
+    }
+
+    /// Whether the manifest of a new version gives or removes a value.
+    pub fn is_changed_by(&self, next: &Manifest) -> bool {
+        let mut entries = next.entries.iter().chain(&next.removed);
+        self.cluster.comparison.is_some() && entries.any(|entry| entry.given_ms == self.given_ms())
+    }
+
+    /// Leaves out the changes that reach none of the `chosen` services. `is_sent`: whether they
+    /// have this secret.
+    pub fn narrow(
+        &self,
+        found: &mut Findings,
+        chosen: &BTreeSet<String>,
+        is_sent: impl Fn(&String) -> bool,
+    ) {
+        let reaches = |entry: &Entry| {
+            let shown = || found.shown_in.iter().filter(|(name, _)| *name == entry.name);
+            shown().any(|(_, service)| chosen.contains(service))
+                || entry.secret().map_or(shown().next().is_none(), &is_sent)
+        };
+        found.verdicts.retain(|(name, verdict)| {
+            !matches!(verdict, Verdict::Replaces | Verdict::Adds)
+                || found.entries.iter().any(|entry| entry.name == *name && reaches(entry))
+        });
+        let is_new =
+            |entry: &Entry| self.manifest.entries.iter().all(|old| old.key() != entry.key());
+        found.entries.retain(|entry| reaches(entry) || is_new(entry));
+    }
+
+    /// See `Entry::digest`.
+    fn digest(&self, name: &str, value: &str) -> Option<String> {
+        let salt = hex::encode(self.cluster.comparison.as_ref()?.salt);
+        Some(digest(&salt, &format!("{name}={value}")))
+    }
+
+    /// See `VariableUse::replaced_ms`.
+    pub fn replaced_ms(&self, found: &Findings, name: &str) -> u64 {
+        found.ended_overrides.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
+    }
+
+    /// Returns the manifest of a new version. `is_sent` says whether the version includes a secret.
+    /// `is_whole` is false if only some services are applied; the other services' entries are then
+    /// kept.
+    pub fn next_manifest(
+        &self,
+        found: &Findings,
+        is_whole: bool,
+        is_sent: impl Fn(&String) -> bool,
+    ) -> Manifest {
+        let old = &self.manifest;
+        // A service of another profile, or a stack's data, may still have the secret.
+        let stays = |entry: &&Entry| {
+            let is_stored =
+                |secret: &String| self.cluster.composed.contains(secret) && !is_sent(secret);
+            !is_whole || !found.dropped.contains(entry) && entry.secret().is_some_and(is_stored)
+        };
+        let mut entries: BTreeMap<_, _> =
+            old.entries.iter().filter(stays).map(|entry| (entry.key(), entry)).collect();
+
+        let mut replaced = old.replaced.clone();
+        for entry in &found.entries {
+            let takes_effect =
+                entry.secret().is_some_and(&is_sent) || is_whole && entry.place == Place::Empty;
+            if takes_effect
+                || entries
+                    .get(&entry.key())
+                    .is_none_or(|old| old.place == Place::Nowhere && entry.place == Place::Nowhere)
+            {
+                entries.insert(entry.key(), entry);
+                replaced.extend(
+                    found.ended_overrides.get(&entry.name).map(|ms| (entry.name.clone(), *ms)),
+                );
+            }
+        }
+
+        let mut removed: BTreeMap<_, _> =
+            old.removed.iter().map(|entry| (entry.key(), entry)).collect();
+        if is_whole {
+            for entry in &found.removed {
+                removed.insert(entry.key(), entry);
+                replaced.extend(
+                    found.ended_overrides.get(&entry.name).map(|ms| (entry.name.clone(), *ms)),
+                );
+            }
+        }
+        removed.retain(|key, _| !entries.contains_key(key));
+
+        let keeps_any = !found.names(Verdict::Kept).is_empty();
+        let mut unreached = old.unreached.clone();
+        unreached.retain(|_, why| !is_whole || *why == Obstacle::Nested && keeps_any);
+        unreached.extend(found.unreached.iter().cloned());
+
+        // A branch that uses such a variable again must be refused, and not get an empty value.
+        let without_secret = old.entries.iter().filter(|entry| {
+            entry.place != Place::Empty
+                && !found.dropped.contains(entry)
+                && !entries.contains_key(&entry.key())
+        });
+        let without_secret: Vec<_> =
+            without_secret.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
+        let entries: Vec<_> = entries.into_values().cloned().chain(without_secret).collect();
+
+        let is_complete = old.is_complete || is_whole;
+        let mut env_files = old.env_files.clone();
+        let mut unused = old.unused.clone();
+        if is_whole {
+            env_files.extend(found.env_files.keys().map(|(_, file)| file.clone()));
+            unused = entries.iter().map(|entry| entry.name.clone()).collect();
+        }
+        for entry in &found.entries {
+            unused.remove(&entry.name);
+        }
+
+        Manifest {
+            entries,
+            removed: removed.into_values().cloned().collect(),
+            replaced,
+            unreached,
+            fills_unset: old.fills_unset,
+            is_complete,
+            env_files,
+            unused,
+        }
+    }
+
+    /// An optional `env_file` that is new and missing, and a variable that may have moved into it:
+    /// another folder or an earlier commit has given its value, and nothing reads it any more.
+    pub fn moved_to_missing_file<'a>(&'a self, found: &'a Findings) -> Option<(&'a str, &'a str)> {
+        let is_lost = |old: &Entry| {
+            let is_read =
+                found.entries.iter().any(|new| new.stack == old.stack && new.name == old.name);
+            let is_in_use = old.secret().is_some() && !self.manifest.unused.contains(&old.name);
+            // A folder that had the value would also have the new file. A commit would not, if git
+            // ignores that file.
+            let may_lack_file = old.giver != self.folder || self.folder == GIT;
+            is_in_use && may_lack_file && !is_read && !self.flags.remove.contains(&old.name)
+        };
+        for ((stack, file), exists) in &found.env_files {
+            if !exists
+                && !self.manifest.env_files.contains(file)
+                && let Some(lost) =
+                    self.manifest.entries.iter().find(|old| old.stack == *stack && is_lost(old))
+            {
+                return Some((file, &lost.name));
+            }
+        }
+        None
+    }
+
+    pub fn next_memory(&self, found: &Findings) -> Memory {
+        self.memory.after(found, &self.manifest.entries, self.now_ms())
+    }
+}

@@ -1,0 +1,265 @@
+//! Reads the routes in Traefik's labels (<https://doc.traefik.io/traefik/providers/docker/>).
+//!
+//! This fails closed. A middleware may be a login, and an entry point may be internal, so what we
+//! do not fully understand is not published. Neither is another route that would let visitors past
+//! it.
+
+mod middlewares;
+mod redirect;
+mod router;
+mod rule;
+
+use super::{
+    fields::Pair,
+    read_options::ReadOptions,
+    secrets::Secrets,
+    side_services::{is_traefik, texts_in},
+    yaml::{Entry, FilePosition},
+};
+use disco_model::network::public::PublicName;
+use middlewares::{Middlewares, is_true};
+pub(crate) use router::PORT_OF_IMAGE;
+use router::{Labels, Router, check, named, value};
+use rule::ROUTES_MAX;
+use serde_json::Value as Json;
+use std::{cell::RefCell, collections::BTreeMap};
+
+/// What the whole stack says about routes.
+#[derive(Default)]
+pub(crate) struct Traefik {
+    /// Why no label of this stack counts.
+    pub unused: Option<&'static str>,
+    /// Whether the project has a Traefik, which reads the labels itself.
+    pub runs: bool,
+    pub is_left_out: bool,
+    /// Whether a service needs `traefik.enable=true`.
+    needs_enable: bool,
+    middlewares: Middlewares,
+    /// The names that services have got so far, and whether they redirect.
+    taken: RefCell<BTreeMap<PublicName, bool>>,
+}
+
+/// The service whose labels are read.
+pub(crate) struct LabelledService<'a> {
+    /// In the project.
+    pub name: &'a str,
+    pub labels: &'a [Pair],
+    pub only_port: Option<u16>,
+    pub warn: &'a dyn Fn(&FilePosition, String),
+    /// See `Service::spend`.
+    pub spend: &'a dyn Fn(usize) -> Result<(), String>,
+}
+
+/// A name, its entry of `routes`, and the router that gets its requests.
+type Chosen<'a> = (&'a PublicName, &'a Json, &'a Router<'a>);
+
+impl Traefik {
+    pub(crate) fn of(
+        kept: &[&Entry],
+        left_out: &[&Entry],
+        reading: &ReadOptions,
+        secrets: &Secrets,
+        full_name: &dyn Fn(&str) -> String,
+    ) -> Traefik {
+        let own = left_out.iter().filter(|service| is_traefik(service));
+        let settings: Vec<String> =
+            own.flat_map(|own| texts_in(own, &["command", "environment", "ports"])).collect();
+        let has = |text: &str| {
+            settings
+                .iter()
+                .any(|setting| setting.to_ascii_lowercase().replace('_', ".").contains(text))
+        };
+
+        let reasons = [
+            (
+                !reading.traefik,
+                "add `labels: \"traefik\"` to the attributes of the import in cluster.js",
+            ),
+            (
+                has("http.middlewares"),
+                "an entry point of Traefik has a middleware, which may be a login",
+            ),
+            (
+                has("127.0.0.1:80:") || has("127.0.0.1:443:"),
+                "Traefik is only open to its own machine",
+            ),
+        ];
+        let unused = reasons.into_iter().find_map(|(is_true, why)| is_true.then_some(why));
+
+        let middlewares = Middlewares::of(kept, left_out, secrets, full_name);
+        let runs =
+            reading.adjustments.has_traefik || kept.iter().any(|service| is_traefik(service));
+        Traefik {
+            unused,
+            runs,
+            is_left_out: left_out.iter().any(|service| is_traefik(service)),
+            needs_enable: has("exposedbydefault=false"),
+            middlewares,
+            taken: RefCell::default(),
+        }
+    }
+
+    /// Whether a middleware keeps visitors from the service, or may do so.
+    pub(crate) fn protects(&self, service: &LabelledService) -> Result<bool, String> {
+        Ok(self.routers(service, &by_name(service.labels))?.iter().any(|router| router.protects))
+    }
+
+    /// The entries of `routes`. Each has one name, and a `port` or a `redirect`.
+    pub(crate) fn routes(&self, service: &LabelledService) -> Result<Vec<Json>, String> {
+        let labels = by_name(service.labels);
+        let warn = service.warn;
+        if !value(&labels, "traefik.enable").map_or(!self.needs_enable, is_true) {
+            return Ok(Vec::new());
+        }
+
+        for (name, place) in ["tcp", "udp"]
+            .iter()
+            .flat_map(|protocol| named(&labels, &format!("traefik.{protocol}.routers.")))
+        {
+            warn(
+                place,
+                format!("the route `{name}` is not published: it is not for HTTP; use `ports`"),
+            );
+        }
+
+        let routers = self.routers(service, &labels)?;
+        if let Some(last) = routers.get(ROUTES_MAX) {
+            warn(last.place, format!("no route is published: there are more than {ROUTES_MAX}"));
+            return Ok(Vec::new());
+        }
+
+        let chosen = self.claim(choose(&routers, warn), warn);
+        for (name, _, router) in chosen.iter().filter(|(.., router)| router.protects) {
+            if chosen.iter().any(|(wider, _, other)| includes(wider, name) && !other.protects) {
+                let why = format!("unlike with Traefik, a path like {}.php is open", name.path);
+                warn(
+                    router.place,
+                    format!(
+                        "the route `{}` protects only {name} and what is below it: {why}",
+                        router.name
+                    ),
+                );
+            }
+        }
+
+        let routes: Vec<Json> = chosen.iter().map(|(_, route, _)| (*route).clone()).collect();
+        if let (Some((.., first)), Err(why)) = (chosen.first(), check(service.name, &routes)) {
+            warn(first.place, format!("no route is published: {why}"));
+            return Ok(Vec::new());
+        }
+        Ok(routes)
+    }
+
+    fn routers<'a>(
+        &self,
+        service: &LabelledService,
+        labels: &'a Labels,
+    ) -> Result<Vec<Router<'a>>, String> {
+        let mut routers = Vec::new();
+        for (name, place) in named(labels, "traefik.http.routers.").into_iter().take(ROUTES_MAX + 1)
+        {
+            let mut router =
+                Router::read(labels, name, place, &self.middlewares, service.only_port);
+            (service.spend)(router.cost)?;
+            if let Some(why) = router
+                .routes
+                .iter()
+                .flat_map(|routes| routes.chunks(1))
+                .find_map(|route| check(service.name, route).err())
+            {
+                router.routes = Err(why);
+            }
+            routers.push(router);
+        }
+        routers.sort_by_key(|router| (router.rank, !router.protects, router.place.line));
+        Ok(routers)
+    }
+
+    /// Leaves out the hosts for which the cluster would refuse the stack. Leaving out one path
+    /// could open it through a shorter one.
+    fn claim<'a>(
+        &self,
+        mut chosen: Vec<Chosen<'a>>,
+        warn: &dyn Fn(&FilePosition, String),
+    ) -> Vec<Chosen<'a>> {
+        let mut taken = self.taken.borrow_mut();
+        while let Some((name, place, why)) = chosen.iter().find_map(|(name, route, router)| {
+            if taken.contains_key(name) {
+                return Some((*name, router.place, "belongs to another service"));
+            }
+            let to = PublicName::parse(route["redirect"].as_str()?).ok()?;
+            let of_host =
+                taken.range(PublicName { host: to.host.clone(), path: String::new() }..=to.clone());
+            let all = of_host.map(|(name, redirects)| (name, *redirects)).chain(
+                chosen.iter().map(|(name, route, _)| (*name, route.get("redirect").is_some())),
+            );
+            let (_, redirects) = all.filter(|(name, _)| includes(name, &to)).max()?;
+            redirects.then_some((*name, router.place, "redirects to a name that redirects again"))
+        }) {
+            warn(
+                place,
+                format!("no route of this service for {} is published: {name} {why}", name.host),
+            );
+            chosen.retain(|(other, ..)| other.host != name.host);
+        }
+        taken.extend(
+            chosen
+                .iter()
+                .map(|(name, route, _)| ((*name).clone(), route.get("redirect").is_some())),
+        );
+        chosen
+    }
+}
+
+/// Selects the routes to publish. Traefik uses the first matching router, whereas the ingress uses
+/// the longest path. A name that an earlier router covers is therefore omitted, unless only the
+/// later router is protected.
+fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -> Vec<Chosen<'a>> {
+    let mut chosen: Vec<Chosen> = Vec::new();
+    for router in routers.iter().filter(|router| !router.only_redirects) {
+        let told = |why: &&String| {
+            warn(router.place, format!("the route `{}` is not published: {why}", router.name))
+        };
+        let Ok(routes) = router.routes.as_ref().inspect_err(told) else { continue };
+        for (name, route) in router.names.iter().flatten().zip(routes) {
+            if routers.iter().any(|other| router.leads_to(other, &name.host)) {
+                continue;
+            }
+            if let Some(guard) = routers.iter().find(|other| other.guards(router, name)) {
+                warn(
+                    router.place,
+                    format!(
+                        "{name} is not published: clients would get past the route `{}`",
+                        guard.name
+                    ),
+                );
+                continue;
+            }
+
+            let earlier = chosen
+                .iter()
+                .filter(|(known, ..)| includes(known, name))
+                .max_by_key(|(known, ..)| *known);
+            let is_hidden = |(known, _, first): &Chosen| match first.name == router.name {
+                true => *known == name,
+                false => first.protects || !router.protects,
+            };
+            if !earlier.is_some_and(is_hidden) {
+                chosen.retain(|(known, ..)| *known != name);
+                chosen.push((name, route, router));
+            }
+        }
+    }
+
+    // The first name is shown as the service's address.
+    chosen.sort_by_key(|(name, _, router)| (name.path.len(), router.place.line));
+    chosen
+}
+
+fn includes(wider: &PublicName, name: &PublicName) -> bool {
+    wider.host == name.host && wider.covers(&name.path)
+}
+
+fn by_name(labels: &[Pair]) -> Labels<'_> {
+    labels.iter().map(|label| (label.name.to_ascii_lowercase(), label)).collect()
+}

@@ -1,0 +1,46 @@
+//! The forms of `redirectregex` that replace the beginning of an address, like
+//! `^https?://www\.(.*)` by `https://${1}`.
+
+use disco_model::network::public::PublicName;
+
+pub(crate) struct Redirect {
+    /// Whether `www.` may come before `from`.
+    skips_www: bool,
+    from: String,
+    to: String,
+}
+
+impl Redirect {
+    pub(crate) fn parse(regex: &str, replacement: &str) -> Option<Redirect> {
+        let regex = regex
+            .trim_start_matches('^')
+            .trim_end_matches('$')
+            .replace("\\.", ".")
+            .replace("\\/", "/");
+        let from =
+            ["https?://", "https://"].iter().find_map(|scheme| regex.strip_prefix(scheme))?;
+        let from = ["(.*)", "(.+)"].iter().find_map(|rest| from.strip_suffix(rest))?;
+        let bare = from.strip_prefix("(?:www.)?");
+        let to = ["${1}", "$1"]
+            .iter()
+            .find_map(|rest| replacement.strip_prefix("https://")?.strip_suffix(rest))?;
+        let from = bare.unwrap_or(from);
+        let is_literal =
+            from.chars().chain(to.chars()).all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
+        is_literal.then(|| Redirect { skips_www: bare.is_some(), from: from.into(), to: to.into() })
+    }
+
+    /// Where the requests for this name go, which may be the name itself. `None`: they do not all
+    /// go to one name.
+    pub(crate) fn target(&self, name: &PublicName) -> Option<PublicName> {
+        let address = format!("{name}/");
+        let address = match address.strip_prefix("www.") {
+            Some(rest) if self.skips_www => rest,
+            _ => address.as_str(),
+        };
+        match address.strip_prefix(&self.from) {
+            Some(rest) => PublicName::parse(format!("{}{rest}", self.to).strip_suffix('/')?).ok(),
+            None => (!self.from.starts_with(address)).then(|| name.clone()),
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Reads one router from the labels of its service.
+
+use super::{
+    middlewares::{Middlewares, is_true, list},
+    rule::names_in,
+};
+use crate::{fields::Pair, yaml::FilePosition};
+use disco_model::network::public::PublicName;
+use disco_spec::read_service;
+use serde_json::{Value as Json, json};
+use std::{cmp::Reverse, collections::BTreeMap};
+
+/// Stands for the image's `EXPOSE`, which only the cluster finds out.
+pub(crate) const PORT_OF_IMAGE: u16 = 0;
+const PLAIN: [&str; 2] = ["web", "http"];
+const SECURE: [&str; 2] = ["websecure", "https"];
+
+pub(crate) struct Router<'a> {
+    pub name: &'a str,
+    pub place: &'a FilePosition,
+    /// `None`: the rule has more than hosts and path prefixes.
+    pub names: Option<Vec<PublicName>>,
+    /// For each name, its entry of `routes`; or why the router cannot be published.
+    pub routes: Result<Vec<Json>, String>,
+    /// To HTTPS, which the nodes do anyway.
+    pub only_redirects: bool,
+    /// Whether a middleware keeps visitors out, or may do so.
+    pub protects: bool,
+    /// The router with the lowest rank gets a request.
+    pub rank: (bool, Reverse<i64>),
+    /// The bytes of middlewares that were copied for it.
+    pub cost: usize,
+    needs_https: bool,
+    has_tls: bool,
+    is_plain: bool,
+    is_secure: bool,
+}
+
+impl<'a> Router<'a> {
+    /// `only_port`: the port to use if no label names one.
+    pub(crate) fn read(
+        labels: &Labels,
+        name: &'a str,
+        place: &'a FilePosition,
+        middlewares: &Middlewares,
+        only_port: Option<u16>,
+    ) -> Router<'a> {
+        let option = |option: &str| value(labels, &format!("traefik.http.routers.{name}.{option}"));
+        let options = named(labels, &format!("traefik.http.routers.{name}."));
+        let entry_points = option("entrypoints").unwrap_or_default().to_ascii_lowercase();
+        let is_at = |usual: [&str; 2]| {
+            entry_points.is_empty() || list(&entry_points).any(|name| usual.contains(&name))
+        };
+        let is_plain = is_at(PLAIN);
+        let is_secure = is_at(SECURE);
+        let names = option("rule").and_then(names_in);
+        let (mut effects, of_middleware) =
+            middlewares.effects(option("middlewares").unwrap_or_default());
+        let protects = of_middleware.is_some() || effects.protects();
+
+        // Each of these obstacles prevents the router from being published.
+        let obstacles = [
+            of_middleware,
+            options
+                .keys()
+                .find(|key| key.contains('['))
+                .map(|key| format!("`{key}` is not read; write one list with commas")),
+            option("tls.options")
+                .map(|name| format!("its TLS options `{name}` may ask clients for a certificate")),
+            (!is_plain && !is_secure)
+                .then(|| format!("its entry point `{entry_points}` may be internal")),
+            names
+                .is_none()
+                .then(|| "its rule must be a `Host`, or a `Host` and a `PathPrefix`".to_owned()),
+            add_service(labels, option("service"), only_port, &mut effects.options).err(),
+        ];
+        let routes = match obstacles.into_iter().flatten().next() {
+            Some(why) => Err(why),
+            None => names.iter().flatten().map(|name| effects.route(name)).collect(),
+        };
+
+        let priority =
+            option("priority").and_then(|text| text.parse().ok()).filter(|priority| *priority != 0);
+        let has_tls = options.contains_key("tls") || is_secure && !is_plain;
+        let is_for_http =
+            !is_secure || entry_points.is_empty() && effects.needs_https && !protects && !has_tls;
+        let rank =
+            (is_for_http, Reverse(priority.unwrap_or(option("rule").map_or(0, str::len) as i64)));
+        let cost = effects.bytes * names.as_ref().map_or(1, Vec::len);
+
+        Router {
+            cost,
+            has_tls,
+            needs_https: effects.needs_https,
+            name,
+            place,
+            names,
+            routes,
+            only_redirects: !is_secure && effects.needs_https,
+            protects,
+            rank,
+            is_plain,
+            is_secure,
+        }
+    }
+
+    /// Whether this router only sends the visitors of the host on to `other`, which may let fewer
+    /// of them in.
+    pub(crate) fn leads_to(&self, other: &Router, host: &str) -> bool {
+        let (is_for_http, _) = self.rank;
+        self.needs_https
+            && is_for_http
+            && other.has_tls
+            && other.names.iter().flatten().any(|name| name.host == host)
+    }
+
+    /// Whether this router is not published, and Traefik would give it requests that `other` would
+    /// get here.
+    pub(crate) fn guards(&self, other: &Router, name: &PublicName) -> bool {
+        let comes_first = self.is_secure || self.is_plain && !other.is_secure;
+        self.routes.is_err()
+            && comes_first
+            && self.names.as_ref().is_none_or(|own| own.iter().any(|own| own.host == name.host))
+    }
+}
+
+/// A value that the cluster would refuse must cost only its route, and not the whole file.
+pub(crate) fn check(service: &str, routes: &[Json]) -> Result<(), String> {
+    read_service(
+        service,
+        &json!({ "image": "any", "compose": true, "public": { "routes": routes } }),
+    )
+    .map(drop)
+    .map_err(|error| error.to_string())
+}
+
+/// Adds what the labels `traefik.http.services.…` say.
+fn add_service(
+    labels: &Labels,
+    wanted: Option<&str>,
+    only_port: Option<u16>,
+    options: &mut Json,
+) -> Result<(), String> {
+    let services = named(labels, "traefik.http.services.");
+    if wanted.is_none() && services.len() > 1 {
+        return Err("it does not name its service".into());
+    }
+    let service =
+        wanted.or(services.keys().next().copied()).unwrap_or_default().to_ascii_lowercase();
+    let service = service.trim_end_matches("@docker");
+    let prefix = format!("traefik.http.services.{service}.loadbalancer.");
+    let option = |option: &str| value(labels, &format!("{prefix}{option}")).map(str::trim);
+    if service.contains('@')
+        || option("server.url").is_some()
+        || !(services.is_empty() || services.contains_key(service))
+    {
+        return Err(format!("it leads to `{service}`"));
+    }
+
+    match option("server.port") {
+        Some(port) => {
+            options["port"] = port.parse::<u16>().map_err(|_| "its port is not valid")?.into()
+        }
+        None if only_port == Some(PORT_OF_IMAGE) => {}
+        None => {
+            options["port"] =
+                only_port.ok_or("no label names the port (`loadbalancer.server.port`)")?.into()
+        }
+    }
+
+    if let Some(scheme) =
+        option("server.scheme").map(str::to_ascii_lowercase).filter(|scheme| scheme != "http")
+    {
+        options["protocol"] = json!(scheme);
+    }
+    if named(labels, &prefix).contains_key("sticky")
+        && option("sticky.cookie").or(option("sticky")).is_none_or(is_true)
+    {
+        options["sticky"] = option("sticky.cookie.name").map_or(json!(true), Json::from);
+    }
+    Ok(())
+}
+
+/// By their names in small letters, because Traefik ignores their case.
+pub(crate) type Labels<'a> = BTreeMap<String, &'a Pair>;
+
+pub(crate) fn value<'a>(labels: &Labels<'a>, name: &str) -> Option<&'a str> {
+    Some(&labels.get(name)?.value.as_ref()?.text)
+}
+
+/// The names that follow `prefix` in the labels, each with the place of one such label.
+pub(crate) fn named<'a>(labels: &'a Labels, prefix: &str) -> BTreeMap<&'a str, &'a FilePosition> {
+    labels
+        .iter()
+        .filter_map(|(name, label)| {
+            Some((name.strip_prefix(prefix)?.split('.').next()?, &label.place))
+        })
+        .collect()
+}

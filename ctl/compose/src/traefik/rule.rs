@@ -1,0 +1,71 @@
+//! Reads the rule of a router.
+
+use disco_model::network::public::PublicName;
+
+/// The most routers of a service, and the most names in a rule. They are compared with each other.
+pub(crate) const ROUTES_MAX: usize = 32;
+
+/// The hosts and paths of a rule like ``(Host(`a`) || Host(`b`)) && PathPrefix(`/c`)``. `None`: it
+/// asks for anything else.
+pub(crate) fn names_in(rule: &str) -> Option<Vec<PublicName>> {
+    let rule: String = rule.chars().filter(|c| !c.is_whitespace()).collect();
+    let mut rest = rule.as_str();
+    let matches = any_of(&mut rest, 0)?;
+    if !rest.is_empty() {
+        return None;
+    }
+    let name = |(host, path): Match| {
+        PublicName::parse(&format!("{}{}", host?, path.unwrap_or_default())).ok()
+    };
+    matches.into_iter().map(name).collect()
+}
+
+/// A host and a path prefix. `None`: any.
+type Match<'a> = (Option<&'a str>, Option<&'a str>);
+
+fn any_of<'a>(rest: &mut &'a str, depth: usize) -> Option<Vec<Match<'a>>> {
+    let mut any = Vec::new();
+    loop {
+        let mut all = matcher(rest, depth)?;
+        while skip(rest, "&&") {
+            let more = matcher(rest, depth)?;
+            let both = |a: &Match<'a>, b: &Match<'a>| {
+                (a.0.and(b.0).or(a.1.and(b.1)).is_none()).then_some((a.0.or(b.0), a.1.or(b.1)))
+            };
+            all = all
+                .iter()
+                .flat_map(|a| more.iter().map(move |b| both(a, b)))
+                .collect::<Option<_>>()?;
+        }
+        any.extend(all);
+        if any.len() > ROUTES_MAX {
+            return None;
+        }
+        if !skip(rest, "||") {
+            return Some(any);
+        }
+    }
+}
+
+fn matcher<'a>(rest: &mut &'a str, depth: usize) -> Option<Vec<Match<'a>>> {
+    if depth < ROUTES_MAX && skip(rest, "(") {
+        let matches = any_of(rest, depth + 1)?;
+        return if skip(rest, ")") { Some(matches) } else { None };
+    }
+    let (function, arguments) = rest.split_once('(')?;
+    let (arguments, after) = arguments.split_once(')')?;
+    *rest = after;
+    let one = |argument: &'a str| match (
+        function,
+        argument.strip_prefix(['`', '"'])?.strip_suffix(['`', '"'])?,
+    ) {
+        ("Host", host) if !host.contains(['/', '*']) => Some((Some(host), None)),
+        ("PathPrefix", path) if path.starts_with('/') => Some((None, Some(path))),
+        _ => None,
+    };
+    arguments.split(',').map(one).collect::<Option<Vec<_>>>().filter(|all| all.len() <= ROUTES_MAX)
+}
+
+fn skip(rest: &mut &str, sign: &str) -> bool {
+    rest.strip_prefix(sign).map(|after| *rest = after).is_some()
+}

@@ -1,0 +1,314 @@
+//! Replaces variables in texts, with the grammar of Compose: `$A`, `${A}`, `${A:-default}`,
+//! `${A:?error}`, `${A:+other}` and `$$`.
+//!
+//! The forms with a colon treat an empty variable as unset. The forms without the colon, like
+//! `${A-default}`, treat it as set. Defaults may contain variables. A `$` that begins none of these
+//! forms is text, as in `$(date)`.
+
+use super::budget::{SizeBudget, VALUE_BYTES};
+use super::notes::Warnings;
+use super::stored::{INTERPOLATED, Ledger};
+use super::yaml::{FilePosition, Map, Node, Text, TextStyle, Unset, Value};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// The maximum nesting depth of defaults.
+const DEPTH_MAX: usize = 32;
+
+/// Several sets of variables with their values. An earlier set takes precedence over a later one.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Variables {
+    /// A variable that `disco` itself sets, whatever the shell says.
+    fixed: Option<Rc<Fixed>>,
+    shell: Rc<Shell>,
+    pub ledger: Rc<Ledger>,
+    sets: Vec<Rc<BTreeMap<String, String>>>,
+}
+
+#[derive(Debug)]
+struct Fixed {
+    name: &'static str,
+    value: String,
+    is_used: Cell<bool>,
+}
+
+/// The environment of `disco`. It takes precedence over all files.
+#[derive(Debug, Default)]
+struct Shell {
+    values: BTreeMap<String, String>,
+    used: RefCell<BTreeSet<String>>,
+}
+
+impl Variables {
+    pub(crate) fn of_shell(values: BTreeMap<String, String>) -> Variables {
+        Variables {
+            shell: Rc::new(Shell { values, used: RefCell::default() }),
+            ..Variables::default()
+        }
+    }
+
+    pub(crate) fn with_ledger(self, ledger: Rc<Ledger>) -> Variables {
+        Variables { ledger, ..self }
+    }
+
+    /// The folder's value, or a placeholder for the cluster's.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.ledger.value(INTERPOLATED, name, self.own(name))
+    }
+
+    /// Like `get`, inside a file with variables. `earlier`: what its lines have set so far.
+    pub(crate) fn nested(&self, name: &str, earlier: Option<&str>) -> Option<String> {
+        let own = self.own(name);
+        self.ledger.nested(name, own.or(earlier), own.is_none())
+    }
+
+    fn own(&self, name: &str) -> Option<&str> {
+        if let Some(fixed) = self.fixed.as_ref().filter(|fixed| fixed.name == name) {
+            fixed.is_used.set(true);
+            return Some(&fixed.value);
+        }
+        if let Some(value) = self.shell.values.get(name) {
+            self.shell.used.borrow_mut().insert(name.to_owned());
+            return Some(value);
+        }
+        self.sets.iter().find_map(|set| set.get(name)).map(String::as_str)
+    }
+
+    /// The names for which `get` has returned a value of the shell.
+    pub(crate) fn used_of_shell(&self) -> BTreeSet<String> {
+        self.shell.used.borrow().clone()
+    }
+
+    /// Adds variables with a lower precedence.
+    pub(crate) fn or(&self, others: BTreeMap<String, String>) -> Variables {
+        Variables {
+            sets: self.sets.iter().cloned().chain([Rc::new(others)]).collect(),
+            ..self.clone()
+        }
+    }
+
+    /// Adds variables with a higher precedence than those of files.
+    pub(crate) fn below(mut self, others: BTreeMap<String, String>) -> Variables {
+        self.sets.insert(0, Rc::new(others));
+        self
+    }
+
+    /// Sets the one variable that takes precedence over all others.
+    pub(crate) fn with(&self, name: &'static str, value: &str) -> Variables {
+        Variables {
+            fixed: Some(Rc::new(Fixed {
+                name,
+                value: value.to_owned(),
+                is_used: Cell::new(false),
+            })),
+            ..self.clone()
+        }
+    }
+
+    /// Whether `get` has returned the value that `with` has set.
+    pub(crate) fn has_used_fixed(&self) -> bool {
+        self.fixed.as_ref().is_some_and(|fixed| fixed.is_used.get())
+    }
+
+    /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as
+    /// in Compose.
+    ///
+    /// # Errors
+    /// A variable is malformed, or it is required and has no value. The message begins with the
+    /// file and line.
+    pub(crate) fn fill(
+        &self,
+        node: &mut Node,
+        budget: &SizeBudget,
+        notes: &Warnings,
+    ) -> Result<(), String> {
+        let Node { place, value, .. } = node;
+        match value {
+            Value::Null => Ok(()),
+            Value::List(items) => {
+                items.iter_mut().try_for_each(|item| self.fill(item, budget, notes))
+            }
+            Value::Map(Map(entries)) => {
+                entries.iter_mut().try_for_each(|entry| self.fill(&mut entry.value, budget, notes))
+            }
+            Value::Text(text) if text.text.contains('$') => {
+                let form = if text.form == TextStyle::Plain {
+                    TextStyle::PlainWithVariables
+                } else {
+                    text.form
+                };
+                *text = Text { form, ..self.replaced(&text.text, place, budget, notes)? };
+                Ok(())
+            }
+            Value::Text(_) => Ok(()),
+        }
+    }
+
+    fn replaced(
+        &self,
+        text: &str,
+        place: &FilePosition,
+        budget: &SizeBudget,
+        notes: &Warnings,
+    ) -> Result<Text, String> {
+        let mut unset = Vec::new();
+        let mut filled =
+            expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset);
+        if filled.is_err() && self.ledger.is_outline() {
+            // Most fields take a number.
+            filled = expand(
+                text,
+                &|name| Some(self.get(name).unwrap_or("1").into()),
+                budget,
+                &mut unset,
+            );
+        }
+        let mut text = filled.map_err(|why| place.error(why))?;
+        // A cleared variable gets no new secret, for which the plan would ask again.
+        for unset in text.unset.iter_mut().filter(|unset| self.ledger.was_replaced(&unset.variable))
+        {
+            unset.gap = None;
+        }
+        for name in unset {
+            notes.warn_once(
+                &name,
+                place,
+                format!("the variable {name} is not set, so it is empty here"),
+            );
+        }
+        Ok(text)
+    }
+}
+
+/// Replaces the variables in a text. Adds to `unset` the names of the variables that have neither a
+/// value nor a default.
+///
+/// # Errors
+/// A variable is malformed, or it is required and has no value.
+pub(crate) fn expand(
+    text: &str,
+    value_of: &dyn Fn(&str) -> Option<String>,
+    budget: &SizeBudget,
+    unset: &mut Vec<String>,
+) -> Result<Text, String> {
+    let mut result = Text::default();
+    Expansion { value_of, budget, unset }.pieces(text, &mut result, 0)?;
+    Ok(result)
+}
+
+struct Expansion<'a> {
+    value_of: &'a dyn Fn(&str) -> Option<String>,
+    budget: &'a SizeBudget,
+    unset: &'a mut Vec<String>,
+}
+
+impl Expansion<'_> {
+    fn pieces(&mut self, text: &str, into: &mut Text, depth: usize) -> Result<(), String> {
+        if depth > DEPTH_MAX {
+            return Err(format!("defaults are nested more than {DEPTH_MAX} levels deep"));
+        }
+        let mut rest = text;
+        while let Some(at) = rest.find('$') {
+            into.push(&rest[..at], None);
+            let after = &rest[at + 1..];
+            rest = if let Some(after) = after.strip_prefix('$') {
+                into.push("$", None);
+                after
+            } else if let Some(inside) = after.strip_prefix('{') {
+                let end = closing_brace(inside).or_else(|| inside.rfind('}'));
+                let end = end.ok_or_else(|| format!("`${{{inside}` has no closing `}}`"))?;
+                self.braced(&inside[..end], into, depth)?;
+                &inside[end + 1..]
+            } else {
+                let name = name_at_start(after);
+                match name {
+                    "" => into.push("$", None),
+                    name => self.plain(name, into)?,
+                }
+                &after[name.len()..]
+            };
+        }
+        into.push(rest, None);
+        Ok(())
+    }
+
+    fn value(&self, name: &str) -> Result<Option<String>, String> {
+        let value = (self.value_of)(name);
+        self.budget.spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))?;
+        Ok(value)
+    }
+
+    fn plain(&mut self, name: &str, into: &mut Text) -> Result<(), String> {
+        match self.value(name)? {
+            Some(value) if value.is_empty() => {
+                into.unset.push(Unset { variable: name.into(), gap: None })
+            }
+            Some(value) => into.push(&value, Some(name)),
+            None => {
+                self.unset.push(name.to_owned());
+                into.unset.push(Unset { variable: name.into(), gap: Some(into.text.len()) });
+            }
+        }
+        Ok(())
+    }
+
+    /// `inside` is the text between the braces.
+    fn braced(&mut self, inside: &str, into: &mut Text, depth: usize) -> Result<(), String> {
+        let name = name_at_start(inside);
+        let rest = &inside[name.len()..];
+        if name.is_empty() {
+            return Err(format!("`${{{inside}}}` names no variable"));
+        }
+        if rest.is_empty() {
+            return self.plain(name, into);
+        }
+
+        let operator = [":-", ":?", ":+", "-", "?", "+"]
+            .into_iter()
+            .find(|operator| rest.starts_with(operator));
+        let Some(operator) = operator else {
+            return Err(format!(
+                "`${{{inside}}}` is not a valid variable: the name must be followed by `:-`, `-`, \
+                 `:?`, `?`, `:+` or `+`"
+            ));
+        };
+
+        let argument = &rest[operator.len()..];
+        let value =
+            self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));
+        if value.as_ref().is_none_or(String::is_empty) {
+            into.unset.push(Unset { variable: name.into(), gap: None });
+        }
+        match (operator.trim_start_matches(':'), value) {
+            ("-" | "?", Some(value)) => into.push(&value, Some(name)),
+            ("-", None) | ("+", Some(_)) => self.pieces(argument, into, depth + 1)?,
+            ("?", None) => {
+                let mut why = Text::default();
+                self.pieces(argument, &mut why, depth + 1)?;
+                let why = if why.text.is_empty() { "it has no value" } else { &why.text };
+                return Err(format!("the variable {name} is required: {why}"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// `text` follows an opening brace. Returns the position of the matching closing brace.
+fn closing_brace(text: &str) -> Option<usize> {
+    let mut open = 1_usize;
+    text.char_indices().find_map(|(at, c)| {
+        match c {
+            '{' => open += 1,
+            '}' => open -= 1,
+            _ => {}
+        }
+        (open == 0).then_some(at)
+    })
+}
+
+fn name_at_start(text: &str) -> &str {
+    let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(text.len());
+    if text.starts_with(|c: char| c.is_ascii_digit()) { "" } else { &text[..end] }
+}
