@@ -4,7 +4,7 @@ use std::{error::Error as _, fmt, io, process::ExitStatus, time::Duration};
 
 use thiserror::Error;
 
-/// The place in the script, like `client.js: bootstrap()`.
+/// The place in a script at which an error happened, shown like `client.js: bootstrap()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScriptLocation {
     pub file: String,
@@ -77,7 +77,7 @@ impl ScriptError {
     }
 }
 
-/// The `file:line:column` in the first line of a stack.
+/// Returns the `file:line:column` in the first line of a stack trace.
 pub(crate) fn first_place(stack: &str) -> &str {
     let first = stack.lines().next().unwrap_or_default();
     let place = first.rsplit_once('(').map_or(first, |(_, at)| at);

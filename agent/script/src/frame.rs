@@ -27,6 +27,7 @@ pub enum Modules {
 }
 
 impl Modules {
+    /// Returns whether a module with this name exists.
     pub fn has(&self, name: &str) -> bool {
         match self {
             Modules::Folder(folder) => folder.join(name).exists(),
@@ -83,7 +84,7 @@ pub(crate) enum CallTarget {
     Expression { text: String, cluster: String },
 }
 
-/// What a `fetch` or `run` has returned in `ScriptMode::Recording`.
+/// The result of a `fetch` or `run` in `ScriptMode::Recording`. The host keeps it for replays.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Response {
     /// A fingerprint of the call's arguments.
@@ -91,12 +92,12 @@ pub(crate) struct Response {
     pub result: Result<Value, String>,
 }
 
-/// From the host to the child.
+/// A message from the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToChild {
     /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal`
-    /// is set, the child refuses the script's calls of `run` and `fetch`. For the last two, see
-    /// `ScriptOptions`.
+    /// is set, the child refuses the script's calls of `run` and `fetch`. For `confined` and
+    /// `converts_values`, see `ScriptOptions`.
     Start {
         modules: Modules,
         home: Option<ProjectContext>,
@@ -107,7 +108,8 @@ pub(crate) enum ToChild {
         confined: bool,
         converts_values: bool,
     },
-    /// Before `Load`: answer these requests without making them.
+    /// Answer the script's `fetch` and `run` calls with these recorded responses, instead of making
+    /// the requests. Sent before `Load`.
     Replay(Vec<Response>),
     /// Evaluate this module. The answer is `Loaded` or `Failed`.
     Load { file: String, mode: ScriptMode },
@@ -117,43 +119,40 @@ pub(crate) enum ToChild {
     Answer { id: u64, result: Result<Value, String> },
 }
 
-/// From the child to the host.
+/// A message from the child to the host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToHost {
-    /// The engine is ready and the limits are in force. The child has not loaded a script yet.
+    /// The engine is ready and the limits apply. The child has not loaded a script yet.
     Ready,
     /// The script has resumed running.
     Busy,
     /// The script cannot continue until a timer fires, one of its own requests completes, or the
     /// host answers.
     Waiting,
-    Console {
-        level: String,
-        text: String,
-    },
-    Operation {
-        id: u64,
-        op: String,
-        args: Value,
-    },
+    /// The script has printed a line.
+    Console { level: String, text: String },
+    /// The script asks the host to carry out an operation. The host replies with `Answer`.
+    Operation { id: u64, op: String, args: Value },
+    /// A `fetch` or `run` has finished, and the host should record its result.
     Response(Response),
     /// The child has refused a call, because the script lacks a permission.
     Refused(String),
+    /// The module has been evaluated.
     Loaded {
+        /// The names of the functions that the host can call.
         hooks: Vec<String>,
-        /// The exports that are no functions.
+        /// The names of the exports that are not functions.
         values: Vec<String>,
     },
-    Done {
-        value: Value,
-    },
-    /// `stack`: the stack lines that refer to the user's own files, `    at name (file:line:column)`, innermost first.
-    Failed {
-        message: String,
-        stack: String,
-    },
+    /// The call has returned.
+    Done { value: Value },
+    /// The load or the call has failed. `stack` has the stack lines that refer to the user's own
+    /// files, like `at name (file:line:column)`, innermost first.
+    Failed { message: String, stack: String },
 }
 
+/// Encodes a message as a frame: its length, followed by its JSON.
+///
 /// # Errors
 /// `InvalidData`: the frame is too large (the text says how large it is).
 pub(crate) fn encode(frame: &impl Serialize, bytes_max: usize) -> io::Result<Vec<u8>> {
@@ -193,7 +192,7 @@ impl Decoder {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// `None`: the next frame is not complete yet.
+    /// Takes the next frame out of the buffer. Returns `None` if that frame is not complete yet.
     ///
     /// # Errors
     /// As [`read`]. After an error the stream cannot be used any more.

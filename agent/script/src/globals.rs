@@ -1,4 +1,5 @@
-//! The global names that a script can use, so that `disco` can warn of others without running it.
+//! Lists the global names that a script can use, so that `disco` can warn about undefined names
+//! without running the script.
 
 use crate::child::GLOBALS_ON_DEMAND;
 
@@ -12,6 +13,7 @@ const OF_ECMASCRIPT: &str = "globalThis Infinity NaN undefined eval isFinite isN
     ReferenceError Reflect RegExp Set SharedArrayBuffer String Symbol SyntaxError TypeError \
     TypedArray Uint8Array Uint8ClampedArray Uint16Array Uint32Array URIError WeakMap WeakRef WeakSet";
 
+/// Returns the names of all globals: Disco's, ECMAScript's, and those that are loaded on demand.
 pub fn globals() -> impl Iterator<Item = &'static str> {
     let on_demand = GLOBALS_ON_DEMAND.split(' ').filter_map(|entry| entry.rsplit('.').next());
     OF_DISCO.split(' ').chain(OF_ECMASCRIPT.split(' ')).chain(on_demand)

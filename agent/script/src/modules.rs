@@ -18,11 +18,11 @@ use disco_model::base::limits::SCRIPT_SOURCE_BYTES_MAX;
 /// The module that exports the environment variables of the `disco apply` process:
 /// `import { TAG } from "disco/env"`. `disco` generates this module and sends it with the others.
 pub const CALLERS_ENV: &str = "disco/env";
-/// An empty module that `disco --local` adds. The script was written for another cluster, so what
-/// it says about that cluster is ignored.
+/// The name of an empty module that `disco --local` adds to mark a local run. The script was
+/// written for another cluster, so its options for that cluster are ignored.
 pub const LOCAL_RUN: &str = ".local-run";
 
-/// The modules of Node that `prelude/on_demand/node.js` makes.
+/// The Node.js modules that `prelude/on_demand/node.js` provides.
 const OF_NODE: &str = "assert, assert/strict, buffer, child_process, crypto, events, path, \
     path/posix, perf_hooks, process, querystring, timers, timers/promises, url, util, zlib";
 
@@ -57,7 +57,8 @@ pub fn is_built_in(specifier: &str) -> bool {
         || node_module(specifier).is_some()
 }
 
-/// The engine refuses each name that a built-in module lacks, but knows no way out.
+/// Checks the names that a script imports from a built-in module. The engine would also refuse a
+/// missing name, but its error would not suggest an alternative.
 ///
 /// # Errors
 /// One of the names is a usual way to start a program that does not work here.
@@ -78,6 +79,7 @@ fn node_module(specifier: &str) -> Option<&'static str> {
     OF_NODE.split(", ").find(|known| *known == name)
 }
 
+/// Returns a hint on what to use instead of a module that cannot be imported.
 fn way_to_import(specifier: &str) -> String {
     match specifier.trim_start_matches("node:").trim_end_matches("/promises") {
         "fs" => {
@@ -103,7 +105,8 @@ fn way_to_import(specifier: &str) -> String {
     }
 }
 
-/// `json` or `text` if the import is one of data. `given`: the `type` in its `with { … }`.
+/// Returns `json` or `text` if a module is imported as data, and `None` if it is JavaScript.
+/// `given` is the `type` in the import's `with { … }`.
 pub fn data_type(name: &str, given: Option<&str>) -> Option<&'static str> {
     match given {
         Some("text") => Some("text"),
@@ -125,10 +128,13 @@ pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, ModuleErr
     if is_built_in(specifier) || specifier == CALLERS_ENV {
         return Ok(specifier.to_owned());
     }
+
     let importer = from.map_or("<eval>".into(), |p| p.display().to_string());
     if !(specifier.starts_with("./") || specifier.starts_with("../")) {
         return Err(ModuleError::NotRelative { importer, specifier: specifier.to_owned() });
     }
+
+    // Normalize the path without the file system. A `..` must not climb out of the folder.
     let leaves =
         || ModuleError::Outside { importer: importer.clone(), specifier: specifier.to_owned() };
     let mut name = from.and_then(Path::parent).map(Path::to_path_buf).unwrap_or_default();
@@ -161,11 +167,13 @@ pub fn read_file(folder: &Path, name: &str) -> Result<String, ModuleError> {
     if !path.starts_with(&root) {
         return Err(ModuleError::LinkLeaves(name.to_owned()));
     }
+
     // Accept only regular files. Reading a FIFO could block for ever, and a device could return
     // endless data.
     if !fs::metadata(&path).map_err(cannot)?.is_file() {
         return Err(ModuleError::NotAFile(name.to_owned()));
     }
+
     let mut text = String::new();
     // Read one byte more than allowed, so that the caller can detect a file that is too large.
     fs::File::open(&path)

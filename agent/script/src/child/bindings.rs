@@ -76,7 +76,7 @@ pub(super) struct BindingState {
     pub is_local_run: bool,
     /// See `ScriptOptions::converts_values`.
     pub converts_values: bool,
-    /// The warnings that were printed.
+    /// The warnings that were printed, so that each is printed only once.
     warned: RefCell<BTreeSet<String>>,
     started: Instant,
 }
@@ -86,21 +86,22 @@ struct Request {
     what: String,
     resolvers: ResolvingFunctions,
     promise: JsPromise,
-    /// What goes on when the host has answered.
+    /// The step that follows when the host has answered.
     next: Option<Step>,
     /// `Response::request`, if the host records the result.
     recorded_as: Option<u64>,
 }
 
-/// What a request waits for before this process can carry it out.
+/// The step with which a request continues once the host has supplied something that it needs.
 enum Step {
-    /// The values of its secrets.
+    /// Prepare a `fetch`. The host supplies the values of the request's secrets.
     Fetch(fetch::Request),
-    /// The proxy that leads to a service; null if the host name is not that of one.
+    /// Route a `fetch`. The host supplies the proxy that leads to a service, or null if the URL's
+    /// host name is not the name of a service.
     Connect(fetch::Prepared),
-    /// The [`PrivatePorts`] that it must not reach.
+    /// Restrict a `fetch`. The host supplies the [`PrivatePorts`] that the request must not reach.
     Confine(fetch::Prepared),
-    /// The values of its secrets.
+    /// Compute an HMAC. The host supplies the values of the secrets in the key.
     Sign(web::Signing),
 }
 
@@ -149,21 +150,24 @@ impl BindingState {
         result: Result<Value, String>,
         context: &mut Context,
     ) -> JsResult<()> {
+        // If the request has another step, the answer is that step's input and not the result.
         let next = self.requests.borrow_mut().get_mut(&id).and_then(|request| request.next.take());
         let result = match (next, result) {
             (Some(step), Ok(answer)) => self.take_step(id, step, answer).transpose(),
             (_, result) => Some(result),
         };
         let Some(result) = result else { return Ok(()) };
+
         let Some(Request { resolvers, recorded_as, .. }) = self.requests.borrow_mut().remove(&id)
         else {
             return Ok(());
         };
         if let Some(request) = recorded_as {
-            // If it is too large for a frame, later runs make the request again.
+            // If the response is too large for a frame, later runs make the request again.
             let _ =
                 self.line.try_send(&ToHost::Response(Response { request, result: result.clone() }));
         }
+
         let (function, value) = match result {
             Ok(value) => (resolvers.resolve, JsValue::from_json(&value, context)?),
             Err(reason) => (resolvers.reject, JsString::from(reason.as_str()).into()),
@@ -171,7 +175,8 @@ impl BindingState {
         function.call(&JsValue::undefined(), &[value], context).map(|_| ())
     }
 
-    /// Goes on with the host's answer. Returns the result, if there is one now.
+    /// Continues request `id` with the host's answer. Returns the request's result, or `None` if
+    /// the request is still in progress.
     fn take_step(&self, id: u64, step: Step, answer: Value) -> Result<Option<Value>, String> {
         let mut private = None;
         let mut request = match step {
@@ -211,6 +216,7 @@ impl BindingState {
         Ok(None)
     }
 
+    /// Sends an operation to the host, and stores `next` as the step that handles the answer.
     fn ask(&self, id: u64, op: &str, args: Value, next: Step) -> Result<Option<Value>, String> {
         let asked = ToHost::Operation { id, op: op.into(), args };
         self.line.try_send(&asked).map_err(|e| format!("{op}: {e}"))?;
@@ -220,6 +226,7 @@ impl BindingState {
         Ok(None)
     }
 
+    /// Prints a line on the script's console, with secrets redacted and within the rate limit.
     pub(super) fn print(&self, level: &'static str, text: String) {
         let text = secrets::redacted(text);
         let lines = self.console.borrow_mut().handle_line(level, text, Instant::now());
@@ -231,12 +238,15 @@ impl BindingState {
         self.requests.take();
     }
 
+    /// Sends console lines to the host.
     pub(super) fn show(&self, lines: console::Lines) {
         for (level, text) in lines {
             self.line.send(&ToHost::Console { level: level.to_owned(), text });
         }
     }
 
+    /// Opens a request, and returns its id and its promise. Throws a `RangeError` if too many
+    /// requests are open.
     fn request(&self, what: String, context: &mut Context) -> JsResult<(u64, JsPromise)> {
         let mut requests = self.requests.borrow_mut();
         if requests.len() == SCRIPT_REQUESTS_MAX {
@@ -258,6 +268,7 @@ impl BindingState {
     }
 }
 
+/// Returns the shared state that is stored in Boa's context.
 fn bridge(context: &Context) -> Rc<BindingState> {
     context
         .get_data::<Rc<BindingState>>()
@@ -297,6 +308,8 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("duration_ms", duration),
     ];
     let native = functions(&all, context)?;
+
+    // Add the limits and name lists, so that the prelude needs no copy of them.
     for (name, limit) in [
         ("nodes_max", NODES_MAX),
         ("tasks_max", TASKS_MAX),
@@ -321,6 +334,8 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     )?;
     let on_demand = JsString::from(prelude::GLOBALS_ON_DEMAND);
     native.set(js_string!("on_demand"), on_demand, true, context)?;
+
+    // Add the settings of this run.
     let bridge = bridge(context);
     native.set(js_string!("converts_values"), bridge.converts_values, true, context)?;
     let project = bridge.home.as_ref().map_or("", |home| home.project.as_str());
@@ -356,6 +371,9 @@ fn outside(
 ) -> JsResult<JsValue> {
     let bridge = bridge(context);
     let (id, promise) = bridge.request(what.to_owned(), context)?;
+
+    // While declarations are collected, replay a recorded response if there is one. Otherwise, mark
+    // the request so that its result is recorded.
     if bridge.mode.get() == ScriptMode::Recording {
         let request = fingerprint(string(args, 0, context)?.as_bytes());
         if bridge.replay.borrow_mut().try_reserve(request, id) {
@@ -365,6 +383,7 @@ fn outside(
             open.recorded_as = Some(request);
         }
     }
+
     if bridge.rehearsal {
         bridge.settle(
             id,
@@ -377,6 +396,7 @@ fn outside(
     Ok(promise.into())
 }
 
+/// `fetch(JSON of a fetch::Request)`: returns a promise of the response.
 fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let request: fetch::Request = serde_json::from_value(json(args, 0, context)?)
         .map_err(|e| JsNativeError::typ().with_message(format!("fetch(): {e}")))?;
@@ -392,7 +412,8 @@ fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<J
     })
 }
 
-/// `cancel(promise)`: rejects the promise of a `fetch`. Its thread ends at the request's timeout.
+/// `cancel(promise)`: rejects the promise of a `fetch`. The request's thread keeps running, at most
+/// until the request's timeout.
 fn cancel(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let promise = args.get_or_undefined(0);
     let bridge = bridge(context);
@@ -420,6 +441,7 @@ fn sign(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
     Ok(promise.into())
 }
 
+/// `run(JSON of the request)`: starts a program, and returns a promise of its result.
 fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let request = json(args, 0, context)?;
     outside("run()", args, context, |bridge, id| {
@@ -439,6 +461,7 @@ fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult
     })
 }
 
+/// `set_timer(function, ms, kind, id to reuse)`: returns the timer's id.
 fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let body = args.get_or_undefined(0).as_object().and_then(JsFunction::from_object);
     let body = body.ok_or_else(|| {
@@ -473,7 +496,7 @@ fn clear_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult
     Ok(JsValue::undefined())
 }
 
-/// Milliseconds since the process started, from a monotonic clock.
+/// Returns the milliseconds since the process started, from a monotonic clock.
 fn now(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     Ok(JsValue::from(bridge(context).started.elapsed().as_secs_f64() * 1000.0))
 }
@@ -492,7 +515,8 @@ fn console(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsV
     Ok(JsValue::undefined())
 }
 
-/// `warn(text, error)`: prints a warning with the line that made the error, once.
+/// `warn(text, error)`: prints a warning, prefixed with the script's line at which `error` was
+/// created. The same warning is printed only once.
 fn warn(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let stack = describe(JsError::from_opaque(args.get_or_undefined(1).clone()), context).stack;
     let place = crate::error::first_place(&stack);
@@ -505,12 +529,13 @@ fn warn(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
     Ok(JsValue::undefined())
 }
 
-/// `load(name)`: the function of a file in `prelude/on_demand/`.
+/// `load(name)`: compiles a file in `prelude/on_demand/`, and returns the function that it defines.
 fn load(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     prelude::compile(&string(args, 0, context)?, context)
 }
 
-/// Returns the word that each mark of a secret has.
+/// Turns on the search for the marks that stand for secrets. Returns the word that each mark
+/// contains.
 fn expect_marks(_: &JsValue, _: &[JsValue], _: &mut Context) -> JsResult<JsValue> {
     secrets::expect_marks();
     Ok(JsString::from(secrets::WORD).into())
@@ -520,17 +545,19 @@ fn has_mark(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<Js
     Ok(secrets::has_mark(&raw_string(args, 0, context)?).into())
 }
 
-/// Whether the function that asks was itself called by the prelude.
+/// Returns whether the calling function was itself called by the prelude.
 fn is_called_by_prelude(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let caller = context.stack_trace().nth(1).map(|frame| frame.position().path.to_string());
     Ok((caller.as_deref() == Some(PRELUDE_NAME)).into())
 }
 
+/// `is_in_source(text)`: returns whether one of the script's loaded files contains the text.
 fn is_in_source(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let text = string(args, 0, context)?;
     Ok(context.downcast_module_loader::<Loader>().is_some_and(|all| all.contains(&text)).into())
 }
 
+/// Formats one argument of `console.log`. An error is shown with its stack.
 fn shown(value: &JsValue, context: &mut Context) -> String {
     if let Some(text) = value.as_string() {
         return text.to_std_string_lossy();
@@ -546,6 +573,7 @@ fn shown(value: &JsValue, context: &mut Context) -> String {
     value.display().to_string()
 }
 
+/// `env()`: returns the environment variables of this process as an object.
 fn environment(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let variables = JsObject::with_object_proto(context.intrinsics());
     for (name, value) in env::vars_os() {
@@ -561,7 +589,7 @@ fn environment(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<Js
     Ok(variables.into())
 }
 
-/// `client`, `recording` or `live`.
+/// `mode()`: returns `client`, `recording` or `live`.
 fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let mode = match bridge(context).mode.get() {
         ScriptMode::Client => js_string!("client"),
@@ -643,6 +671,8 @@ fn json(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Value
     Ok(value)
 }
 
+/// Checks how deeply a value is nested. `depth` is the depth of the value itself, 0 at the top.
+///
 /// # Errors
 /// The value is nested deeper than [`SCRIPT_VALUE_DEPTH_MAX`].
 pub(crate) fn check_depth(value: &Value, depth: usize) -> Result<(), String> {

@@ -13,9 +13,13 @@ use disco_os::process::end_session;
 
 /// An event that lets the script continue.
 pub(super) enum Event {
+    /// The host has sent a message.
     Frame(ToChild),
+    /// A `fetch` has finished.
     Fetched { id: u64, result: Result<Value, String> },
+    /// A `fetch` was refused, because the script lacks a permission.
     Refused(String),
+    /// A program started with `run` has finished.
     Ran { id: u64, result: Result<Value, String> },
 }
 
@@ -34,7 +38,7 @@ impl HostChannel {
         HostChannel { socket, busy: Cell::new(true) }
     }
 
-    /// Sends a frame that is known to be within the size limit. If the host is gone, ends this
+    /// Sends a frame that is known to be within the size limit. If the host is gone, exits this
     /// process, because nothing is left to do.
     pub(super) fn send(&self, frame: &ToHost) {
         if self.try_send(frame).is_err() {
@@ -42,6 +46,8 @@ impl HostChannel {
         }
     }
 
+    /// Sends a frame that may exceed the size limit. If the host is gone, exits this process.
+    ///
     /// # Errors
     /// The frame is too large.
     pub(super) fn try_send(&self, frame: &ToHost) -> io::Result<()> {
@@ -61,6 +67,7 @@ impl HostChannel {
         self.busy.set(busy);
     }
 
+    /// Tells the host whether the script is running or waiting, if that has changed.
     pub(crate) fn set_busy(&self, busy: bool) {
         if self.busy.replace(busy) != busy {
             self.send(if busy { &ToHost::Busy } else { &ToHost::Waiting });
@@ -68,7 +75,7 @@ impl HostChannel {
     }
 }
 
-/// Ends this process and the programs that it started.
+/// Kills the programs that this process started, and exits.
 pub(super) fn end_all() -> ! {
     end_session(process::id());
     process::exit(0)

@@ -1,7 +1,8 @@
-//! Keeps the `fetch` of a script without the permission `run` away from what only nodes reach.
+//! Restricts the `fetch` of a script that lacks the permission `run`: it must not reach addresses
+//! that only nodes can reach.
 //!
-//! The check is in the resolver, because it then sees the very addresses that are connected to:
-//! behind any name, in any notation, and after each redirect.
+//! The check is in the name resolver, because the resolver sees the actual addresses of each
+//! connection: behind any name, in any notation, and after each redirect.
 
 use super::channel::Event;
 use disco_model::projects::permissions::{Permission, is_of_node};
@@ -21,10 +22,11 @@ use ureq::{
     },
 };
 
+/// A name resolver for `ureq` that refuses the forbidden addresses.
 #[derive(Clone, Debug)]
 pub(super) struct Confinement {
     pub private: PrivatePorts,
-    /// Gets each refusal.
+    /// Receives an `Event::Refused` for each refused request.
     pub events: Sender<Event>,
 }
 
@@ -54,6 +56,7 @@ impl Resolver for Confinement {
 }
 
 impl PrivatePorts {
+    /// Fails if the script may not connect to one of these addresses.
     fn check(&self, addresses: impl Iterator<Item = SocketAddr>) -> Result<(), String> {
         for address in addresses {
             let ip = address.ip();

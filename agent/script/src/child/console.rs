@@ -17,17 +17,22 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// The output of one run.
 #[derive(Debug, Default)]
 pub(super) struct Console {
+    /// When the current second began.
     window_start: Option<Instant>,
+    /// The number of lines printed in the current second.
     in_window: usize,
+    /// The number of dropped lines that have not been reported yet.
     dropped: u64,
     bytes: usize,
+    /// Whether the run has exceeded its limit in bytes.
     full: bool,
 }
 
-/// Lines to print, in order.
+/// Lines to print, in order, each with its log level.
 pub(super) type Lines = Vec<(&'static str, String)>;
 
 impl Console {
+    /// Takes a line that the script prints, and returns the lines to pass on.
     pub(crate) fn handle_line(
         &mut self,
         level: &'static str,
@@ -35,6 +40,8 @@ impl Console {
         now: Instant,
     ) -> Lines {
         let mut lines = Lines::new();
+
+        // Start a new second, and report the lines that the previous second dropped.
         if self.window_end().is_none_or(|end| now >= end) {
             if !self.full {
                 lines.extend(self.take_dropped());
@@ -42,10 +49,12 @@ impl Console {
             self.window_start = Some(now);
             self.in_window = 0;
         }
+
         if self.full || self.in_window == SCRIPT_CONSOLE_LINES_PER_SECOND_MAX {
             self.dropped += 1;
             return lines;
         }
+
         truncate(&mut text, SCRIPT_CONSOLE_LINE_BYTES_MAX);
         self.in_window += 1;
         self.bytes += text.len();
@@ -65,7 +74,7 @@ impl Console {
         lines
     }
 
-    /// The time at which `handle_tick` will have a line to print.
+    /// Returns the time at which `handle_tick` will have a line to print.
     pub(super) fn poll_deadline(&self) -> Option<Instant> {
         if self.dropped > 0 && !self.full { self.window_end() } else { None }
     }

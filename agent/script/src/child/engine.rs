@@ -33,15 +33,18 @@ use super::{
 use crate::frame::{Arg, CallTarget, Modules, ScriptMode};
 use disco_model::base::limits::SCRIPT_PRINTED_BYTES_MAX;
 
-/// A script can give these functions to the object `disco`, instead of exporting them.
+/// The hooks that a script can set on the object `disco`, instead of exporting them.
 const HOOKS: [&str; 6] = ["init", "configure", "leader", "follower", "bootstrap", "destroy"];
 
+/// A Boa context with the prelude, and the script that is loaded into it.
 pub(super) struct Engine {
     context: Context,
     bridge: Rc<BindingState>,
     loader: Rc<Loader>,
     prelude: Prelude,
+    /// The namespace of the loaded module.
     exports: Option<JsObject>,
+    /// The cluster object that init() returned.
     cluster: Option<JsValue>,
 }
 
@@ -65,6 +68,8 @@ pub(super) enum Progress {
 }
 
 impl Engine {
+    /// Creates the context, and runs the prelude in it.
+    ///
     /// # Errors
     /// The prelude has a bug (which the tests should catch).
     pub(super) fn new(bridge: Rc<BindingState>, modules: Modules) -> JsResult<Engine> {
@@ -76,6 +81,8 @@ impl Engine {
             .can_block(false)
             .build()?;
         context.insert_data(Rc::clone(&bridge));
+
+        // Run the prelude, and make the built-in modules that it defines importable.
         let native = bindings::native(&mut context)?;
         let made = prelude::run(native, &mut context)?;
         let modules = object(&made.get(js_string!("modules"), &mut context)?)?;
@@ -83,6 +90,8 @@ impl Engine {
             let exports = object(&modules.get(key.clone(), &mut context)?)?;
             loader.register(&key.to_string(), &exports, &mut context)?;
         }
+
+        // Keep the functions of the prelude that are called later.
         let mut part = |name: &str| function(&made.get(js_string!(name), &mut context)?);
         loader.node_module.replace(Some(part("node_module")?));
         let prelude = Prelude {
@@ -132,6 +141,7 @@ impl Engine {
         let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else {
             return Ok(());
         };
+
         let exported = exports
             .get(js_string!("project"), &mut self.context)
             .map_err(|e| describe(e, &mut self.context))?;
@@ -144,12 +154,16 @@ impl Engine {
                 ));
             }
         };
-        // `shop-staging` is an environment of `shop`.
+
+        // Accept the project itself and its environments: `shop-staging` is an environment of
+        // `shop`.
         let rest = home.project.strip_prefix(&exported);
         if rest.is_some_and(|rest| rest.is_empty() || !exported.is_empty() && rest.starts_with('-'))
         {
             return Ok(());
         }
+
+        // Explain the mismatch, and how to fix it.
         let says = if exported.is_empty() {
             "exports no `project`".to_owned()
         } else {
@@ -170,7 +184,7 @@ impl Engine {
         Err(ScriptException::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
     }
 
-    /// Names of the exported functions of the loaded module, and of its other exports.
+    /// Returns the names of the loaded module's functions, and the names of its other exports.
     pub(super) fn exported_names(&mut self) -> (Vec<String>, Vec<String>) {
         let Some(exports) = self.exports.clone() else { return Default::default() };
         let keys = exports.own_property_keys(&mut self.context).unwrap_or_default();
@@ -182,6 +196,8 @@ impl Engine {
             .filter(|key| matches!(key, PropertyKey::String(_)))
             .partition(|key| is_function(key));
         let names = |keys: Vec<&PropertyKey>| keys.iter().map(ToString::to_string).collect();
+
+        // Add the hooks that the script has set on the object `disco`.
         let mut hooks: Vec<String> = names(hooks);
         for name in HOOKS.map(String::from) {
             if !hooks.contains(&name) && matches!(self.exported(&name), Ok(Some(_))) {
@@ -203,6 +219,8 @@ impl Engine {
         args: Vec<Arg>,
         mode: ScriptMode,
     ) -> Result<JsPromise, ScriptException> {
+        // Find the function. A missing hook is an error in client.js, and so is a missing init() in
+        // the first project. Otherwise, the call does nothing.
         let function = match target {
             CallTarget::Hook(name) => match self.exported(name)? {
                 None if name == "init" && self.is_further_project() => return self.known_cluster(),
@@ -218,6 +236,8 @@ impl Engine {
             CallTarget::Expression { text, cluster } => return self.evaluate(text, cluster),
         };
         let context = &mut self.context;
+
+        // Convert the arguments to JavaScript values.
         let mut values = Vec::new();
         for arg in args {
             values.push(match arg {
@@ -235,6 +255,7 @@ impl Engine {
                     .ok_or_else(|| ScriptException::new("init() has not returned a cluster yet"))?,
             });
         }
+
         let returned = match function {
             Some(function) => function
                 .call(&JsValue::undefined(), &values, context)
@@ -244,12 +265,13 @@ impl Engine {
         JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
     }
 
+    /// Returns whether the script belongs to a project other than the cluster's first.
     fn is_further_project(&self) -> bool {
         self.bridge.home.as_ref().is_some_and(|home| !home.project.is_empty())
     }
 
-    /// The cluster object for a script without init(). Only the first project may set options of
-    /// the cluster, so all other projects may omit init().
+    /// Creates the cluster object for a script without init(). Only the first project may set
+    /// options of the cluster, so all other projects may omit init().
     fn known_cluster(&mut self) -> Result<JsPromise, ScriptException> {
         let name = self.bridge.home.as_ref().map_or("", |home| home.cluster.as_str());
         let context = &mut self.context;
@@ -263,6 +285,7 @@ impl Engine {
             .map_err(|e| describe(e, context))
     }
 
+    /// Returns the hook with this name, whether it is exported or set on the object `disco`.
     fn exported(&mut self, name: &str) -> Result<Option<JsFunction>, ScriptException> {
         let exports =
             self.exports.clone().ok_or_else(|| ScriptException::new("no module is loaded"))?;
@@ -279,6 +302,7 @@ impl Engine {
         Ok(hook.as_object().and_then(JsFunction::from_object))
     }
 
+    /// Returns the function that the script registered as `number`.
     fn registered(&mut self, number: u32) -> Result<JsFunction, ScriptException> {
         let context = &mut self.context;
         let body = self
@@ -294,6 +318,8 @@ impl Engine {
     /// gives their value).
     fn evaluate(&mut self, text: &str, cluster: &str) -> Result<JsPromise, ScriptException> {
         let context = &mut self.context;
+
+        // Put `cluster` and the module's exports in scope, as the parameters of a function.
         let mut names = vec!["cluster".to_owned()];
         let mut values = vec![match &self.cluster {
             Some(cluster) => cluster.clone(),
@@ -320,6 +346,8 @@ impl Engine {
                 }
             }
         }
+
+        // Compile the text as the body of that function.
         let names = names.join(", ");
         let mut parse = |source: String| {
             context.eval(Source::from_bytes(&source).with_path(Path::new(EXPRESSION_NAME)))
@@ -332,6 +360,7 @@ impl Engine {
             .map_err(|e| describe(e, context))
             .map_err(|trouble| misspelt(trouble, text))?;
         let function = self::function(&function).map_err(|e| describe(e, context))?;
+
         let returned = function
             .call(&JsValue::undefined(), &values, context)
             .map_err(|e| describe(e, context))?;
@@ -386,11 +415,14 @@ impl Engine {
             .call(&JsValue::undefined(), std::slice::from_ref(&value), &mut self.context)
             .map_err(|e| describe(e, &mut self.context))?;
         let text = text.as_string().map(|text| text.to_std_string_lossy());
+
+        // The result of an expression is its printed form.
         if let CallTarget::Expression { .. } = target {
             let mut printed = secrets::redacted(text.unwrap_or_default());
             console::truncate(&mut printed, SCRIPT_PRINTED_BYTES_MAX);
             return Ok(printed.into());
         }
+
         if is_init {
             if text.is_none() {
                 return Err(ScriptException::new(format!(
@@ -400,6 +432,7 @@ impl Engine {
             }
             self.cluster = Some(value);
         }
+
         if text.as_deref().is_some_and(secrets::has_mark) {
             return Err(ScriptException::new(secrets::MISPLACED));
         }

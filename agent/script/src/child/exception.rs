@@ -27,8 +27,8 @@ impl ScriptException {
     }
 }
 
-/// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's
-/// own files.
+/// Extracts from an exception its message, like `TypeError: x is not a function`, and the stack
+/// lines that refer to the user's own files.
 pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException {
     let value = match error.into_opaque(context) {
         Ok(value) => value,
@@ -43,6 +43,8 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
             };
         }
     };
+
+    // A script can throw any value, but only an `Error` has a name and a stack.
     let Some(error) = value.as_object().filter(JsObject::is::<boa_engine::builtins::error::Error>)
     else {
         let thrown = value
@@ -50,6 +52,7 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
             .map_or_else(|| value.display().to_string(), |text| text.to_std_string_lossy());
         return ScriptException::new(shortened(thrown));
     };
+
     // The script's getters may throw or return anything here. In that case, use an empty text.
     let mut word = |key: &str| {
         error
@@ -68,6 +71,8 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
     };
     let stack = own_lines(stack.strip_prefix(message.as_str()).unwrap_or(&stack));
     let mut trouble = ScriptException { message: shortened(message), stack };
+
+    // Boa reports a wrong position for an undefined name, and none for a missing export.
     if name == "ReferenceError" {
         place_unknown_name(&mut trouble, context);
     }
@@ -78,10 +83,11 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
     trouble
 }
 
-/// Boa's error has only the name, and only in its text.
+/// Finds the source position for an error about a missing export. Boa's error has no position, so
+/// we take the export's name from the message and search the source for it.
 fn place_of_missing_export(message: &str, context: &Context) -> Option<String> {
     let word = message.strip_prefix("SyntaxError: could not find export `")?.strip_suffix('`')?;
-    // The import of a default does not spell out that word.
+    // A default import does not contain the word `default`, so a search would not find it.
     if word == "default" {
         return None;
     }
@@ -150,8 +156,9 @@ fn without_name(line: &str) -> String {
     }
 }
 
+/// Redacts the secrets in a message, and truncates it to `MESSAGE_BYTES_MAX`.
 pub(super) fn shortened(text: String) -> String {
-    // A secret that is cut in two would not be found later.
+    // Redact first: a secret that is cut in two would no longer be recognized.
     let mut text = secrets::redacted(text);
     console::truncate(&mut text, MESSAGE_BYTES_MAX);
     text

@@ -22,8 +22,9 @@ use super::{
 };
 use disco_model::base::limits::{FETCH_BODY_BYTES_MAX, FETCH_TIMEOUT_MS};
 
-/// As in the Fetch standard, like the rest of `Prepared::redirect_to`.
+/// The limit of the Fetch standard. `Prepared::redirect_to` follows that standard too.
 const REDIRECTS_MAX: usize = 20;
+/// The headers that are removed when a redirect leads to another origin.
 const OF_ORIGIN: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "host"];
 
 /// A request, as the prelude describes it.
@@ -48,10 +49,10 @@ enum Redirect {
     Error,
 }
 
-/// A request with the values of its secrets.
+/// A request that is ready to send: the values of its secrets are filled in.
 pub(super) struct Prepared {
     url: Url,
-    /// The URL without them.
+    /// The URL for messages, with its secrets redacted.
     shown: String,
     method: String,
     headers: Vec<(String, String)>,
@@ -59,19 +60,21 @@ pub(super) struct Prepared {
     redirect: Redirect,
     timeout: Duration,
     has_secrets: bool,
-    /// The URL of the proxy that leads to the service which the host name stands for.
+    /// If the URL's host name is the name of a service: the URL of the proxy that leads to it.
     pub proxy: Option<String>,
     /// Set for a script without the permission `run`.
     pub confinement: Option<Confinement>,
 }
 
 impl Request {
+    /// Returns the names of the secrets in the URL, the headers and the body.
     pub(super) fn secrets(&self) -> Vec<&str> {
         let headers = self.headers.iter().map(|(_, parts)| parts);
         headers.chain([&self.url]).chain(&self.body).flat_map(Parts::secrets).collect()
     }
 
-    /// `secrets` has the values of its secrets by their names.
+    /// Fills in the secrets, and validates the request. `secrets` maps the secrets' names to their
+    /// values, and is null if the request has none.
     pub(super) fn prepare(self, secrets: Value) -> Result<Prepared, String> {
         let has_secrets = !secrets.is_null();
         let shown = self.url.shown();
@@ -80,6 +83,8 @@ impl Request {
         let mut url = url.ok_or_else(|| refused("it is not a URL that begins with http(s)://"))?;
         let mut headers: Vec<_> =
             self.headers.into_iter().map(|(name, parts)| (name, parts.filled(&secrets))).collect();
+
+        // Move a login from the URL to the `Authorization` header.
         let login = take_login(&mut url).map(|login| BASE64.encode(login));
         remember(&secrets, login.clone());
         if let Some(login) = login
@@ -87,6 +92,7 @@ impl Request {
         {
             headers.push(("authorization".into(), format!("Basic {login}")));
         }
+
         let bytes = self.bytes.map(|bytes| BASE64.decode(bytes)).transpose();
         let bytes = bytes.map_err(|error| refused(&error.to_string()))?;
         Ok(Prepared {
@@ -117,7 +123,8 @@ fn take_login(url: &mut Url) -> Option<String> {
     if url.username().is_empty() && url.password().is_none() {
         return None;
     }
-    // Only in a query do these signs mean something.
+    // Decode the login with the parser for query strings. `+` and `&` are special only in a query,
+    // so escape them first.
     let login = format!("={}:{}", url.username(), url.password().unwrap_or_default());
     let login = login.replace('+', "%2B").replace('&', "%26");
     url.set_username("").and(url.set_password(None)).ok()?;
@@ -125,7 +132,7 @@ fn take_login(url: &mut Url) -> Option<String> {
 }
 
 impl Prepared {
-    /// The host and the port, if the host could be the name of a service.
+    /// Returns the URL's host name and port, if the host name could be the name of a service.
     pub(super) fn service(&self) -> Option<(&str, u16)> {
         match self.url.host()? {
             Host::Domain(name) if !name.contains('.') && name != "localhost" => {
@@ -135,8 +142,8 @@ impl Prepared {
         }
     }
 
-    /// Starts the request. `done` gets what `received` in response.js takes, or the reason why the
-    /// request failed.
+    /// Starts the request on a new thread. `done` gets the response in the form that `received` in
+    /// response.js expects, or the reason why the request failed.
     pub(super) fn start(
         mut self,
         done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static,
@@ -154,6 +161,7 @@ impl Prepared {
         }
     }
 
+    /// Sends the request, follows redirects, and returns the final response as JSON.
     fn fetch(&mut self) -> Result<Value, String> {
         let deadline = Instant::now() + self.timeout;
         for redirects in 0..=REDIRECTS_MAX {
@@ -174,13 +182,14 @@ impl Prepared {
         Err(format!("there are more than {REDIRECTS_MAX} redirects"))
     }
 
+    /// Sends one HTTP request, and does not follow a redirect.
     fn send(&self, deadline: Instant) -> Result<Response<Body>, ureq::Error> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let config =
             disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
         let agent = match (&self.proxy, &self.confinement) {
             (Some(proxy), _) => disco_http::agent(config.proxy(Some(ureq::Proxy::new(proxy)?))),
-            // A proxy would resolve the name itself.
+            // Use no proxy: a proxy would resolve the name itself, and so bypass the confinement.
             (None, Some(confinement)) => ureq::Agent::with_parts(
                 config.proxy(None).build(),
                 disco_http::HttpConnector::new(None),
@@ -188,6 +197,7 @@ impl Prepared {
             ),
             (None, None) => disco_http::agent(config),
         };
+
         let mut request =
             ureq::http::Request::builder().method(self.method.as_str()).uri(self.url.as_str());
         for (name, value) in &self.headers {
@@ -201,6 +211,7 @@ impl Prepared {
         }
     }
 
+    /// Changes this request into the request that follows a redirect.
     fn redirect_to(&mut self, location: &str, status: u16) -> Result<(), String> {
         let next = self.url.join(location).ok().filter(is_http);
         let next = next.ok_or_else(|| format!("it redirects to {location}, which is no URL"))?;
@@ -217,6 +228,7 @@ impl Prepared {
         Ok(())
     }
 
+    /// Reads and decompresses the body, and converts the response to JSON for the prelude.
     fn describe(&self, answer: Response<Body>, redirected: bool) -> Result<Value, String> {
         let (head, body) = answer.into_parts();
         let mut bytes = read_all(body.into_reader())?;
@@ -231,6 +243,7 @@ impl Prepared {
             }
             _ => {}
         }
+
         let headers = head.headers.iter().map(|(name, value)| {
             let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
             if name == "location" && self.has_secrets {
@@ -245,9 +258,11 @@ impl Prepared {
             "redirected": redirected,
             "headers": Value::from_iter(headers),
         });
+
         match String::from_utf8(bytes) {
             Ok(_) if self.method == "HEAD" || matches!(head.status.as_u16(), 204 | 205 | 304) => {}
-            // Pages of errors repeat the request, and scripts pass them on to keys and chats.
+            // Redact error pages: they may repeat the request, and scripts pass them on to keys and
+            // chats.
             Ok(text) if self.has_secrets && !head.status.is_success() => {
                 described["body"] = without_values(text, HIDDEN_BYTES_MIN).into();
             }
@@ -257,8 +272,8 @@ impl Prepared {
         Ok(described)
     }
 
-    /// ureq prints I/O errors like `io: Connection refused (os error 111)`, and this function omits
-    /// the prefix `io: `.
+    /// Formats the error of a request. ureq prints I/O errors like `io: Connection refused (os
+    /// error 111)`, and this function omits the prefix `io: `.
     fn reason(&self, e: &ureq::Error) -> String {
         match e {
             ureq::Error::ConnectProxyFailed(_) if self.proxy.is_some() => {

@@ -17,11 +17,12 @@ pub(super) struct JobQueue {
 }
 
 impl JobQueue {
-    /// With `max` 0, one job runs at a time.
+    /// Creates an empty queue. A `max` of 0 counts as 1.
     pub(super) fn new(max: usize) -> JobQueue {
         JobQueue { max: max.max(1), running: RefCell::default(), waiting: RefCell::default() }
     }
 
+    /// Starts the job now, or queues it if `max` jobs are running.
     pub(super) fn start(&self, id: u64, job: Job) {
         if self.running.borrow().len() == self.max {
             self.waiting.borrow_mut().push_back((id, job));
@@ -31,7 +32,8 @@ impl JobQueue {
         }
     }
 
-    /// The job has ended, or nobody waits for it any more.
+    /// Removes a job that has finished or was cancelled. If the job was running, starts the next
+    /// waiting job.
     pub(crate) fn finish(&self, id: u64) {
         self.waiting.borrow_mut().retain(|(waiting, _)| *waiting != id);
         if self.running.borrow_mut().remove(&id) {

@@ -42,14 +42,15 @@ struct Timer {
 /// What becomes of a timer that is pending when its hook has returned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TimerKind {
-    /// It is dropped with a warning.
+    /// The timer is dropped with a warning.
     Dropped,
-    /// It is dropped, because it only limits the time of something else.
+    /// The timer is dropped silently, because it is only a timeout for something else.
     Deadline,
-    /// The hook goes on until it has run or is cleared, as a program does in Node.
+    /// The hook continues until the timer has fired or is cleared, as a program does in Node.
     Awaited,
 }
 
+/// The queues of pending jobs. Boa uses this type as its job executor.
 #[derive(Default)]
 pub(super) struct Jobs {
     reactions: RefCell<VecDeque<PromiseJob>>,
@@ -93,6 +94,7 @@ impl Jobs {
         }
     }
 
+    /// Runs all queued jobs, but no timers.
     fn run_ready(&self, context: &mut Context) -> JsResult<()> {
         loop {
             // Take the job out in a separate statement, so that the borrow of the queue ends before
@@ -159,11 +161,12 @@ impl Jobs {
         }
     }
 
-    /// When the next timer of this kind is due.
+    /// Returns when the next timer of this kind is due.
     pub(super) fn next_timer(&self, kind: TimerKind) -> Option<Instant> {
         self.timers.borrow().iter().find(|(_, timer)| timer.kind == kind).map(|((at, _), _)| *at)
     }
 
+    /// Returns when the next timer of any kind is due.
     pub(super) fn poll_deadline(&self) -> Option<Instant> {
         self.timers.borrow().keys().next().map(|(at, _)| *at)
     }

@@ -25,6 +25,7 @@ const TYPESCRIPT: &str = "; Disco runs no TypeScript: compile it first, like `np
 pub(super) struct Loader {
     source: Modules,
     loaded: RefCell<BTreeMap<String, Module>>,
+    /// The total size of the files that have been read.
     bytes: Cell<usize>,
     /// The function of the prelude that returns the exports of one of Node's modules.
     pub node_module: RefCell<Option<JsFunction>>,
@@ -68,7 +69,8 @@ impl Loader {
         Ok(())
     }
 
-    /// The module with this normalized name (`client.js`, `lib/web.js`). It is parsed only once.
+    /// Returns the module with this normalized name (`client.js`, `lib/web.js`). A module is parsed
+    /// only once.
     ///
     /// # Errors
     /// A `TypeError` if the file cannot be read; the message names the file and the reason. A
@@ -77,6 +79,8 @@ impl Loader {
         if let Some(module) = self.loaded.borrow().get(name) {
             return Ok(module.clone());
         }
+
+        // The prelude creates a Node module at its first import.
         if let Some(short) = name.strip_prefix("node:")
             && let Some(exports_of) = &*self.node_module.borrow()
         {
@@ -86,6 +90,7 @@ impl Loader {
             self.register(name, &exports, context)?;
             return self.load(name, context);
         }
+
         let text = self.read(name).map_err(|why| JsNativeError::typ().with_message(why))?;
         let parsed =
             Module::parse(Source::from_bytes(&text).with_path(Path::new(name)), None, context);
@@ -97,7 +102,7 @@ impl Loader {
         Ok(module)
     }
 
-    /// The module of a file that is no JavaScript. Its default export is the file's content.
+    /// Returns a module for a text or JSON file. The module's default export is the file's content.
     fn load_data(&self, name: &str, kind: &str, context: &mut Context) -> JsResult<Module> {
         let key = format!("{name}\0{kind}");
         if let Some(module) = self.loaded.borrow().get(&key) {
@@ -116,7 +121,7 @@ impl Loader {
         Ok(module)
     }
 
-    /// Whether a loaded file has this text.
+    /// Returns whether one of the loaded files contains this text.
     pub(super) fn contains(&self, text: &str) -> bool {
         let loaded = self.loaded.borrow();
         let names = loaded.keys().filter_map(|key| key.split('\0').next());
@@ -146,7 +151,7 @@ impl Loader {
         None
     }
 
-    /// The first place in the loaded files that has `word`, as `file:line:column`.
+    /// Returns the first position of `word` in the loaded files, as `file:line:column`.
     pub(super) fn place_of(&self, word: &str) -> Option<String> {
         self.loaded.borrow().keys().find_map(|name| {
             let (line, column) = self.find(name, word, (1, 1))?;
@@ -166,6 +171,7 @@ impl Loader {
         }
     }
 
+    /// Reads a module's text, and enforces the limits on the number and total size of modules.
     fn read(&self, name: &str) -> Result<String, String> {
         let own = self.loaded.borrow().keys().filter(|name| !is_built_in(name)).count();
         if own >= SCRIPT_MODULES_MAX {
@@ -207,8 +213,8 @@ fn parser_message(e: &JsError) -> String {
     e.as_native().map_or_else(|| e.to_string(), |native| native.message().to_owned())
 }
 
-/// Boa ends a syntax error with ` at line L, col C`. This function moves the location to the
-/// beginning, as `file:L:C`, because users expect it there.
+/// Moves the location in a syntax error to the beginning, as `file:L:C`, because users expect it
+/// there. Boa ends the message with ` at line L, col C`.
 fn locate(name: &str, text: &str, error: &str) -> String {
     let error = error.trim();
     let place = error.rfind(" at line ").and_then(|at| {

@@ -58,8 +58,8 @@ const REST_AFTER: Duration = Duration::from_millis(300);
 /// A script that is called frequently never waits as long as `REST_AFTER`. So the executor also
 /// releases memory after a call, but at most once in this interval.
 const CODE_KEPT: Duration = Duration::from_secs(1);
-/// Between two collections of garbage, calls may take this many times as long as the last one took.
-/// Boa by itself would wait for more than 2 MB of garbage.
+/// Limits the processor time between two garbage collections, as a multiple of the time that the
+/// last collection took. Boa by itself would wait for more than 2 MB of garbage.
 const WORK_PER_COLLECTION: u32 = 3;
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
@@ -81,6 +81,7 @@ pub fn child_main() -> ! {
         );
         process::exit(2);
     };
+
     // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the
     // address space that we are about to limit.
     syscall::tune_memory();
@@ -90,6 +91,7 @@ pub fn child_main() -> ! {
         process::abort();
     }));
     harmless();
+
     let socket = UnixStream::from(descriptor);
     match Executor::start(socket) {
         Ok(executor) => executor.run(),
@@ -109,6 +111,7 @@ fn harmless() {
     let _ = syscall::set_soft_limit(Resource::Core, Some(0));
 }
 
+/// Forwards the host's frames to the main thread. Exits the process when the socket is closed.
 fn read_frames(socket: &UnixStream, events: &Sender<Event>) -> ! {
     while let Ok(Some(frame)) = frame::read(socket) {
         if events.send(Event::Frame(frame)).is_err() {
@@ -118,26 +121,31 @@ fn read_frames(socket: &UnixStream, events: &Sender<Event>) -> ! {
     end_all()
 }
 
+/// The state of the main thread's event loop.
 struct Executor {
     engine: Engine,
     bridge: Rc<BindingState>,
     events: Receiver<Event>,
+    /// The load or call in progress, and its promise.
     current: Option<(Task, JsPromise)>,
+    /// How long the executor waits for the next request before it exits.
     idle: Duration,
     /// When memory was last released after a call.
     released: Instant,
-    /// The processor time at which the next call is followed by a collection of garbage.
+    /// The processor time from which the end of a call triggers a garbage collection.
     collects_at: Duration,
-    /// Whether the last call was one of configure().
+    /// Whether the last call was to configure().
     is_configuring: bool,
 }
 
+/// What the host has asked the executor to do.
 enum Task {
     Load,
     Call { target: CallTarget, mode: ScriptMode },
 }
 
 impl Executor {
+    /// Reads the `Start` frame, creates the engine, applies the limits, and reports `Ready`.
     fn start(socket: UnixStream) -> io::Result<Executor> {
         let first = frame::read(&socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let ToChild::Start {
@@ -156,12 +164,15 @@ impl Executor {
                 "the first frame is not `start`",
             ));
         };
+
+        // Read all further frames on a second thread.
         let (sender, events) = mpsc::channel();
         let reading = socket.try_clone()?;
         let to_main = sender.clone();
         thread::Builder::new()
             .stack_size(THREAD_STACK_BYTES)
             .spawn(move || read_frames(&reading, &to_main))?;
+
         let line = HostChannel::new(socket);
         let mut bridge = BindingState::new(
             Rc::new(Jobs::default()),
@@ -177,6 +188,8 @@ impl Executor {
         let bridge = Rc::new(bridge);
         let engine = Engine::new(Rc::clone(&bridge), modules)
             .map_err(|e| io::Error::other(e.to_string()))?;
+
+        // Limit memory only now, so that the engine itself does not count against the script.
         syscall::limit_growth(memory_bytes)?;
         // Unmap the code pages, because much of the code that created the engine will not run
         // again.
@@ -184,6 +197,7 @@ impl Executor {
         // Lower the priority only now: on a busy machine, starting at low priority could exceed the
         // host's timeout. Ignore a failure, as in `harmless`.
         let _ = syscall::lower_priority(NICE);
+
         bridge.line.send(&ToHost::Ready);
         Ok(Executor {
             engine,
@@ -197,15 +211,18 @@ impl Executor {
         })
     }
 
+    /// Runs the event loop: advances the script, and then waits for the next event.
     fn run(mut self) -> ! {
         loop {
             if let Some((task, promise)) = self.current.take() {
                 let progress = self.engine.progress(&promise);
                 self.advance(task, promise, progress);
             }
+
             let replayed = self.bridge.replay.borrow_mut().poll_answer();
             if let Some((id, result)) = replayed {
-                // The script has paused here in the first run, which counts for its time limit.
+                // Report a pause, as the recorded run did here: the host limits the time for which
+                // a script runs without a pause.
                 if self.current.is_some() {
                     self.bridge.line.set_busy(false);
                     self.bridge.line.set_busy(true);
@@ -213,6 +230,7 @@ impl Executor {
                 self.handle_event(Event::Frame(ToChild::Answer { id, result }));
                 continue;
             }
+
             match self.wait() {
                 Some(event) => self.handle_event(event),
                 None if self.current.is_none() && !self.bridge.line.is_busy() => process::exit(0),
@@ -258,6 +276,7 @@ impl Executor {
         }
     }
 
+    /// Makes `task` the current task, or reports its error if it could not start.
     fn begin(&mut self, task: Task, begun: Result<JsPromise, ScriptException>) {
         match begun {
             Ok(promise) => self.current = Some((task, promise)),
@@ -265,12 +284,15 @@ impl Executor {
         }
     }
 
+    /// Finishes the task, or keeps it as the current task if it is still waiting for something.
     fn advance(&mut self, task: Task, promise: JsPromise, progress: Progress) {
         let timer = self.bridge.jobs.next_timer(TimerKind::Awaited);
         let waits = self.bridge.waits_for_requests() || timer.is_some();
+        // Only timers are left, and the next one is due after the hook's time limit.
         let waits_in_vain = self.bridge.mode.get() == ScriptMode::Live
             && !self.bridge.waits_for_requests()
             && timer > Some(Instant::now() + Duration::from_millis(SCRIPT_HOOK_MS_MAX));
+
         match progress {
             Progress::Failed(trouble) => self.finish(Err(trouble)),
             Progress::Returned(_) if waits_in_vain => {
@@ -299,6 +321,7 @@ impl Executor {
         }
     }
 
+    /// Builds the frame that reports a task's result to the host.
     fn answer(&mut self, task: &Task, value: JsValue) -> Result<ToHost, ScriptException> {
         match task {
             Task::Load => {
@@ -318,6 +341,7 @@ impl Executor {
         // The node is about to carry out what the script has declared, and needs the memory.
         let has_declared = matches!(answer, Ok(ToHost::Done { .. })) && self.is_configuring;
         self.current = None;
+
         if answer.is_ok()
             && self.bridge.mode.get() != ScriptMode::Client
             && self.bridge.jobs.next_timer(TimerKind::Dropped).is_some()
@@ -330,6 +354,8 @@ impl Executor {
         self.bridge.commands.clear();
         let last = self.bridge.console.borrow_mut().finish();
         self.bridge.show(last);
+
+        // Send the answer.
         let failed = |trouble: ScriptException| ToHost::Failed {
             message: trouble.message,
             stack: trouble.stack,
@@ -344,6 +370,8 @@ impl Executor {
         // The host stops measuring the script's run time when it gets the answer, so it needs no
         // `Waiting` frame.
         self.bridge.line.note_busy(false);
+
+        // Collect garbage and release memory, if either is due.
         let processor_time = || syscall::processor_time(process::id()).unwrap_or_default();
         let before = processor_time();
         let releases = has_declared || self.released.elapsed() >= CODE_KEPT;
@@ -351,7 +379,8 @@ impl Executor {
             return;
         }
         boa_gc::force_collect();
-        // The time of a release does not count, or more garbage would pile up after each.
+        // Measure only the collection. If the release counted too, the next collection would come
+        // later, and more garbage would pile up.
         let took = processor_time().saturating_sub(before);
         if releases {
             self.released = Instant::now();
@@ -371,6 +400,7 @@ impl Executor {
                 self.bridge.jobs.poll_deadline().into_iter().chain(console).min()
             }
         };
+
         let event = self.receive(deadline);
         if self.current.is_some() {
             self.bridge.line.set_busy(true);
@@ -390,6 +420,8 @@ impl Executor {
         }
     }
 
+    /// Waits for an event until the deadline. Releases memory once the wait has lasted
+    /// `REST_AFTER`.
     fn receive(&self, deadline: Option<Instant>) -> Result<Event, RecvTimeoutError> {
         let rests_at = Instant::now() + REST_AFTER;
         if deadline.is_none_or(|at| at > rests_at) {

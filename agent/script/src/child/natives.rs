@@ -1,4 +1,4 @@
-//! Makes functions of Rust callable by the prelude, and reads their texts.
+//! Makes Rust functions callable from the prelude, and reads their string arguments.
 
 use super::secrets;
 use boa_engine::{
@@ -22,7 +22,8 @@ pub(super) fn functions(all: &[(&str, Native)], context: &mut Context) -> JsResu
     Ok(object)
 }
 
-/// All text that leaves the script comes through here, so a secret's mark gets nowhere.
+/// Reads an argument as a string, and throws if it contains the mark of a secret. All text that
+/// leaves the script passes through here, so a mark cannot end up where it has no value.
 pub(super) fn string(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<String> {
     let text = raw_string(args, index, context)?;
     if secrets::has_mark(&text) {
@@ -31,6 +32,7 @@ pub(super) fn string(args: &[JsValue], index: usize, context: &mut Context) -> J
     Ok(text)
 }
 
+/// Like `string`, but accepts the marks of secrets.
 pub(super) fn raw_string(
     args: &[JsValue],
     index: usize,

@@ -3,8 +3,9 @@
 use crate::frame::Response;
 use serde_json::Value;
 
-/// The unused responses in the order in which they came, each with the id of the call that waits
-/// for it. The order matters, because the host knows hooks by the order of their registration.
+/// The recorded responses that are still unused, in the order in which they arrived. Each has the
+/// id of the call that waits for it, if any. The order matters, because the host identifies hooks
+/// by the order of their registration.
 #[derive(Default)]
 pub(super) struct Replay(Vec<(Response, Option<u64>)>);
 
@@ -24,6 +25,8 @@ impl Replay {
         false
     }
 
+    /// Removes the earliest response that a call has reserved. Returns the call's id and the
+    /// result.
     pub(super) fn poll_answer(&mut self) -> Option<(u64, Result<Value, String>)> {
         let first = self.0.iter().position(|(_, call)| call.is_some())?;
         let (response, call) = self.0.remove(first);

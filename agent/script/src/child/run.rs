@@ -63,6 +63,8 @@ pub(super) fn start(
         Ok(child) => child,
         Err(e) => return done(Err(format!("cannot run `{}`: {e}", request.program))),
     };
+
+    // The thread takes `done`, so keep a clone for the case that the thread cannot start.
     let spare = done.clone();
     let program = request.program.clone();
     let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
@@ -78,6 +80,7 @@ pub(super) fn start(
     }
 }
 
+/// Starts the program in a process group of its own, without the script's limit on address space.
 fn spawn(request: &Request) -> io::Result<Child> {
     let mut command = Command::new(&request.program);
     command.args(&request.args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -95,6 +98,8 @@ fn spawn(request: &Request) -> io::Result<Child> {
     child
 }
 
+/// Waits for the program to exit, and returns its status and output. Kills the program if it
+/// exceeds a limit.
 fn watch(mut child: Child, input: Vec<u8>, timeout: Duration) -> Result<Value, String> {
     let result = talk(&mut child, &input, Instant::now() + timeout)
         .and_then(|output| Ok((output, end(&mut child)?)));
@@ -159,10 +164,13 @@ fn talk(
     let mut stderr = Vec::new();
     let mut process = Some(ProcessHandle::of_child(child.id())?);
     let mut until = deadline;
+
     while process.is_some() || out.is_some() || err.is_some() {
+        // Close stdin after the last byte, so that the program sees the end of its input.
         if input.is_empty() {
             stdin = None;
         }
+
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() && process.is_some() {
             return Err(RunError::TooLong);
@@ -175,6 +183,7 @@ fn talk(
         if left.is_zero() && !out_ready && !err_ready {
             break;
         }
+
         if can_write {
             feed(&mut stdin, &mut input);
         }
@@ -187,6 +196,8 @@ fn talk(
         if stdout.len() + stderr.len() > EXTERNAL_COMMAND_OUTPUT_BYTES_MAX {
             return Err(RunError::TooMuch);
         }
+
+        // The program has exited. Kill the rest of its group, and wait briefly for the last output.
         if ended {
             kill_group(child);
             (process, until) = (None, Instant::now() + LAST_OUTPUT);
@@ -199,8 +210,8 @@ fn readable<P: AsFd>(pipe: Option<&P>) -> Option<(BorrowedFd<'_>, PollInterest)>
     pipe.map(|pipe| (pipe.as_fd(), PollInterest::Read))
 }
 
-/// A program may stop reading before its input ends (`head -1`). Then we stop writing, and that is
-/// not an error.
+/// Writes the next part of the input to the program. A program may stop reading before its input
+/// ends (`head -1`). Then we stop writing, and that is not an error.
 fn feed(stdin: &mut Option<ChildStdin>, input: &mut &[u8]) {
     let Some(pipe) = stdin else { return };
     match pipe.write(&input[..input.len().min(PIPE_BUF)]) {
@@ -209,6 +220,7 @@ fn feed(stdin: &mut Option<ChildStdin>, input: &mut &[u8]) {
     }
 }
 
+/// Reads once from the pipe, and closes the pipe at the end of the output.
 fn drain(pipe: &mut Option<impl Read>, into: &mut Vec<u8>) -> io::Result<()> {
     let Some(open) = pipe else { return Ok(()) };
     let mut buffer = [0; 8192];

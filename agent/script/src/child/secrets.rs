@@ -1,5 +1,9 @@
-//! Keeps the values of secrets outside of the script. The script has only marks for them
-//! (`prelude/on_demand/secrets.js`), and requests have lists of texts and names.
+//! Keeps the values of secrets out of the script.
+//!
+//! In the script's strings, a placeholder called a mark stands for each secret
+//! (`prelude/on_demand/secrets.js`). The prelude turns such a string into a list of plain texts and
+//! names of secrets (`Parts`). This module fills in the values just before a request is sent, and
+//! redacts them from output.
 
 use disco_model::projects::secret_text::in_json;
 use serde::Deserialize;
@@ -10,36 +14,40 @@ use std::sync::{
 };
 use url::{Position, Url};
 
-/// A mark has this word between two noncharacters.
+/// The word that identifies a mark. A mark contains it between the two Unicode noncharacters
+/// `ENDS`.
 pub(super) const WORD: &str = "zQ7sEcReT";
 const ENDS: [char; 2] = ['\u{FDD0}', '\u{FDD1}'];
 /// What output and errors show for a secret.
 const HIDDEN: &str = "[secret]";
-/// A shorter value is in many texts by chance, and hiding it there would give it away.
+/// The length from which a value is redacted. A shorter value occurs in many texts by chance, and
+/// redacting it there would give it away.
 pub(super) const HIDDEN_BYTES_MIN: usize = 6;
-/// A shorter path, like `/api/v1`, is not what makes a URL a secret.
+/// The length from which the path of a secret URL is redacted on its own. A shorter path, like
+/// `/api/v1`, is not the secret part of the URL.
 const TOKEN_PATH_BYTES_MIN: usize = 16;
 
 pub(super) const MISPLACED: &str = "a secret is used where it cannot get its value: it works in \
     `env` and `files` of a service, in fetch(), and as the key of an HMAC";
 
-/// Until the script has made a mark, no text is searched for one.
+/// Whether the script has created a mark. Until then, no text is searched for marks.
 static HAS_MARKS: AtomicBool = AtomicBool::new(false);
-/// What this process has sent of secrets, longest first. A server may repeat it in its answer.
+/// The values of secrets that this process has sent, in each encoding, longest first. They are
+/// redacted, because a server may repeat them in its response.
 static SENT: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 pub(super) fn expect_marks() {
     HAS_MARKS.store(true, Ordering::Relaxed);
 }
 
-/// Whether the text has a mark, or what is left of one.
+/// Returns whether the text contains a mark, or a piece of a mark.
 pub(super) fn has_mark(text: &str) -> bool {
     let is_word = |part: &[u8]| part.eq_ignore_ascii_case(WORD.as_bytes());
     HAS_MARKS.load(Ordering::Relaxed)
         && (text.contains(ENDS) || text.as_bytes().windows(WORD.len()).any(is_word))
 }
 
-/// For text that people read.
+/// Replaces marks and the values of sent secrets with `[secret]`, for text that people read.
 pub(super) fn redacted(text: String) -> String {
     let text = without_values(text, HIDDEN_BYTES_MIN);
     if !has_mark(&text) {
@@ -62,10 +70,10 @@ enum Part {
     Text(String),
     Secret {
         secret: String,
-        /// How many JSON strings are around it.
+        /// How often the value must be escaped: once for each JSON string around the secret.
         #[serde(default)]
         json: u8,
-        /// It is percent-encoded.
+        /// Whether the value must be percent-encoded.
         #[serde(default)]
         url: bool,
     },
@@ -79,12 +87,13 @@ impl Parts {
         })
     }
 
-    /// `values` has the values of the secrets by their names.
+    /// Returns the text with the values of its secrets. `values` maps their names to their values.
     pub(super) fn filled(&self, values: &Value) -> String {
         self.fill(values, |_| false)
     }
 
-    /// Like `filled`. A password is percent-encoded, because it would end at its first `/`.
+    /// Like `filled`, but percent-encodes the secrets in the URL's login. Otherwise, a password
+    /// would end at its first `/`.
     pub(super) fn filled_url(&self, values: &Value) -> String {
         let shown = self.shown();
         let after_scheme = shown.split_once("://").map_or("", |(_, rest)| rest);
@@ -94,7 +103,8 @@ impl Parts {
         self.fill(values, |number| number < in_login)
     }
 
-    /// `is_encoded` gets the number of secrets before each one.
+    /// Joins the parts. `is_encoded` gets the index of each secret, counted among the secrets, and
+    /// says whether to percent-encode its value.
     fn fill(&self, values: &Value, is_encoded: impl Fn(usize) -> bool) -> String {
         let mut filled = String::new();
         let mut number = 0;
@@ -111,6 +121,7 @@ impl Parts {
         filled
     }
 
+    /// Returns the text with `[secret]` in place of each secret.
     pub(super) fn shown(&self) -> String {
         let shown = self.0.iter().map(|part| match part {
             Part::Text(text) => text.as_str(),
@@ -120,7 +131,8 @@ impl Parts {
     }
 }
 
-/// A request is about to send these secrets. `login`: what it makes of its URL's password.
+/// Records the secrets that a request is about to send, so that they can be redacted later. `login`
+/// is the base64 form of the login in the request's URL.
 pub(super) fn remember(values: &Value, login: Option<String>) {
     let Some(values) = values.as_object() else { return };
     let mut sent = SENT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -129,7 +141,7 @@ pub(super) fn remember(values: &Value, login: Option<String>) {
         sent.extend([value.to_owned(), encoded(value), in_json(value, 1), in_json(value, 2)]);
         if let Ok(url) = Url::parse(value) {
             sent.extend(url.password().map(String::from));
-            // Of a webhook's URL, the server sees only this part.
+            // If the secret is a webhook's URL, the server sees only this part, and may repeat it.
             let path = &url[Position::BeforePath..];
             if path.len() >= TOKEN_PATH_BYTES_MIN {
                 sent.push(path.to_owned());
@@ -140,14 +152,15 @@ pub(super) fn remember(values: &Value, login: Option<String>) {
     sent.dedup();
 }
 
-/// Takes the secrets that were sent out of a text, if they have at least `bytes_min`.
+/// Redacts the values of sent secrets from a text. Skips values shorter than `bytes_min`.
 pub(super) fn without_values(text: String, bytes_min: usize) -> String {
     let sent = SENT.lock().unwrap_or_else(PoisonError::into_inner);
     let long = sent.iter().filter(|form| form.len() >= bytes_min);
     long.fold(text, |text, form| text.replace(form.as_str(), HIDDEN))
 }
 
-/// A value from a file or a pipe often ends with a newline, which no header or URL can have.
+/// Returns a secret's value without trailing line breaks. A value from a file or a pipe often ends
+/// with a newline, which no header or URL may contain.
 fn trimmed(value: &Value) -> &str {
     value.as_str().unwrap_or_default().trim_end_matches(['\r', '\n'])
 }

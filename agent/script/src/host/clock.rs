@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 /// How long a script that wants to run may wait for the processor or the disk, without a pause.
 /// Up to this much of such waiting does not count towards `TimeLimits::whole` either.
 pub(super) const STARVED_MAX: Duration = Duration::from_secs(60);
-/// A processor is slow if an executor's start takes more of its time than this.
+/// The most CPU time that starting an executor takes on a processor of normal speed.
 const USUAL_START_MAX: Duration = Duration::from_millis(500);
+/// The largest factor by which the limits are stretched for a slow processor.
 const SLOWNESS_MAX: u32 = 4;
 
 /// Time limits of one load or hook.
@@ -36,8 +37,9 @@ pub(super) struct TimeLimits {
 }
 
 impl TimeLimits {
-    /// The limits for a processor on which the executor's start has taken this much CPU time. That
-    /// work is always the same, and no script has a part in it.
+    /// Returns the limits, stretched for a slow processor. `start_cpu` is the CPU time that
+    /// starting the executor took. It measures the processor's speed, because that work is always
+    /// the same and no script can influence it.
     pub(super) fn stretched(self, start_cpu: Duration) -> TimeLimits {
         let slowness = (start_cpu.div_duration_f32(USUAL_START_MAX) as u32).clamp(1, SLOWNESS_MAX);
         let total = self.total * slowness;
@@ -46,11 +48,16 @@ impl TimeLimits {
     }
 }
 
+/// The limit that a script has exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
+    /// `TimeLimits::busy`.
     Hung,
+    /// `TimeLimits::total`.
     Greedy,
+    /// `TimeLimits::whole`.
     TooLong,
+    /// `STARVED_MAX`.
     Starved,
 }
 
@@ -73,7 +80,7 @@ impl Watch {
         }
     }
 
-    /// The time at which the watch will reach `limit` if it keeps running.
+    /// Returns the time at which the watch will reach `limit` if it keeps running.
     fn reaches(&self, limit: Duration) -> Option<Instant> {
         self.since.map(|since| since + limit.saturating_sub(self.spent))
     }
@@ -88,19 +95,21 @@ pub(super) struct ExecutorSample {
 }
 
 impl ExecutorSample {
+    /// Returns the wall time since `earlier` in which the process was not on a processor.
     fn starved_since(self, earlier: ExecutorSample) -> Duration {
         (self.now - earlier.now).saturating_sub(self.cpu.saturating_sub(earlier.cpu))
     }
 }
 
+/// Measures one load or hook against its `TimeLimits`.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
     bounds: TimeLimits,
     /// When the script last started or resumed running; `None` while the script waits.
     turn: Option<ExecutorSample>,
-    /// CPU time of all earlier runs.
+    /// The CPU time of all earlier turns. A turn lasts until the script next waits.
     spent: Duration,
-    /// The rest of their wall time.
+    /// The wall time of the earlier turns in which the script was not on a processor.
     starved: Duration,
     last: ExecutorSample,
     whole: Watch,
@@ -135,7 +144,8 @@ impl Clock {
         }
     }
 
-    /// `asked`: whether the script is waiting for an answer from the host.
+    /// Pauses or resumes the wall-time limit. `asked`: whether the script is waiting for an answer
+    /// from the host.
     pub(crate) fn handle_asked(&mut self, asked: bool, now: Instant) {
         if asked && !self.bounds.asking_counts {
             self.whole.stop(now)
@@ -151,7 +161,7 @@ impl Clock {
         self.poll_deadline().is_some_and(|(at, _)| at <= look.now)
     }
 
-    /// The earliest time at which the script can exceed a limit, and which limit that is.
+    /// Returns the earliest time at which the script can exceed a limit, and which limit that is.
     pub(super) fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
         let ExecutorSample { now, cpu } = self.last;
         let starved = self.turn.map_or(Duration::ZERO, |turn| self.last.starved_since(turn));
@@ -174,8 +184,8 @@ impl Clock {
     }
 }
 
-/// The remaining part of a limit. If at most a hundredth of the limit remains, returns zero, to
-/// avoid one more check.
+/// Returns the remaining part of a limit. If at most a hundredth of the limit remains, returns
+/// zero, to avoid one more check.
 fn left(bound: Duration, spent: Duration) -> Duration {
     let left = bound.saturating_sub(spent);
     if left <= bound / 100 { Duration::ZERO } else { left }

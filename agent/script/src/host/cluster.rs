@@ -118,6 +118,8 @@ impl ScriptHost {
         Ok(value.as_str().unwrap_or_default().to_owned())
     }
 
+    /// Calls `target` in `ScriptMode::Live`, after bringing an executor to the state `needed`.
+    /// Retries once if the executor has just exited because it was idle.
     async fn live(
         &mut self,
         target: CallTarget,
@@ -153,6 +155,7 @@ impl ScriptHost {
             }
             return Ok(());
         }
+
         if self.state().is_some_and(|state| state == State::Working) {
             self.stop();
         }
@@ -165,6 +168,9 @@ impl ScriptHost {
         if self.state() == Some(State::Configured) {
             return Ok(());
         }
+
+        // Run configure() again to restore the registered functions. They must be the same as
+        // before, because the host calls them by number.
         let (_, declared) = self.configure_or_replay(&quiet).await?;
         let known = self.registrations.get_or_insert_with(|| declared.registrations.clone());
         if *known == declared.registrations {
@@ -179,6 +185,7 @@ impl ScriptHost {
         }))
     }
 
+    /// Loads the module if necessary, calls init() and configure(), and validates the result.
     pub(super) async fn configure_once(
         &mut self,
         ops: &dyn HostOps,
@@ -207,7 +214,7 @@ impl ScriptHost {
         self.registrations.as_ref()?.get(number as usize)?.as_ref()
     }
 
-    /// The registration as the script's author wrote it, for error messages.
+    /// Describes a registration as the script's author wrote it, for error messages.
     pub(super) fn label(&self, number: u32) -> String {
         self.kind(number).map_or_else(|| format!("registration {number}"), ToString::to_string)
     }

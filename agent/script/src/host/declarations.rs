@@ -32,20 +32,22 @@ pub struct Declarations {
     /// In the order in which they were registered; `None` stands for a timer that the script has
     /// stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
-    /// The names of their functions.
+    /// The name of each registration's function.
     functions: Vec<String>,
-    /// What has no effect, for the plan.
+    /// Warnings about declarations that have no effect. The plan shows them.
     pub warnings: Vec<String>,
 }
 
 impl Declarations {
-    /// `value` is the executor's answer to `configure`, `options` its answer to `init`.
+    /// Parses and validates the executor's answers: `value` is the answer to `configure`, and
+    /// `options` the answer to `init`.
     ///
     /// # Errors
     /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declarations, String> {
         let mut declaration =
             Declaration { settings: settings(options)?, ..Declaration::default() };
+
         let mut builds = BTreeMap::new();
         for (name, service) in value["services"].as_object().into_iter().flatten() {
             declaration.services.insert(name.clone(), disco_spec::read_service(name, service)?);
@@ -54,6 +56,7 @@ impl Declarations {
             }
         }
         disco_spec::check_owners(&declaration.services)?;
+
         for (key, value) in value["keys"].as_object().into_iter().flatten() {
             let value = value
                 .as_str()
@@ -63,11 +66,14 @@ impl Declarations {
             }
             declaration.keys.insert(key.clone(), value.to_owned());
         }
+
         for (name, length) in value["generated_secrets"].as_object().into_iter().flatten() {
             let length = length.as_u64().and_then(|length| length.try_into().ok()).unwrap_or(0);
             check_generated(name, length)?;
             declaration.generated_secrets.get_or_insert_default().insert(name.clone(), length);
         }
+
+        // A volume named `SERVICE:*` needs that service.
         declaration.backups = disco_spec::backups::with_storage(value, &options["storage"])?;
         for name in declaration.backups.iter().flat_map(|all| all.volumes.keys()) {
             if let Some(service) = name.strip_suffix(":*")
@@ -76,11 +82,13 @@ impl Declarations {
                 return Err(format!("volume `{name}`: there is no service `{service}`"));
             }
         }
+
         declaration.builds =
             value.get("builds").map(disco_spec::builds::read).transpose()?.map(Box::new);
+        // Each `cluster.deploy()` becomes a service.
         for (project, options) in value["deploys"].as_object().into_iter().flatten() {
             let (name, mut spec) = disco_spec::deploy::read(project, options)?;
-            // Nodes that never build need no builder image.
+            // Run it only on the nodes that build, so that the others need no builder image.
             spec.labels =
                 declaration.builds.as_ref().map(|builds| builds.labels.clone()).unwrap_or_default();
             if declaration.services.insert(name.clone(), spec).is_some() {
@@ -90,6 +98,7 @@ impl Declarations {
                 ));
             }
         }
+
         let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));
@@ -97,6 +106,7 @@ impl Declarations {
         let kinds = registrations
             .iter()
             .map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
+
         let warnings = value["warnings"]
             .as_array()
             .into_iter()
@@ -113,7 +123,7 @@ impl Declarations {
         })
     }
 
-    /// See `Evaluation::fingerprint`.
+    /// Returns a hash of the declaration and the registrations. See `Evaluation::fingerprint`.
     pub(super) fn fingerprint(&self) -> u64 {
         let describe = |kind: &RegistrationKind| match kind {
             RegistrationKind::Every { interval_ms } => format!("every {interval_ms}"),
@@ -126,7 +136,7 @@ impl Declarations {
         fingerprint_of(&(&self.declaration, hooks))
     }
 
-    /// The registrations that were not stopped, with their numbers.
+    /// Returns the registrations that were not stopped, with their numbers.
     pub fn to_be_called(&self) -> Vec<HookRegistration> {
         let numbered = (0..).zip(&self.registrations).zip(self.functions.iter().cloned());
         numbered
@@ -137,6 +147,8 @@ impl Declarations {
     }
 }
 
+/// Parses one registration. Returns `None` if it is malformed, and `Some(None)` for a stopped
+/// timer.
 fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
     Some(match value["kind"].as_str()? {
         "every" if value["stopped"] == true => None,
@@ -150,7 +162,8 @@ fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
     })
 }
 
-/// The hooks of `disco.start` and functions without a name have none that people would know.
+/// Returns the name of a registration's function, or an empty string if users would not recognize
+/// the name. That is the case for the hooks of `disco.start` and for anonymous functions.
 fn function_name(registration: &Value) -> String {
     let name = registration["function"].as_str().unwrap_or_default();
     let is_plain = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
@@ -172,7 +185,7 @@ fn node_range(value: &Value) -> Option<NodeRange> {
 
 fn read_seeds(value: &Value) -> Result<Seeds, String> {
     let Some(text) = value["at"].as_str() else { return Ok(Seeds::default()) };
-    // A file would be read on the machine of each administrator.
+    // Refuse `file://`: the file would be read on each administrator's machine.
     let at = seeds::parse(text).filter(|at| !at.starts_with("file://"));
     let at = at.ok_or_else(|| {
         format!(

@@ -54,15 +54,19 @@ pub(super) struct Executor {
     socket: Async<UnixStream>,
     decoder: Decoder,
     pub state: State,
-    /// The CPU time that it has needed to become ready.
+    /// The CPU time that the executor needed to become ready.
     pub start_cpu: Duration,
+    /// The results of `fetch` and `run` that this executor has reported for recording.
     pub responses: Responses,
 }
 
 /// Why the executor must be killed and reaped.
 pub(super) enum KillCause {
+    /// The executor has closed its socket.
     Gone,
+    /// The script has exceeded a time limit.
     Bound(Verdict),
+    /// The socket has failed, or a frame is invalid.
     Talk(io::Error),
 }
 
@@ -77,15 +81,19 @@ impl From<io::Error> for KillCause {
     }
 }
 
+/// What `serve` handles next: a frame, a finished operation, or a deadline.
 enum Step {
     Frame(io::Result<Option<ToHost>>),
     Answer(u64, Result<Value, String>),
     Late(Verdict),
 }
 
+/// An operation that the host is carrying out for the script, with the id of its request.
 type Operation<'a> = (u64, Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>>);
 
 impl Executor {
+    /// Starts the executor in a session of its own. Its end of the socket is descriptor 3.
+    ///
     /// # Errors
     /// The script's folder does not exist, or the process cannot be started.
     pub(super) fn spawn(options: &ScriptOptions) -> io::Result<Executor> {
@@ -111,6 +119,7 @@ impl Executor {
             &mut command,
             ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true },
         );
+
         // Do this before the spawn. If it failed after the spawn, we would return without an
         // `Executor`, and nothing would end the new process.
         let socket = Async::new(own_end)?;
@@ -132,7 +141,7 @@ impl Executor {
         self.child.id()
     }
 
-    /// The current time, and the CPU time used so far.
+    /// Returns the current time, and the CPU time that the executor has used so far.
     pub(super) fn look(&self) -> ExecutorSample {
         ExecutorSample {
             now: Instant::now(),
@@ -140,7 +149,7 @@ impl Executor {
         }
     }
 
-    /// Sends the start frame and waits until the executor's limits are in force.
+    /// Sends the start frame, and waits until the executor has applied its limits.
     ///
     /// # Errors
     /// The executor died, or took longer than `STARVED_MAX`.
@@ -184,6 +193,7 @@ impl Executor {
             // Read frames first. If a frame is already waiting at the deadline, the executor must
             // not be treated as hung.
             let step = frame.or(answered(&mut operations)).or(timeout).await;
+
             let look = self.look();
             match step {
                 // The script may have used less CPU time than the wall time that has passed, so
@@ -219,10 +229,12 @@ impl Executor {
                     clock.handle_busy(look);
                 }
             }
+
             clock.handle_asked(!operations.is_empty(), look.now);
         }
     }
 
+    /// Sends the result of an operation. If it is too large for a frame, sends an error instead.
     async fn answer(&mut self, id: u64, result: Result<Value, String>) -> Result<(), KillCause> {
         match self.send_in_time(&ToChild::Answer { id, result }).await {
             Err(KillCause::Talk(e)) if e.kind() == io::ErrorKind::InvalidData => {
@@ -254,8 +266,8 @@ impl Executor {
             .await
     }
 
-    /// The next frame; `None` when the executor is gone. Dropping this future at any time loses no
-    /// bytes.
+    /// Reads the next frame. Returns `None` when the executor is gone. Dropping this future at any
+    /// time loses no bytes.
     async fn next_frame(&mut self) -> io::Result<Option<ToHost>> {
         loop {
             if let Some(frame) = self.decoder.poll_frame()? {

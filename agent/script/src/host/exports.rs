@@ -1,20 +1,21 @@
-//! What a module exports, and the mistakes that show in these names.
+//! Lists what a module exports, and finds mistakes in the names, such as a misspelt hook.
 
 use disco_model::base::spelling::nearest;
 
 const CONFIGURE: &str = "configure";
 /// The exports of cluster.js that Disco uses.
 const OF_CLUSTER: [&str; 5] = ["init", CONFIGURE, "leader", "follower", "project"];
-/// Hooks of `disco.start`. Exports with these names are not called, because scripts of earlier
-/// releases may have them for `disco eval`.
+/// The hooks of `disco.start`. Disco does not call exports with these names, because scripts
+/// written for earlier releases may export them for `disco eval`.
 const OF_START: [&str; 9] =
     ["start", "stop", "scale", "deploy", "undeploy", "status", "metrics", "events", "teardown"];
 
 /// The names that a module exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exports {
-    /// The functions.
+    /// The names of the functions.
     pub hooks: Vec<String>,
+    /// The names of the other exports.
     pub(super) values: Vec<String>,
 }
 
@@ -37,6 +38,7 @@ impl Exports {
         };
         let meant =
             |name: &str| nearest(&name.to_lowercase(), OF_CLUSTER.into_iter().map(String::from));
+
         if !self.has(CONFIGURE) {
             if self.values.iter().any(|name| name == CONFIGURE) {
                 return Err("`configure` must be a function: `export function configure(cluster) \
@@ -52,6 +54,7 @@ impl Exports {
                 ));
             }
         }
+
         let warning = |name: &String| match meant(name)
             .filter(|meant| !self.has(meant) && !self.values.contains(meant))
         {

@@ -47,7 +47,7 @@ pub struct ScriptHost {
     exports: Option<Exports>,
 }
 
-/// Why there is no answer.
+/// Why the executor has not answered a request.
 enum NoAnswer {
     /// The executor reached its idle timeout and exited before it read the request.
     Idled,
@@ -116,13 +116,13 @@ impl ScriptHost {
         }
     }
 
-    /// Process id of the executor, while there is one.
+    /// Returns the executor's process id, if an executor is running.
     pub fn pid(&self) -> Option<u32> {
         self.executor.as_ref().map(Executor::pid)
     }
 
-    /// Resolves when the executor has ended by itself (idle, or killed), and reaps it. Resolves at
-    /// once if there is none.
+    /// Resolves when the executor has exited (because it was idle) or was killed, and reaps it.
+    /// Resolves at once if no executor is running.
     pub async fn gone(&mut self) {
         if let Some(executor) = &mut self.executor {
             executor.gone().await;
@@ -141,7 +141,7 @@ impl ScriptHost {
         self.executor.as_ref().map(|executor| executor.state)
     }
 
-    /// Ends the executor if it has already loaded something, because an executor can load only one
+    /// Stops the executor if it has already loaded something, because an executor can load only one
     /// module graph.
     fn make_fresh(&mut self) {
         if self.state().is_some_and(|state| state != State::Fresh) {
@@ -176,6 +176,8 @@ impl ScriptHost {
         Ok(())
     }
 
+    /// Evaluates the module, and starts an executor first if none is running. Retries once if the
+    /// executor has just exited because it was idle.
     async fn load_again(
         &mut self,
         mode: ScriptMode,
@@ -210,6 +212,7 @@ impl ScriptHost {
         }
     }
 
+    /// Calls `target` in the running executor, and updates the executor's state.
     async fn call_target(
         &mut self,
         target: CallTarget,
@@ -223,6 +226,8 @@ impl ScriptHost {
             CallTarget::Registered(number) => self.label(*number),
             CallTarget::Expression { .. } => "eval".to_owned(),
         };
+
+        // Choose the wall-time limit, and the state that a successful call leads to.
         let before = self.state().unwrap_or(State::Fresh);
         let (whole, after) = match (&target, mode) {
             (CallTarget::Hook(name), _) if name == "init" => {
@@ -271,6 +276,8 @@ impl ScriptHost {
             Ok(answer) => return Ok(answer),
             Err(ended) => ended,
         };
+
+        // The executor cannot be used any more. Kill it, and report why.
         let (status, words) = self.executor.take().map(Executor::reap).unwrap_or_default();
         Err(match ended {
             KillCause::Bound(Verdict::Hung) => {
@@ -291,6 +298,7 @@ impl ScriptHost {
         })
     }
 
+    /// Starts an executor, and waits until it is ready.
     async fn spawn(&mut self) -> Result<(), ScriptError> {
         let failed =
             |source| ScriptError::Start { exe: self.options.exe.display().to_string(), source };
@@ -344,6 +352,7 @@ impl ScriptHost {
         }
     }
 
+    /// Returns the error for an executor that has exited twice in a row before it read the request.
     fn gone_error(&mut self, hook: Option<String>) -> ScriptError {
         ScriptError::Talk {
             place: self.place(hook),

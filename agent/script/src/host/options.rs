@@ -41,11 +41,12 @@ pub struct ScriptOptions {
     /// Run the script only to collect its declarations. Refuse `run` and `fetch`, because they
     /// would have real effects.
     pub rehearsal: bool,
-    /// Keep the script from the machine that runs it: refuse `run`, and `fetch` of the addresses
-    /// that only this machine reaches.
+    /// Isolate the script from the machine that runs it: refuse `run`, and refuse `fetch` for the
+    /// addresses that only this machine can reach.
     pub confined: bool,
-    /// For modules that an earlier release has stored: a secret in a text is `[object Object]`, and
-    /// a declaration loses what JSON cannot hold.
+    /// Convert values as earlier releases did, for the modules that they have stored: a secret
+    /// inside a string becomes `[object Object]`, and a declaration loses what JSON cannot
+    /// represent.
     pub converts_values: bool,
 }
 
@@ -63,7 +64,8 @@ impl ScriptOptions {
         }
     }
 
-    /// This process's own binary, even after an upgrade has replaced the file.
+    /// Returns the path of this process's own binary. It works even after an upgrade has replaced
+    /// the file.
     pub(crate) fn this_binary() -> PathBuf {
         disco_os::syscall::this_program()
     }

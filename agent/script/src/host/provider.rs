@@ -23,7 +23,8 @@ use crate::{
     frame::{Arg, Modules},
 };
 
-/// Shorter than the three minutes after which the leader makes a call again.
+/// The time limit of a call. It is shorter than the three minutes after which the leader repeats a
+/// call.
 const CALL_MAX: Duration = Duration::from_secs(120);
 
 /// Everything that a call needs. As JSON, it is the value of the secret `secret::PROVIDER`. It has
@@ -41,8 +42,8 @@ pub struct ProviderModule {
     pub token: String,
 }
 
-/// A provider's script. The first call starts an executor, which ends when it is idle or this value
-/// is dropped.
+/// A provider's script. The first call starts an executor, which exits when it is idle, and is
+/// killed when this value is dropped.
 pub struct ProviderScript {
     module: ProviderModule,
     host: Mutex<ScriptHost>,
@@ -61,12 +62,13 @@ pub enum ProviderScriptError {
 }
 
 impl ProviderScript {
-    /// `console` gets the lines that the script prints.
+    /// Prepares the script, but starts no process yet. `console` gets the lines that the script
+    /// prints.
     pub fn new(module: ProviderModule, console: fn(&str)) -> ProviderScript {
         ProviderScript::run_by(ScriptOptions::this_binary(), module, console)
     }
 
-    /// Like `new`, with this program as the executor.
+    /// Like `new`, but uses the program `exe` as the executor.
     pub fn run_by(exe: PathBuf, module: ProviderModule, console: fn(&str)) -> ProviderScript {
         // The script must do the same on the person's machine and on the leader, so it sees only
         // the variables that its requests need.
@@ -82,8 +84,8 @@ impl ProviderScript {
         ProviderScript { module, host: Mutex::new(host), console }
     }
 
-    /// Calls `function(cloud, ...args)`, and blocks until it has ended. `None`: the script does not
-    /// export it.
+    /// Calls `function(cloud, ...args)`, and blocks until it has returned. Returns `None` if the
+    /// script does not export the function.
     ///
     /// # Errors
     /// The script does not load, throws or exceeds a limit. The message is for the user, and does
@@ -106,7 +108,9 @@ impl ProviderScript {
                 false => Ok(None),
             }
         })?;
-        // Results go into the cluster's log and into user data.
+
+        // Refuse a result that contains the token: results go into the cluster's log and into user
+        // data.
         match value.as_ref().map(Value::to_string) {
             Some(text) if self.without_token(&text) != text => {
                 Err(ProviderScriptError::ReturnsToken {
@@ -128,6 +132,8 @@ impl ProviderScript {
         })
     }
 
+    /// Loads the script if necessary, and runs `work` within `CALL_MAX`. An error is reduced to its
+    /// first line, without the token.
     fn with_host<T>(
         &self,
         work: impl AsyncFnOnce(&mut ScriptHost) -> Result<T, String>,
@@ -150,9 +156,10 @@ impl ProviderScript {
             .map_err(|why| ProviderScriptError::Failed(first_line(why)))
     }
 
+    /// Redacts the token from a text, in its plain and its percent-encoded form.
     fn without_token(&self, text: &str) -> String {
         let token = &self.module.token;
-        // As `encodeURIComponent` writes it.
+        // Encode the token as `encodeURIComponent` does.
         let escape = |b: u8| {
             if b.is_ascii_alphanumeric() || b"-_.!~*'()".contains(&b) {
                 char::from(b).into()

@@ -1,8 +1,9 @@
-//! Loads the hooks of a version again, whatever has become of the APIs that its `configure()` asks.
+//! Restores the hooks of a version in a new executor, even if the APIs that its `configure()` calls
+//! now fail or answer differently.
 //!
-//! The host records what `fetch` and `run` return, and replays that. A response may have a token
-//! that expires, so old responses are renewed. But they stay if the script then fails, or registers
-//! other hooks.
+//! The host records the results of `fetch` and `run`, and replays them in later runs. A response
+//! may contain a token that expires, so the host repeats the requests when the responses are old.
+//! It keeps the old responses if the script then fails, or registers different hooks.
 
 use super::{Declarations, Exports, HostOps, NoAnswer, ScriptHost};
 use crate::frame::{Response, ToChild};
@@ -15,24 +16,27 @@ use std::{
     time::{Duration, Instant},
 };
 
+/// How long recorded responses are replayed before the requests are made again.
 const FRESH: Duration = Duration::from_millis(SCRIPT_RESPONSES_FRESH_MS);
 
-/// The run of `configure()` that later ones must repeat.
+/// The recorded run of `configure()`, which later runs must reproduce.
 #[derive(Default)]
 pub(super) struct Recording {
-    /// `None`: it is the next one.
+    /// The fingerprint of that run's declarations. `None`: the next run sets it.
     fingerprint: Option<u64>,
     responses: Responses,
     /// When the requests were last made.
     asked_at: Option<Instant>,
+    /// Whether the last run with real requests declared something else than the recorded run.
     has_drifted: bool,
 }
 
-/// One [`Response`] after the other, as JSON.
+/// A sequence of [`Response`]s, stored as concatenated JSON.
 #[derive(Default)]
 pub(super) struct Responses(Vec<u8>);
 
 impl Responses {
+    /// Appends a response, unless the total would exceed `SCRIPT_RESPONSES_BYTES_KEPT`.
     pub(super) fn push(&mut self, response: &Response) {
         let json = serde_json::to_vec(response).expect("it was read from JSON");
         if self.0.len() + json.len() <= SCRIPT_RESPONSES_BYTES_KEPT {
@@ -46,7 +50,8 @@ impl Responses {
 }
 
 impl ScriptHost {
-    /// Makes later runs repeat this one. `is_fresh`: its requests have just been made.
+    /// Makes later runs reproduce a stored evaluation. `is_fresh`: the evaluation's requests have
+    /// just been made.
     pub fn repeat(&mut self, evaluation: &Evaluation, is_fresh: bool) {
         let responses = evaluation.responses.as_ref().map(|all| all.as_bytes().to_vec());
         self.recording = Recording {
@@ -60,7 +65,8 @@ impl ScriptHost {
         }
     }
 
-    /// What a version stores of the first `configure`, which has returned `declared`.
+    /// Returns what a version stores about its first run of `configure`. `declared` is the result
+    /// of that run.
     pub fn evaluation(&self, declared: &Declarations) -> Evaluation {
         let Responses(responses) = &self.recording.responses;
         Evaluation {
@@ -91,12 +97,16 @@ impl ScriptHost {
         if can_replay && is_fresh {
             return self.replay(ops).await;
         }
+
+        // Make the real requests. If the script fails, fall back to the recording.
         self.make_fresh();
         let outcome = self.configure_once(ops).await;
         self.recording.asked_at = Some(Instant::now());
         let Ok((_, declared)) = &outcome else {
             return if can_replay { self.replay(ops).await } else { outcome };
         };
+
+        // Accept the new run if it has the same declarations, or at least the same hooks.
         let executor = self.executor.as_mut().expect("it has just answered");
         let responses = mem::take(&mut executor.responses);
         let fingerprint = declared.fingerprint();
@@ -113,7 +123,8 @@ impl ScriptHost {
         if !can_replay {
             return outcome;
         }
-        // In a new host, only a replay tells which hooks the version has.
+
+        // Compare with the recorded hooks. A new host learns them only from a replay.
         let (name, recorded) = self.replay(ops).await?;
         if recorded.registrations != declared.registrations {
             return Ok((name, recorded));
@@ -122,6 +133,7 @@ impl ScriptHost {
         self.replay(ops).await
     }
 
+    /// Runs `configure()` in a new executor, with the recorded responses.
     async fn replay(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), NoAnswer> {
         self.stop();
         self.spawn().await.map_err(NoAnswer::Error)?;

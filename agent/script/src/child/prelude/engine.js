@@ -24,12 +24,12 @@
   const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, disco, secret };
   for (const name of Object.keys(names)) Object.defineProperty(globalThis, name, { value: names[name], writable: true, configurable: true });
 
-  // What most scripts never use is compiled at its first use.
+  // Globals that most scripts never use are compiled at their first use.
   for (const entry of native.on_demand.split(" ")) {
     const [file, name] = entry.split(".");
-    // A stored library that finds these would expect all of Node's.
+    // Hide these from older stored scripts: a library would take them to mean Node.
     if ((name === "Buffer" || name === "process") && native.converts_values) continue;
-    // It stays an accessor: Boa's inline cache would call the value of a property that its getter has replaced.
+    // The global stays an accessor: Boa's inline cache would call the value of a property that its getter has replaced.
     let own;
     const set = (value) => {
       own = { value };
@@ -49,7 +49,7 @@
       return `${Error.prototype.toString.call(this)}\n${frames.call(this) ?? ""}`;
     },
   });
-  // An error has its stack already.
+  // Does nothing: an error already has its stack.
   Error.captureStackTrace = () => {};
   const parse = (Date.parse = (text) => need("dates").parse(String(text)));
   const construct = (type, values, target) => Reflect.construct(type, values.length === 1 && typeof values[0] === "string" ? [parse(values[0])] : values, target);

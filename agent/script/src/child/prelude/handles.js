@@ -43,7 +43,7 @@
     async exec(...given) {
       changes("the service's exec()");
       const request = need("exec").request_of(...given);
-      // Waiting would take the caller's line off the stack.
+      // Await only if needed: it takes the caller's line off the stack.
       if (this.#set) await this.#set;
       return host("service.exec", { ...this.#args, ...request });
     }

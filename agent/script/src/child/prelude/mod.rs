@@ -1,11 +1,12 @@
-//! The objects that scripts see, which are written in JavaScript.
+//! The prelude: the objects that scripts see, which are written in JavaScript.
 //!
-//! Each file is a function. Its argument has `native` (bindings.rs) and all that the files before it
-//! have returned. They are compiled one by one, because Boa needs about 60 bytes of memory for each
-//! byte of a file while it compiles it. The files in `on_demand/` are compiled at their first use.
+//! Each file is a function. Its argument is an object with `native` (bindings.rs) and everything
+//! that the earlier files have returned. The files are compiled one by one, because Boa needs about
+//! 60 bytes of memory for each byte of the file that it is compiling. The files in `on_demand/` are
+//! compiled at their first use.
 //!
-//! These thin layers take the place of the crate `boa_runtime`. It builds its classes when the engine
-//! starts, and they would know nothing of secrets.
+//! These thin layers replace the crate `boa_runtime`. That crate builds all its classes when the
+//! engine starts, and its classes would not handle secrets.
 
 use super::exception::PRELUDE_NAME;
 use boa_engine::{Context, JsNativeError, JsObject, JsResult, JsValue, Source, js_string};
@@ -65,7 +66,7 @@ const ON_DEMAND: [(&str, &str); 36] = [
     ("url", include_str!("on_demand/url.js")),
 ];
 
-/// The globals that these files define, each after the name of its file.
+/// The globals that the files in `on_demand/` define, each as `FILE.GLOBAL`.
 pub(crate) const GLOBALS_ON_DEMAND: &str = "abort.AbortController abort.AbortSignal \
     abort.DOMException crypto.crypto crypto.CryptoKey encoding.TextEncoder encoding.TextDecoder \
     encoding.atob encoding.btoa headers.Headers locale.Intl request.Request response.Response \
@@ -73,7 +74,7 @@ pub(crate) const GLOBALS_ON_DEMAND: &str = "abort.AbortController abort.AbortSig
     timers.clearInterval url.URL url.URLSearchParams buffer.Buffer forms.Blob forms.File \
     forms.FormData process.process timers.setImmediate timers.clearImmediate";
 
-/// The function of a file in `on_demand/`.
+/// Compiles a file in `on_demand/`, and returns the function that it defines.
 pub(super) fn compile(name: &str, context: &mut Context) -> JsResult<JsValue> {
     let file = ON_DEMAND.iter().find(|(known, _)| *known == name);
     let (_, file) =
@@ -81,7 +82,7 @@ pub(super) fn compile(name: &str, context: &mut Context) -> JsResult<JsValue> {
     context.eval(Source::from_bytes(file).with_path(Path::new(PRELUDE_NAME)))
 }
 
-/// Returns what the last file returns.
+/// Runs the prelude's files in order, and returns the result of the last file.
 ///
 /// # Errors
 /// A file has a bug (which the tests should catch).

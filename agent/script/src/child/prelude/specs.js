@@ -11,7 +11,7 @@
     }
   }
 
-  // These cannot wait for secrets.js, because the first secret may load it in the middle of a call.
+  // Wrap these now, not in secrets.js: the first secret may load that file in the middle of a call.
   const { stringify, parse } = JSON;
   JSON.stringify = (value, replacer, space) => {
     const json = stringify(value, replacer, space);
@@ -23,7 +23,7 @@
   function secret(name, options, list) {
     text("secret()'s name", name);
     const what = `secret(${show(name)})`;
-    // Releases ignored further arguments, and `names.map(secret)` passes two.
+    // Earlier releases ignored extra arguments, and `names.map(secret)` passes two.
     if (is_object(options)) generate(what, name, known(what, options, ["generate"]).generate);
     else if (options !== undefined && list === undefined && native.mode() === "recording") recorded.warnings.push(`${what} ignores ${show(options)}: its options look like { generate: 32 }`);
     return Object.freeze(Object.assign(native.converts_values ? {} : new Secret(), { secret: name }));

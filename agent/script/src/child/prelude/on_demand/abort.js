@@ -36,7 +36,7 @@
     static timeout(ms) {
       if (typeof ms !== "number" || !(ms >= 0)) throw new TypeError("AbortSignal.timeout() needs a number of milliseconds");
       const signal = new AbortSignal(inner);
-      // Made now, while the caller's line is on the stack.
+      // Create the error now, while the caller's line is on the stack.
       const reason = new DOMException("The operation was aborted due to timeout", "TimeoutError");
       native.set_timer(() => abort(signal, reason), ms, "deadline");
       return signal;

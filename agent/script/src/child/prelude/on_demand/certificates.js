@@ -49,7 +49,7 @@
     if (tag === IP_ADDRESS) return `IP Address:${bytes.length === 4 ? bytes.join(".") : hex(bytes).match(/.{4}/g).join(":").replace(/\b0+\B/g, "")}`;
     if (!ALTERNATIVES[tag]) return "othername:<unsupported>";
     const text = bytes.toString();
-    // One name must not look like two.
+    // Escape commas, so that one name cannot look like two.
     return `${ALTERNATIVES[tag]}:${/[,"'\\]/.test(text) ? JSON.stringify(text).replaceAll(",", "\\u002c") : text}`;
   }
 

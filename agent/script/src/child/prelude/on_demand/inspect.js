@@ -8,7 +8,7 @@
   function quoted(text) {
     const json = JSON.stringify(text);
     const quote = ["'", '"', "`"].find((sign) => !text.includes(sign));
-    // A log hides the value of a secret as it is and as JSON has it, but not in a mix of the two.
+    // Logs redact a secret's value in its plain and its JSON form, but not in a mix of the two.
     if (text.includes('"')) return quote && json.replaceAll('\\"', '"') === `"${text}"` ? quote + text + quote : json;
     return quote + json.slice(1, -1) + quote;
   }

@@ -1,4 +1,4 @@
-// Lets a secret be part of a text. A script never has its value, so the text gets a mark, which
+// Lets a secret be part of a text. A script never has the secret's value, so the text gets a mark, which
 // becomes a reference to the secret where such texts are allowed. secrets.rs refuses all other marks.
 "use strict";
 
@@ -8,10 +8,10 @@
   const [OPEN, CLOSE] = ["\uFDD0", "\uFDD1"];
   const MARKS = new RegExp(`${OPEN}${WORD}(\\d+)(J*)${CLOSE}`, "g");
   const IN_URLS = new RegExp(`${MARKS.source}|${encodeURI(OPEN)}${WORD}(\\d+)(J*)${encodeURI(CLOSE)}`, "g");
-  /** By the number in their marks. It is random, so that no text from outside can name a secret. */
+  /** The secrets, by the number in their marks. The number is random, so that no text from outside can name a secret. */
   const marked = new Map();
 
-  /** `is_whole`: the mark stands for the object, because JSON.stringify() has met that. */
+  /** Returns a secret's mark. `is_whole`: the mark stands for the whole object, as in JSON.stringify(). */
   function mark(name, is_whole) {
     not_in_client("secret()");
     let id = [...marked].find(([, known]) => known.name === name && known.is_whole === is_whole)?.[0];
@@ -46,7 +46,7 @@
   guard(["match", "matchAll", "normalize", "padEnd", "padStart", "split"], () => false);
   guard(["replace", "replaceAll"], fills_template);
   guard(["trim", "trimEnd", "trimStart"], (text) => !text.startsWith(OPEN) && !text.endsWith(CLOSE));
-  // A parser cuts a long text so often that searching it each time would take too long.
+  // Skip long texts: a parser slices them so often that searching each time would be too slow.
   guard(["slice", "substr", "substring"], () => false, 4096);
 
   /** Splits a text into texts and secrets. `in_url`: a secret may be percent-encoded. */

@@ -1,10 +1,10 @@
-// Judges a declared text that has a secret, or something like [object Object].
+// Checks a declared text for secrets, and for accidents like [object Object].
 "use strict";
 
 (function ({ native, loaded }) {
   /** Returns the text, or a list of its texts and secrets. */
   function declared(text, path) {
-    // A text that the script spells out is meant.
+    // Allow such a text if it appears literally in the script.
     const converted = text.match(/\[object [A-Z]\w*\]/g)?.find((found) => !native.is_in_source(found));
     if (converted) throw new TypeError(`\`${path}\` has the text ${converted}, because an object was put into a text${converted === "[object Promise]" ? ": is an `await` missing?" : ""}`);
     if (!native.has_mark(text)) return text;

@@ -33,7 +33,7 @@
 
   function setTimeout(body, ms = 0, ...args) {
     body_of("setTimeout", body);
-    // Released scripts count on it that a watchdog which they leave behind never fires.
+    // Drop the timer when the hook ends: existing scripts rely on a leftover watchdog never firing.
     const timer = new Timeout(() => body(...args), ms, "dropped");
     return native.converts_values ? Number(timer) : timer;
   }
