@@ -20,9 +20,9 @@ const KEY: &str = "s3";
 /// The value of `to` for the cluster's own bucket at AWS.
 const OWN: &str = "s3";
 
-/// `declared` may have two fields: `backups`, and `volumes`, which maps each volume's name to its
-/// options. Returns `None` if all options have their default values. For `to: "s3"`, the bucket is
-/// empty: the daemon completes it.
+/// Reads the backup options of a project. `declared` may have two fields: `backups`, and `volumes`,
+/// which maps each volume's name to its options. Returns `None` if all options have their default
+/// values. For `to: "s3"`, the bucket is empty: the daemon completes it.
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
@@ -33,6 +33,8 @@ pub fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, String> {
         .transpose()
         .map_err(|why| format!("cluster.backups(): {why}"))?
         .unwrap_or_default();
+
+    // Read each volume. The allowed options depend on whether its name is a path or a pattern.
     let mut waiting = Vec::new();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
         let is_folder = is_path(name.trim_end_matches('/'));
@@ -61,9 +63,11 @@ pub fn read(declared: &Value) -> Result<Option<Box<BackupOptions>>, String> {
             .disks
             .extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
+
     if backups.volumes.keys().any(|name| is_pattern(name)) {
         backups.waiting = Some(waiting);
     }
+    // A named volume with the default options needs no entry.
     backups.volumes.retain(|name, backup| is_path(name) || is_pattern(name) || *backup != NIGHTLY);
     backups.check(disco_model::base::limits::VOLUMES_MAX)?;
     if declared["backups"]["to"] == OWN {
@@ -77,8 +81,8 @@ fn is_path(name: &str) -> bool {
     name.starts_with('/') || name.starts_with("./")
 }
 
-/// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and
-/// makes that the default.
+/// Like [`read`], but also applies the cluster's option `storage`. That option names the bucket for
+/// `to: "s3"`, and makes this bucket the default target.
 pub fn with_storage(
     declared: &Value,
     storage: &Value,
@@ -95,7 +99,7 @@ pub fn with_storage(
 fn volume(fields: &Fields) -> Result<VolumeBackupOptions, String> {
     Ok(VolumeBackupOptions {
         restore_after_ms: fields.read("on_loss", on_loss)?.flatten(),
-        // `BackupOptions::check` refuses all but 2.
+        // `BackupOptions::check` refuses every number but 2.
         mirrors: fields
             .get("mirrors")
             .map(|count| count.as_u64().and_then(|n| n.try_into().ok()).unwrap_or(0)),
@@ -125,6 +129,7 @@ fn on_loss(_: &str, value: &Value) -> Result<Option<u64>, String> {
         .ok_or_else(|| "`on_loss` must be \"wait\" or like { restore: \"15m\" }".into())
 }
 
+/// Reads a volume's option `backup`: a boolean, or an object with details.
 fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
     let fields = match volume.get("backup") {
         None | Some(Value::Bool(true)) => return Ok(NIGHTLY.clone()),
@@ -142,6 +147,7 @@ fn backup(volume: &Fields) -> Result<VolumeBackupOptions, String> {
     })
 }
 
+/// Reads the options of `cluster.backups()`: where backups go, and how they are kept.
 fn target(options: &Value) -> Result<BackupOptions, String> {
     let fields = Fields::of(
         options,
@@ -176,6 +182,7 @@ fn target(options: &Value) -> Result<BackupOptions, String> {
     }
 }
 
+/// Reads an `s3://` target, with its options `region`, `endpoint` and `key`.
 fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
     let path = to.strip_prefix("s3://").ok_or(
         "`to` must be \"node\", \"s3\", or like \"s3://bucket/folder\" or \"/mnt/usb/disco\"",

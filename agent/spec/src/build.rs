@@ -1,8 +1,8 @@
-//! Reads the option `build`: how `disco apply` makes a service's image.
+//! Reads the option `build`: how `disco apply` builds a service's image.
 //!
-//! The cluster stores only the name of the image. With options, that name ends with a digest of
-//! them, as in `./web#3fa85f641c2b`, so one folder can give several images. The options go back to
-//! `disco` with the plan.
+//! The cluster stores only the name of the image. If the build has options, that name ends with a
+//! digest of the options, as in `./web#3fa85f641c2b`, so one folder can produce several images. The
+//! options go back to `disco` with the plan.
 
 use super::fields::{Fields, boolean, cut, map, one_of, plain_path, shown, text, texts};
 use disco_os::digest::digest_of;
@@ -48,14 +48,16 @@ pub struct BuildSpec {
     pub network: Option<String>,
     pub pull: bool,
     pub no_cache: bool,
-    /// `on`: whether a node builds, and not the user's machine. `None`: `disco` chooses.
+    /// The option `on`: true if a node builds the image, false if the user's machine does. `None`:
+    /// `disco` chooses.
     pub on_node: Option<bool>,
 }
 
+/// The source of a build argument or a build secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BuildValue {
     Text(String),
-    /// The name of a variable. Only the builder gets its value.
+    /// The name of an environment variable. Only the builder gets its value.
     Variable(String),
     File(String),
     /// The name of a secret of the project. Only a node gets its value.
@@ -72,7 +74,7 @@ impl BuildSpec {
         self.secrets.values().any(|value| matches!(value, BuildValue::Secret(_)))
     }
 
-    /// Reads the value of the option. Returns the name of the image, too.
+    /// Reads the value of the option `build`. Returns the name of the image, and how to build it.
     ///
     /// # Errors
     /// The value is invalid. The message names the field.
@@ -104,6 +106,7 @@ impl BuildSpec {
                 .read("on", |at, value| one_of(at, value, &["here", "cluster"]))?
                 .map(|on| on == "cluster"),
         };
+
         if build.dockerfile.is_some() && build.inline.is_some() {
             return Err("`build.inline` is the Dockerfile, so leave out `build.dockerfile`".into());
         }
@@ -112,6 +115,9 @@ impl BuildSpec {
                         leave out `build.on`, or use { env: \"NAME\" }"
                 .into());
         }
+
+        // If the build is a folder in the project without further options, the folder's path is the
+        // image's name.
         let inside =
             if BuildSpec::is_address(&build.context) { None } else { plain_path(&build.context) };
         let plain = BuildSpec {
@@ -124,6 +130,9 @@ impl BuildSpec {
         {
             return Ok((folder, build));
         }
+
+        // Otherwise, the name has a digest. Normalize the options, so that equal builds get the
+        // same digest. `on` does not affect the image.
         value["context"] = json!(inside.as_ref().unwrap_or(&build.context));
         if let Some(fields) = value.as_object_mut() {
             fields.remove("on");
@@ -137,6 +146,8 @@ impl BuildSpec {
                 json.len()
             ));
         }
+
+        // The name begins with the folder, or with the last part of an address or outside path.
         let last = build.context.split('#').next().and_then(|place| {
             place.rsplit(['/', ':']).find(|part| !matches!(*part, "" | "." | ".."))
         });
@@ -145,6 +156,7 @@ impl BuildSpec {
     }
 }
 
+/// Reads a single line of text that cannot be mistaken for a command-line flag.
 fn line(at: &str, value: &Value) -> Result<String, String> {
     let line = text(at, value)?;
     let is_plain = (1..=1024).contains(&line.len())
@@ -157,6 +169,7 @@ fn line(at: &str, value: &Value) -> Result<String, String> {
     }
 }
 
+/// Reads a build context, and refuses an HTTP(S) URL that contains a login.
 fn context(at: &str, value: &Value) -> Result<String, String> {
     let context = line(at, value)?;
     let rest = context.strip_prefix("https://").or(context.strip_prefix("http://"));
@@ -176,7 +189,8 @@ fn contexts(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String>
     map(at, value)?.into_iter().map(read).collect()
 }
 
-/// Refuses the characters with which a builder's command line separates a name from what follows.
+/// Validates a name that is passed on the builder's command line. `separators` are the characters
+/// that would end the name there.
 fn named(at: &str, name: &str, separators: &str) -> Result<String, String> {
     match name.is_empty() || name.contains(|c: char| c.is_control() || separators.contains(c)) {
         true => {
@@ -186,6 +200,7 @@ fn named(at: &str, name: &str, separators: &str) -> Result<String, String> {
     }
 }
 
+/// Reads `build.args`, or `build.secrets` if `are_secrets` is set.
 fn values(
     at: &str,
     value: &Value,

@@ -11,9 +11,10 @@ use disco_model::{
 };
 use serde_json::Value;
 
-/// Buildah alone needs nearly this much.
+/// The smallest allowed `memory`. Buildah alone needs nearly this much.
 const MEMORY_MIN: u64 = 64 << 20;
 
+/// Reads and validates the options. A missing option gets its default.
 pub fn read(value: &Value) -> Result<BuildOptions, String> {
     let fields = Fields::of(
         value,
@@ -33,7 +34,9 @@ pub fn read(value: &Value) -> Result<BuildOptions, String> {
         cache_bytes: fields.read("cache", size)?.unwrap_or(usual.cache_bytes),
         user_namespace: fields.read("user_namespace", boolean)?,
     };
-    // A deploy certificate can replace the images of its project.
+
+    // Refuse an image that belongs to a project, because a deploy certificate can replace the
+    // images of its project.
     if owner(&options.image).is_some() {
         return Err("`builds.image` must be a name under which `disco image push` sends the \
                     image, not a path"

@@ -1,4 +1,4 @@
-//! Reads `cluster.deploy()`, and makes the service that carries it out.
+//! Reads the options of `cluster.deploy()`, and creates the service that runs the deployments.
 
 use super::{
     fields::{Fields, cut, duration, integer, plain_path, text, texts},
@@ -50,7 +50,8 @@ const PREVIEWS: &[&str] =
     &["branches", "public", "max", "keep", "sleep", "password", "certificate", "env"];
 const URL_BYTES_MAX: usize = 512;
 
-/// Returns the name and the spec of the service.
+/// Reads the arguments of `cluster.deploy()`. Returns the name and the spec of the service that
+/// deploys the project.
 ///
 /// # Errors
 /// An option is wrong. The message says how to write it.
@@ -59,6 +60,8 @@ pub fn read(project: &str, options: &Value) -> Result<(String, ServiceSpec), Str
 }
 
 fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
+    // The service is named after the project, so the project's name must leave space for the
+    // prefix.
     let most = NAME_BYTES_MAX - SERVICE_PREFIX.len();
     let project = if is_new_name(project) && project.len() <= most {
         ProjectName::parse(project)
@@ -72,12 +75,17 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     })?;
     let name = service_of(&project);
     let fields = Fields::of(options, "", KNOWN, &[])?;
-    // It calls the managers at their own addresses, which may be loopback addresses.
+
+    // The task uses the host's network, because it calls the managers at their own addresses, which
+    // may be loopback addresses.
     let task = json!({
         "image": BUILDER, "command": ["disco", "__deploy"], "network": "host", "init": true, "image_volumes": false,
         "update": { "order": "stop-first" },
     });
     let mut spec = super::parse(&name, &task)?;
+
+    // Collect the task's environment variables. A prefix tells those for the project from those for
+    // its previews.
     let previews = fields.inner("previews", PREVIEWS, &[])?;
     let mut variables = Vec::new();
     for (prefix, fields) in [(APPLY_PREFIX, Some(&fields)), (PREVIEW_PREFIX, previews.as_ref())] {
@@ -94,6 +102,8 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
             return Err(format!("`build_args` names {}, which `env` does not have", cut(&name)));
         }
     }
+
+    // The task gets the secrets as variables too. A webhook also needs a port and a public name.
     variables.extend(fields.read("login", secret)?.map(|login| (LOGIN_VARIABLE.into(), login)));
     if let Some(webhook) = fields.read("webhook", secret)? {
         variables.push((WEBHOOK_VARIABLE.into(), webhook));
@@ -103,6 +113,7 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
             ..PublicSpec::default()
         }));
     }
+
     for (variable, value) in variables {
         match value {
             TextOrSecret::Text(text) => spec.env.insert(variable, text),
@@ -111,6 +122,7 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
             }
         };
     }
+
     let previews = previews.map(|fields| preview_options(&project, &fields)).transpose()?;
     spec.deploy = Some(Box::new(DeploySource { previews, ..source(project, &fields)? }));
     Ok((name, spec))
@@ -150,9 +162,12 @@ fn public_name(at: &str, value: &Value) -> Result<String, String> {
     Ok(name.to_string())
 }
 
+/// Reads which repository to deploy, how to access it, and what the deployment may do.
 fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String> {
     let git =
         fields.read("git", text)?.ok_or("`git` is missing: give the URL of the repository")?;
+
+    // Check that the credentials fit the URL's protocol.
     let has = |field| fields.get(field).is_some();
     match is_ssh(&git)? {
         true if !has("login") => {
@@ -175,6 +190,7 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
         }
         _ => {}
     }
+
     if has("tag") && has("branch") {
         return Err("it follows either `branch` or `tag`: leave one out".into());
     }
@@ -185,23 +201,28 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
     {
         return Err("`ca` must be the text of a certificate in PEM, without a key".into());
     }
+
     let every_ms = fields.read("every", duration)?.unwrap_or(60_000);
     if every_ms < 1000 {
         return Err("`every` must be at least \"1s\"".into());
     }
     let folder = plain_path(&fields.read("folder", text)?.unwrap_or(".".into()));
+
+    // A deployment always has the permission to build images.
     let allowed = [
         fields.read("allow", texts)?.unwrap_or_default(),
         vec![Permission::Builds.as_str().into()],
     ]
     .concat();
     let permissions = || Permission::ALL.map(Permission::as_str).join(", ");
+
     let is_yaml = |path: &String| path.ends_with(".yaml") || path.ends_with(".yml");
     let compose = fields.read("compose", text)?.map(|path| {
         plain_path(&path)
             .filter(is_yaml)
             .ok_or("`compose` must be a path like \"ops/compose.yaml\"")
     });
+
     Ok(DeploySource {
         project: project.name().into(),
         compose: compose.transpose()?.unwrap_or_default(),
@@ -223,7 +244,8 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
     })
 }
 
-/// The errors leave the URL out, because it may have a token.
+/// Validates a Git URL, and returns whether it uses SSH. The errors omit the URL, because it may
+/// contain a token.
 fn is_ssh(url: &str) -> Result<bool, String> {
     let parts = match url.split_once("://") {
         Some((scheme @ ("https" | "http" | "ssh"), rest)) => {
@@ -265,14 +287,16 @@ fn pattern(at: &str, value: &Value) -> Result<String, String> {
     })
 }
 
-/// git-check-ref-format(1), but with `*`.
+/// Returns whether this is a valid pattern for branches or tags. The rules follow
+/// git-check-ref-format(1), but allow `*`.
 fn is_pattern(name: &str) -> bool {
     !name.is_empty()
         && !name.contains("..")
         && !name.contains(|c: char| c.is_control() || " ~^:?[\\".contains(c))
 }
 
-/// Takes lines of `ssh-keyscan` and of `.pub` files.
+/// Reads SSH host keys, as lines of `ssh-keyscan` or of `.pub` files. Returns one line for each
+/// key, with only its type and its base64 text.
 fn host_keys(at: &str, value: &Value) -> Result<String, String> {
     let key = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();

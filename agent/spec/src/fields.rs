@@ -1,5 +1,8 @@
 //! Reads the fields of an object that a script wrote, and refuses each wrong value with an error
 //! that names the field.
+//!
+//! The readers in this crate take the same two arguments: `at` is the field's path for error
+//! messages, like `stop.timeout`, and `value` is the field's JSON value.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -22,7 +25,8 @@ pub(crate) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// `replaced`: fields that people may expect, each with what to do instead.
+    /// Checks that `value` is an object with only `known` fields. `replaced` lists fields that
+    /// users may expect but that do not exist, each with advice on what to use instead.
     pub(crate) fn of(
         value: &'a Value,
         path: &str,
@@ -67,6 +71,8 @@ impl<'a> Fields<'a> {
         self.values.get(field)
     }
 
+    /// Parses a field with `parse`, which gets the field's path and value. Returns `None` if the
+    /// field is absent.
     pub(crate) fn read<T>(
         &self,
         field: &str,
@@ -75,6 +81,7 @@ impl<'a> Fields<'a> {
         self.get(field).map(|value| parse(&format!("{}{field}", self.path), value)).transpose()
     }
 
+    /// Returns the fields of a nested object, checked as in `of`, or `None` if `field` is absent.
     pub(crate) fn inner(
         &self,
         field: &str,
@@ -133,14 +140,15 @@ pub(crate) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(
     })
 }
 
-/// JavaScript has only one type of number: 3, 3.0 and 3e0 are the same.
+/// Converts a value to a whole number. JavaScript has only one type of number, so 3, 3.0 and 3e0
+/// are all accepted.
 fn whole(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| {
         value.as_f64().filter(|n| n.fract() == 0.0 && (0.0..9e15).contains(n)).map(|n| n as u64)
     })
 }
 
-/// The address of one machine, in its usual spelling.
+/// Validates the IP address of a single machine, and returns it in its canonical form.
 pub(crate) fn address(at: &str, text: String) -> Result<String, String> {
     match text.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip.to_string()),
@@ -151,7 +159,7 @@ pub(crate) fn address(at: &str, text: String) -> Result<String, String> {
     }
 }
 
-/// An absolute path inside the container.
+/// Validates an absolute path inside the container, and removes trailing slashes.
 pub(crate) fn inside(at: &str, path: &str) -> Result<String, String> {
     match path.starts_with('/') && path != "/" && !path.split('/').any(|part| part == "..") {
         true => Ok(path.trim_end_matches('/').to_owned()),
@@ -199,6 +207,7 @@ pub(crate) fn duration(at: &str, value: &Value) -> Result<u64, String> {
     })
 }
 
+/// Describes a wrong value briefly, for an error message.
 pub(crate) fn shown(value: &Value) -> String {
     match value {
         Value::Object(_) => "an object".into(),
@@ -207,6 +216,7 @@ pub(crate) fn shown(value: &Value) -> String {
     }
 }
 
+/// Truncates a text to `SHOWN_CHARS_MAX` characters, for an error message.
 pub(crate) fn cut(text: &str) -> String {
     let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
     if shown.len() < text.len() {

@@ -28,8 +28,11 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         spec.health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
         return Ok(());
     }
+
     let known = [CHECKS, &["every", "timeout", "failures", "grace", "headers"]].concat();
     let Some(health) = fields.inner("health", &known, REPLACED)? else { return Ok(()) };
+
+    // Read the check. A service has at most one.
     let checks: Vec<&str> =
         CHECKS.iter().copied().filter(|field| health.get(field).is_some()).collect();
     if let [one, other, ..] = checks[..] {
@@ -45,6 +48,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         }
         None => None,
     };
+
     let positive = |at: &str, value: &Value| match duration(at, value)? {
         ms if ms < EVERY_MS_MIN => {
             Err(format!("`{at}` must be at least {EVERY_MS_MIN} ms, not {}", shown(value)))
@@ -62,6 +66,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     if read.headers.is_some() && !matches!(read.check, Some(HealthCheck::Http(_))) {
         return Err("`health.headers` needs `health.http`".into());
     }
+
     // An image may define its own health check. If the spec names no check, these values apply to
     // the image's check.
     let may_have_check = fields.get("image").is_some() || fields.get("build").is_some();
@@ -89,7 +94,8 @@ fn command(at: &str, value: &Value) -> Result<HealthCheck, String> {
     Ok(HealthCheck::Command(command))
 }
 
-/// They become lines of the request.
+/// Reads the headers of an HTTP check. They are validated, because they become lines of the
+/// request.
 fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let all = value.as_object().ok_or_else(|| {
         format!("`{at}` must be like {{ Host: \"example.org\" }}, not {}", shown(value))

@@ -50,8 +50,8 @@ use disco_model::{
 
 const REPLACED: &[(&str, &str)] = &[("log_drain", "write `logs: { to: \"https://…\" }`")];
 
-/// A service's declaration is wrong. The text names the service, the field and its allowed values;
-/// callers only show it.
+/// The error for an invalid declaration. The text names the service, the field and its allowed
+/// values; callers only show it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SpecError(String);
@@ -78,6 +78,8 @@ pub fn check_volume(name: &str, options: &Value) -> Result<(), SpecError> {
     backups::read(&serde_json::json!({ "volumes": { name: options } })).map(drop).map_err(SpecError)
 }
 
+/// Validates a service's name, reads its spec, and checks the spec's encoded size.
+///
 /// # Errors
 /// The spec is invalid. The message names the service, the field, and the field's allowed values.
 fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
@@ -97,11 +99,13 @@ fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
     spec.map_err(|why| format!("service `{name}`: {why}"))
 }
 
-/// The fields of a spec.
+/// Returns the names of all fields that a spec may have.
 pub fn options() -> Vec<&'static str> {
     options::SERVICE_OPTIONS.iter().map(|option| option.name).collect()
 }
 
+/// Checks the name of a key, as in `cluster.key(name)`.
+///
 /// # Errors
 /// The key is invalid. The message says which keys are allowed.
 pub fn check_key(key: &str) -> Result<(), String> {
@@ -114,6 +118,8 @@ pub fn check_key(key: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks the size of a key's value.
+///
 /// # Errors
 /// The value is too long.
 pub fn check_value(key: &str, value: &str) -> Result<(), String> {
@@ -127,6 +133,8 @@ pub fn check_value(key: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Reads all parts of a spec. The order matters: later readers check their fields against what
+/// earlier readers have set.
 fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     let mut spec = ServiceSpec::default();
     process::read(fields, &mut spec)?;
@@ -145,9 +153,10 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     spec.sleep_ms = fields.read("sleep", fields::duration)?;
     spec.check_sleep()?;
     spec.check_replica_range()?;
+
     if spec.container.as_ref().is_some_and(|container| container.is_of_compose()) {
-        // To Compose, a limit is only a ceiling, and an update never runs two copies of a single
-        // program.
+        // Use Compose's defaults: a limit reserves no resources, and an update never runs two
+        // replicas of a service that has only one, unless the service is public.
         spec.reserve.get_or_insert_default();
         if fields.get("update").and_then(|update| update.get("order")).is_none() {
             spec.update.start_first = !spec.has_one_task() || spec.public.is_some();

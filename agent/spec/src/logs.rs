@@ -30,6 +30,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     if fields.get("external").is_some() {
         return Err("an `external` service has no output: remove `logs`".into());
     }
+
     spec.log_bytes_max = logs.read("size", size)?;
     if let Some(bytes) = spec.log_bytes_max {
         if bytes < TASK_LOG_BYTES_MIN {
@@ -38,10 +39,12 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
                 units::size(TASK_LOG_BYTES_MIN)
             ));
         }
+        // With only `size`, the output is not sent anywhere.
         if FIELDS.iter().all(|field| *field == "size" || logs.get(field).is_none()) {
             return Ok(());
         }
     }
+
     let drain = LogDrain {
         to: logs
             .read("to", content)?
@@ -69,6 +72,9 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
                     CERTIFICATE-----…\""
             .into());
     }
+
+    // Refuse the fields that the receiver's protocol does not use. If the URL is a secret, its
+    // protocol is not known here.
     if let TextOrSecret::Text(url) = &drain.to {
         let unused: &[&str] = match LogReceiver::parse(url)
             .ok_or_else(|| format!("`logs.to` must be {}", LogReceiver::FORMS))?
@@ -91,6 +97,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
+/// Reads `logs.headers`. Each value is a text, a secret, or a list of such parts.
 fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, Vec<TextOrSecret>>, String> {
     let Value::Object(entries) = value else {
         return Err(format!("`{at}` must be an object, not {}", shown(value)));

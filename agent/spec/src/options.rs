@@ -1,18 +1,22 @@
 //! The table of a service's options. A new option begins with a row here.
 //!
-//! The test `every_option_is_complete` of `ctl` then names each other place that lacks it.
+//! The test `every_option_is_complete` of `disco-compose` then names each other place that lacks
+//! the option.
 
 use ScalarKind::{Text, TextOrSecret, Typed, TypedOrSecret};
 
+/// One option of `cluster.service()`.
 pub struct ServiceOption {
     pub name: &'static str,
+    /// Whether only a service with `image` or `build` may have the option.
     pub needs_image: bool,
     pub scalars: ScalarKind,
     /// A value that is not the default, as JSON.
     pub example: &'static str,
 }
 
-/// What the plain values inside an option are. YAML does not say so, and `x-disco` must know it.
+/// How to interpret the scalar values inside an option. YAML does not distinguish `1` from "1"
+/// reliably, so the reader of `x-disco` needs this.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ScalarKind {
     /// `1` is a number, and `true` a boolean.

@@ -21,7 +21,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     spec.labels = place.read("labels", labels)?.unwrap_or_default();
     spec.avoid = place.read("avoid", texts)?.unwrap_or_default();
     spec.on_volunteers = place.read("volunteers", boolean)?.filter(|is_on| *is_on);
-    // The value `node` needs no code: Disco always spreads copies over nodes.
+    // The value `node` needs no code: Disco always spreads replicas over nodes.
     spec.spread_zones = (place.read("spread", |at, value| one_of(at, value, &["node", "zone"]))?
         == Some("zone"))
     .then_some(true);
@@ -36,7 +36,8 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-/// Call this when the container and the order of updates have been read.
+/// Applies `place.at_most_one`: gives the container a lease, and makes updates stop the old task
+/// first. Call this after the container and `update.order` have been read.
 pub(crate) fn apply_at_most_one(spec: &mut ServiceSpec) -> Result<(), String> {
     if !spec.placement.as_ref().is_some_and(|placement| placement.at_most_one) {
         return Ok(());
@@ -50,6 +51,7 @@ pub(crate) fn apply_at_most_one(spec: &mut ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
+/// Reads `place.on_each_node`.
 fn ties(at: &str, value: &Value) -> Result<Vec<String>, String> {
     let names = texts(at, value)?;
     let is_tie = |name: &str| name.starts_with('/') || name == NETWORK || name == HOST_GATEWAY;
@@ -86,11 +88,12 @@ fn replicas(at: &str, value: &Value) -> Result<Replicas, String> {
     })
 }
 
+/// Reads the object form of `replicas`, which turns on autoscaling.
 fn range(value: &Value) -> Result<ReplicaRange, String> {
     let fields =
         Fields::of(value, "replicas.", &["min", "max", "cpu", "requests", "down_after"], &[])?;
     let count = |at: &str, value: &Value| integer(at, value, 0, TASKS_MAX as u32);
-    // A task at its limit must be clearly above its target.
+    // Allow at most 95 %, so that a task at its CPU limit is clearly above the target.
     let percent = |at: &str, value: &Value| {
         integer(at, value, 1, 95).map_err(|why| why + ": it is a percentage, like `cpu: 70`")
     };

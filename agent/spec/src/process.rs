@@ -49,11 +49,14 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
             "`command` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"
         ));
     }
+
     spec.cwd = fields.read("cwd", text)?;
     if let Some(cwd) = spec.cwd.as_ref().filter(|cwd| !cwd.starts_with('/')) {
         return Err(format!("`cwd` must be an absolute path, not {}", cut(cwd)));
     }
     spec.user = fields.read("user", text)?;
+
+    // Plain variables and secret variables are stored separately.
     let mut secrets = BTreeMap::new();
     for (name, content) in
         fields.read("env", |at, value| environment(at, value, joined))?.unwrap_or_default()
@@ -64,9 +67,12 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         };
     }
     spec.env_secrets = (!secrets.is_empty()).then_some(secrets);
+
     if let Some(stop) = fields.inner("stop", &["signal", "timeout"], &[])? {
         if let Some(signal) = stop.read("signal", signal)? {
             let is_container = fields.get("image").or(fields.get("build")).is_some();
+            // SIGTERM is the default. Record that it was set explicitly, so that it overrides the
+            // image's stop signal.
             spec.declares_sigterm = (is_container && signal == spec.stop_signal).then_some(true);
             spec.stop_signal = signal;
         }
@@ -75,6 +81,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
+/// Reads environment variables, each value with `read`. Refuses invalid and reserved names.
 pub(crate) fn environment(
     at: &str,
     value: &Value,

@@ -1,4 +1,4 @@
-//! Reads the field `restart` of a service's spec: what happens when one of its tasks ends by
+//! Reads the field `restart` of a service's spec: what happens when one of its tasks exits by
 //! itself.
 
 use serde_json::Value;

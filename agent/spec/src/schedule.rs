@@ -10,6 +10,7 @@ use disco_model::services::{
 };
 use serde_json::Value;
 
+/// Reads a cron expression, or an object that may have these `fields`.
 fn schedule(at: &str, value: &Value, fields: &[&str]) -> Result<Schedule, String> {
     let schedule = if value.is_string() {
         Schedule { cron: expression(at, value)?, zone: None, overlap: false }
@@ -27,7 +28,8 @@ fn schedule(at: &str, value: &Value, fields: &[&str]) -> Result<Schedule, String
     Ok(schedule)
 }
 
-/// The first argument of `every`. Its calls never overlap.
+/// Reads the schedule in the first argument of `every()`. It has no `overlap`, because the calls of
+/// a timer never overlap.
 pub fn of_timer(value: &Value) -> Result<Schedule, String> {
     schedule("schedule", value, &["cron", "zone"]).map_err(|why| format!("every(): {why}"))
 }

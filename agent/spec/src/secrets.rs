@@ -13,9 +13,10 @@ use disco_model::{
     services::container::TextOrSecret,
 };
 
-/// [`content`] or [`joined`].
+/// A function that reads one value: [`content`] or [`joined`].
 pub(crate) type Reader = fn(&str, &Value) -> Result<TextOrSecret, String>;
 
+/// Reads an object whose values are strings or secrets.
 pub(crate) fn contents(
     at: &str,
     value: &Value,
@@ -38,7 +39,8 @@ pub(crate) fn words(at: &str, value: &Value) -> Result<Vec<TextOrSecret>, String
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()
 }
 
-/// Like [`content`], but also reads a text with secrets in it, which is a list of its parts.
+/// Like [`content`], but also accepts a string that contains secrets. Such a string arrives as a
+/// list of its parts.
 pub(crate) fn joined(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     let Some(items) = value.as_array().filter(|items| items.iter().any(Value::is_object)) else {
         return content(at, value);
@@ -56,6 +58,7 @@ pub(crate) fn joined(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     Ok(TextOrSecret::Secret(reference))
 }
 
+/// Reads a string, or `secret("name")`, which arrives as `{ secret: "name" }`.
 pub(crate) fn content(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     if !value.is_object() {
         return text(at, value).map(TextOrSecret::Text);

@@ -11,11 +11,13 @@ use disco_model::{
 };
 
 pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+    // By default, a failed update is rolled back if the service declares a health check.
     spec.update.rollback = spec
         .health
         .as_ref()
         .and_then(|health| health.check.as_ref())
         .is_some_and(|check| *check != HealthCheck::Off);
+
     let Some(update) =
         fields.inner("update", &["order", "parallel", "rollback", "deadline", "before"], &[])?
     else {
@@ -28,7 +30,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     spec.update = UpdateSpec {
         written_rollback,
         written_start_first,
-        // `State::keep_update_rules` keeps one of the two, when the volumes are known.
+        // Set both fields. `State::keep_update_rules` keeps one of them, once it knows the volumes.
         shares_data: written_start_first,
         start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),
         parallel: update
@@ -37,6 +39,8 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         rollback: written_rollback.unwrap_or(spec.update.rollback),
         deadline_ms: update.read("deadline", duration)?.unwrap_or(spec.update.deadline_ms),
     };
+
+    // `before` is a command that runs before the tasks are replaced.
     spec.before = update.read("before", texts)?;
     let Some(before) = &spec.before else { return Ok(()) };
     if before.first().is_none_or(String::is_empty) || before.len() > COMMAND_ARGUMENTS_MAX {

@@ -1,8 +1,8 @@
-//! Finds a time zone by its name, and takes from its file what a schedule stores.
+//! Finds a time zone by its name, and extracts from its file the rules that a schedule stores.
 //!
-//! Later leaders use what is stored, so only the node that runs cluster.js looks for the file. It
-//! prefers the machine's files, which get updates. The program has its own for machines that lack
-//! them.
+//! Later leaders use the stored rules, so only the node that runs cluster.js looks for the file. It
+//! prefers the machine's time zone files, which get updates. The program contains its own files for
+//! machines that lack them.
 
 use super::fields::cut;
 use disco_model::{
@@ -17,12 +17,13 @@ use std::{fs, path::Path};
 
 /// Where Linux systems keep the files of the `tzdata` package.
 pub const ZONES: &str = "/usr/share/zoneinfo";
-/// Clock changes count from 2026-12-01 on. The day is fixed, because the same declaration must give
-/// the same spec on every day.
+/// The start of the period whose clock changes are stored: 2026-12-01. The date is fixed, because
+/// the same declaration must give the same spec on every day.
 const FROM_S: i64 = 1_796_083_200;
-/// They count until the year 2100. The time zone database lists none after 2087.
+/// The end of that period: the year 2100. The time zone database lists no change after 2087.
 const UNTIL_S: i64 = 4_102_444_800;
 
+/// Finds the time zone with this name, like `Europe/Berlin`.
 pub(crate) fn find(name: &str) -> Result<DeclaredZone, String> {
     find_in(Path::new(ZONES), name)
 }
@@ -46,6 +47,7 @@ fn find_in(folder: &Path, name: &str) -> Result<DeclaredZone, String> {
         .ok_or_else(|| format!("there is no time zone `{}`; {}", cut(name), hint(name)))
 }
 
+/// Returns a hint for an unknown name, with the closest known name if there is one.
 fn hint(name: &str) -> String {
     let is_meant = |known: &&str| {
         [*known, known.rsplit('/').next().unwrap_or(known)]
@@ -60,15 +62,18 @@ fn hint(name: &str) -> String {
     format!("they are named like \"Europe/Berlin\"{question}")
 }
 
-/// Returns `None` if this is not a time zone file.
+/// Parses a time zone file (TZif). Returns `None` if the file is not one.
 fn read(name: &str, file: &[u8]) -> Option<DeclaredZone> {
     let mut listed = changes(&TimeZone::tzif(name, file).ok()?);
-    // The rule is the last line (RFC 9636, 3.3). jiff uses it, but does not give it back.
+    // The file's last line is a POSIX rule for future changes (RFC 9636, 3.3). jiff uses the rule,
+    // but does not expose it.
     let rule =
         str::from_utf8(file.strip_suffix(b"\n")?.rsplit(|byte| *byte == b'\n').next()?).ok()?;
     let by_rule = changes(&TimeZone::posix(rule).ok()?);
     let is_needed = listed != by_rule;
-    // Of the changes that the rule gives too, keep the first: it says from when the rule holds.
+
+    // Drop the trailing changes that the rule also produces, but keep the first of them: it marks
+    // the time from which the rule applies.
     let common = listed
         .iter()
         .rev()
@@ -83,7 +88,7 @@ fn read(name: &str, file: &[u8]) -> Option<DeclaredZone> {
     })
 }
 
-/// The offset at `FROM_S`, and each change of it until `UNTIL_S`.
+/// Returns the offset at `FROM_S`, and each change of the offset until `UNTIL_S`.
 fn changes(zone: &TimeZone) -> Vec<ClockChange> {
     let change = |at: Timestamp, offset: Offset| ClockChange {
         minute: at.as_second() / 60,

@@ -1,5 +1,5 @@
-//! Reads the fields of a container that describe its program's surroundings: kernel settings,
-//! limits, a terminal, rights, given files.
+//! Reads the fields of a container that set up the environment of its program: kernel settings,
+//! ulimits, a terminal, privileges, and injected files.
 
 use serde_json::Value;
 
@@ -19,7 +19,8 @@ use disco_model::{
     },
 };
 
-/// `around`: what other fields have set.
+/// Reads these fields into `container`. `around` has the options that the caller has already read
+/// from other fields.
 pub(crate) fn read(
     fields: &Fields,
     around: ContainerOptions,
@@ -44,16 +45,18 @@ pub(crate) fn read(
         oom_score_adj: fields.read("oom_score_adj", resources::oom_score)?,
         ..around
     };
+
     for (name, value) in entries(fields, "sysctls")? {
         let at = format!("sysctls.{}", cut(name));
         check_sysctl(name, container.host_network)
             .map_err(|why| format!("`{at}` cannot be set: {why}"))?;
         around.sysctls.insert(name.clone(), word(&at, value)?);
     }
+
     if let Some(limits) = fields.inner("limits", &LIMITS, &[])? {
         for name in LIMITS {
             match limits.get(name) {
-                // Every release knows this form.
+                // Store a plain `nofile` in `files_max`, which every release understands.
                 Some(Value::Number(_)) if name == "nofile" => {
                     container.files_max =
                         limits.read(name, |at, value| integer(at, value, 1, OPEN_FILES_MAX))?;
@@ -64,6 +67,7 @@ pub(crate) fn read(
             }
         }
     }
+
     for entry in fields.read("tmpfs", texts)?.unwrap_or_default() {
         let (path, options) = entry.split_once(':').unwrap_or((&entry, ""));
         let path = inside("tmpfs", path)?;
@@ -71,6 +75,8 @@ pub(crate) fn read(
         around.tmpfs.extend((!options.is_empty()).then(|| (path.clone(), options.to_owned())));
         container.tmpfs.push(path);
     }
+
+    // A file is either its content alone, or an object with `content` and permissions.
     for (path, value) in entries(fields, "files")? {
         let at = format!("files.{}", cut(path));
         let path = inside("files", path)?;
@@ -83,6 +89,7 @@ pub(crate) fn read(
         };
         container.files.insert(path, joined(&at, value)?);
     }
+
     container.surroundings = (around != ContainerOptions::default()).then(|| around.into());
     Ok(())
 }
@@ -113,6 +120,7 @@ fn entries<'a>(fields: &Fields<'a>, name: &str) -> Result<Vec<(&'a String, &'a V
     }
 }
 
+/// Reads a non-empty string or a number, and returns it as a string.
 fn word(at: &str, value: &Value) -> Result<String, String> {
     match value {
         Value::Number(number) => Ok(number.to_string()),
@@ -128,7 +136,7 @@ fn words(at: &str, value: &Value) -> Result<Vec<String>, String> {
     items.iter().enumerate().map(|(i, item)| word(&format!("{at}[{i}]"), item)).collect()
 }
 
-/// A number, `"unlimited"`, or `{ soft, hard }` with one of these each.
+/// Reads a ulimit: a number, `"unlimited"`, or `{ soft, hard }` with either form in each field.
 fn limit(at: &str, value: &Value) -> Result<Ulimit, String> {
     let one = |at: &str, value: &Value| match value.as_str() {
         Some("unlimited") => Ok(None),

@@ -74,6 +74,8 @@ const CAPABILITIES: &[&str] = &[
     "WAKE_ALARM",
 ];
 
+/// Reads the image and the container's options. For a service without an image, only checks that it
+/// has no such options.
 pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let name = match (
         fields.read("image", image)?,
@@ -91,6 +93,7 @@ pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
             };
         }
     };
+
     let mut container = ContainerSpec::new(Image { name, digest: None });
     // Docker takes `[""]` for "no entrypoint".
     container.entrypoint = fields
@@ -119,6 +122,8 @@ pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         (fields.read("image_volumes", boolean)? == Some(false)).then_some(ImageVolumes::Off);
     container.volumes_from =
         fields.read("volumes_from", volumes_from)?.filter(|sources| !sources.is_empty());
+
+    // Collect the details that are stored in `ContainerOptions`, and read its remaining fields.
     let binds: BTreeMap<_, _> = mounts
         .into_iter()
         .filter(|(_, options)| !options.is_empty())
@@ -134,13 +139,14 @@ pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         ..ContainerOptions::default()
     };
     container_options::read(fields, around, &mut container)?;
+
     share_tmpfs(fields, &mut container)?;
     check_volumes(&container, spec)?;
     spec.container = Some(Box::new(container));
     Ok(())
 }
 
-/// Call this after `tmpfs` has been read.
+/// Reads `shared_tmpfs`, and adds a mount for each entry. Call this after `tmpfs` has been read.
 fn share_tmpfs(fields: &Fields, container: &mut ContainerSpec) -> Result<(), String> {
     for (mount, _) in fields.read("shared_tmpfs", mounts)?.unwrap_or_default() {
         if !matches!(mount.source, MountSource::Volume(_)) || mount.subpath.is_some() {
@@ -153,6 +159,7 @@ fn share_tmpfs(fields: &Fields, container: &mut ContainerSpec) -> Result<(), Str
         let tmpfs = Some(options.cloned().unwrap_or_default());
         container.mounts.push(Mount { tmpfs, filling: Some(MountContent::Nothing), ..mount });
     }
+
     Ok(())
 }
 
@@ -189,7 +196,8 @@ fn image(at: &str, value: &Value) -> Result<String, String> {
     }
 }
 
-/// A file or folder beside cluster.js, in the form `./web`. `disco apply` makes an image from it.
+/// Reads the path of a file or folder beside cluster.js, and normalizes it to the form `./web`.
+/// `disco apply` builds an image from it.
 fn beside(at: &str, value: &Value) -> Result<String, String> {
     let path = plain_path(&text(at, value)?);
     path.ok_or_else(|| {
@@ -200,6 +208,7 @@ fn beside(at: &str, value: &Value) -> Result<String, String> {
     })
 }
 
+/// Reads a list of mounts, and refuses two mounts at the same path.
 fn mounts(at: &str, value: &Value) -> Result<Vec<(Mount, Vec<BindOption>)>, String> {
     let items = value
         .as_array()
@@ -232,7 +241,7 @@ fn mounts(at: &str, value: &Value) -> Result<Vec<(Mount, Vec<BindOption>)>, Stri
     }
 }
 
-/// `SOURCE:PATH`, with options like `:ro` or `:ro,nocopy`, as in a Compose file.
+/// Parses `SOURCE:PATH`, with options like `:ro` or `:ro,nocopy`, as in a Compose file.
 fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
     let is_known = |option: &str| {
         ["ro", "rw", "nocopy"].contains(&option)
@@ -248,6 +257,8 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
         }
         _ => return Err(format!("`{at}` must be {form}, not \"{}\"", cut(text))),
     };
+
+    // The source is a path relative to the project folder, a path on the node, or a volume.
     let source = match source {
         _ if source.starts_with('.') => {
             // `disco` refuses a path above the project folder, unless the nodes are on its machine.
@@ -270,7 +281,9 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
             ));
         }
     };
-    // Only a volume is ever filled from the image.
+
+    // Check the options against the kind of source. Only a volume is ever filled from the image, so
+    // `nocopy` is ignored for other sources.
     let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_)))
         .then_some(MountContent::Nothing);
     let binds: Vec<BindOption> =
@@ -297,7 +310,7 @@ fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
     ))
 }
 
-/// `SERVICE`, `SERVICE:ro` or `SERVICE:rw`.
+/// Reads a list whose entries are `SERVICE`, `SERVICE:ro` or `SERVICE:rw`.
 fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
     let sources = texts(at, value)?;
     let is_good = |text: &&String| is_new_name(&VolumesFrom::parse(text).service);
@@ -310,7 +323,7 @@ fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
     }
 }
 
-/// RFC 1123, section 2.1, and `_`, which Docker allows.
+/// Reads a host name. The rules are those of RFC 1123, section 2.1, plus `_`, which Docker allows.
 fn hostname(at: &str, value: &Value) -> Result<String, String> {
     let name = text(at, value)?;
     let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -344,8 +357,8 @@ fn capability_names(at: &str, value: &Value) -> Result<Vec<String>, String> {
     texts(at, value)?.into_iter().map(name).collect()
 }
 
-/// `DEVICE` or `DEVICE:PATH`. Returns the path on the node, and that in the container. A CDI name
-/// stands for both.
+/// Reads a list whose entries are `DEVICE` or `DEVICE:PATH`. Returns each device's path on the node
+/// and its path in the container. A CDI name is returned as both paths.
 fn devices(at: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
     let is_device = |path: &str| path.starts_with("/dev/") && !path.contains("..");
     let one = |text: String| match text

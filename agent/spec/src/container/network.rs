@@ -1,5 +1,5 @@
-//! Reads the fields of a container that describe its network: whose it is, who else is in it, and
-//! how names are resolved.
+//! Reads the network fields of a container: its network mode, the networks that it joins, and its
+//! DNS settings.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -26,12 +26,13 @@ use disco_model::{
 const DOMAIN_BYTES_MAX: usize = 253;
 /// The kernel's limit for setdomainname(2).
 const OWN_DOMAIN_BYTES_MAX: usize = 64;
-/// For each of `dns`, `dns_search` and `dns_options`.
+/// The most entries in each of `dns`, `dns_search` and `dns_options`.
 const RESOLVER_ENTRIES_MAX: usize = 32;
-/// Every IPv4 host must take packets of this size (RFC 791).
+/// The smallest allowed MTU. Every IPv4 host must accept packets of this size (RFC 791).
 const MTU_MIN: u16 = 576;
 
-/// Call this after `ports` and `links` have been read.
+/// Reads the network fields, and checks that they fit the network mode. Call this after `ports` and
+/// `links` have been read.
 pub(crate) fn read(
     name: &str,
     fields: &Fields,
@@ -85,7 +86,8 @@ pub(super) fn fixed_addresses(
     Ok((!addresses.is_empty()).then_some(addresses))
 }
 
-/// Checks that each service whose network another one shares has one to share.
+/// Checks each `network: "service:NAME"`: the named service must exist, and must have a network of
+/// its own.
 pub fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
     for (name, spec) in services {
         let Some(NetworkMode::Service(owner)) =
@@ -111,6 +113,7 @@ pub fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), Stri
     Ok(())
 }
 
+/// Parses the field `network`. Returns `None` for "own" and "host".
 fn mode(name: &str, declared: &str) -> Result<Option<NetworkMode>, String> {
     match (declared, declared.strip_prefix("service:")) {
         ("own" | "host", _) => Ok(None),
@@ -158,8 +161,8 @@ fn check(spec: &ServiceSpec, options: &NetworkOptions, is_on_host: bool) -> Resu
     })
 }
 
-/// Reads `["back"]`, or `{ back: ["db", "sql"] }` with the service's host names there. Without any,
-/// it has its own name.
+/// Reads the networks that a service joins: `["back"]`, or `{ back: ["db", "sql"] }` with the
+/// service's host names in each network. The default host name is the service's own name.
 fn networks(
     at: &str,
     value: &Value,
@@ -180,12 +183,14 @@ fn networks(
             ));
         }
     };
+
     if networks.len() > LINKS_PER_SERVICE_MAX {
         return Err(format!(
             "`{at}` has {} networks, but at most {LINKS_PER_SERVICE_MAX} are allowed",
             networks.len()
         ));
     }
+
     for (network, names) in &mut networks {
         if !is_in_project(network, is_link_name) {
             return Err(format!(
@@ -214,6 +219,7 @@ fn networks(
     Ok(networks)
 }
 
+/// Reads one of the DNS lists, and validates each entry with `item`.
 fn entries(
     at: &str,
     value: &Value,
@@ -262,6 +268,8 @@ fn resolver_option(at: &str, option: String) -> Result<String, String> {
     ))
 }
 
+/// Returns whether the text is made of ASCII letters, digits and `signs`, and is neither empty nor
+/// longer than a domain name.
 fn is_word(text: &str, signs: &str) -> bool {
     (1..=DOMAIN_BYTES_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))

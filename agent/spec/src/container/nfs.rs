@@ -10,6 +10,7 @@ use serde_json::Value;
 /// The longest text that fsconfig(2) takes.
 const SOURCE_BYTES_MAX: usize = 255;
 
+/// Reads an entry like `{ nfs: "nas:/photos", at: "/photos" }`.
 pub(crate) fn read(at: &str, value: &Value) -> Result<Mount, String> {
     let fields = Fields::of(value, &format!("{at}."), &["nfs", "at", "options", "read_only"], &[])?;
     let (Some(source), Some(path)) = (fields.read("nfs", text)?, fields.read("at", text)?) else {
@@ -29,7 +30,8 @@ pub(crate) fn read(at: &str, value: &Value) -> Result<Mount, String> {
         return Err(format!("`{at}.options` cannot have `addr`: name the server in `nfs`"));
     }
     if !share.names_version() {
-        // The kernel would choose version 3, whose locks need further programs on the node.
+        // Default to NFS 4.1. The kernel would choose version 3, whose locks need extra programs on
+        // the node.
         share.options = format!("vers=4.1,{}", share.options).trim_end_matches(',').into();
     }
     let read_only = fields.read("read_only", boolean)?.unwrap_or(false)

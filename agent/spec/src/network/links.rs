@@ -81,7 +81,8 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     Ok(links)
 }
 
-/// Whether this is like `db`, `blog/db` or `/db`.
+/// Returns whether `name` is valid, with or without a project: `db`, `blog/db` or `/db`. `is_short`
+/// validates the part after the project.
 pub(crate) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
     match name.split_once('/') {
         Some((project, short)) => ProjectName::parse(project).is_some() && is_short(short),
@@ -89,6 +90,7 @@ pub(crate) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
     }
 }
 
+/// Reads `external: { docker, node }`, which names a container that Docker runs.
 fn container(at: &str, value: &Value) -> Result<DockerTarget, String> {
     let fields = Fields::of(value, &format!("{at}."), &["docker", "node"], &[])?;
     let name = |at: &str, value: &Value| match text(at, value)? {
@@ -103,6 +105,7 @@ fn container(at: &str, value: &Value) -> Result<DockerTarget, String> {
     Ok(DockerTarget { container, node: fields.read("node", name)? })
 }
 
+/// Reads `external: "HOST:PORT"`.
 fn address(at: &str, value: &Value) -> Result<String, String> {
     let address = text(at, value)?;
     let parts = address

@@ -1,4 +1,4 @@
-//! Reads how a service is reached, and what it may call.
+//! Reads the fields that say how a service is reached, and which services it may call.
 
 pub mod address_ranges;
 pub(crate) mod links;

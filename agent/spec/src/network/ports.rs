@@ -8,13 +8,15 @@ use disco_model::{
     services::service::{PortScope, PortSpec, ServiceSpec},
 };
 
-/// Call this after `env` has been read, because this function also checks `env.PORT`. A service
-/// with ports must not set `PORT`, because the node sets it to the port that it assigns. The
-/// exception is a service with an image: it may set `PORT`, because inside a container the program
-/// listens on the declared port.
+/// Reads `ports`, and checks `env.PORT`. Call this after `env` has been read.
+///
+/// A service with ports must not set `PORT`, because the node sets it to the port that it assigns.
+/// The exception is a service with an image: it may set `PORT`, because inside a container the
+/// program listens on the declared port.
 pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let has_image = fields.get("image").or(fields.get("build")).is_some();
     spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
+
     let is_on_host = !has_image || fields.get("network").is_some_and(|network| network == "host");
     if is_on_host && spec.ports.iter().any(|port| port.at.is_some()) {
         return Err("`at` in `ports` needs a container with a network of its own: let the \
@@ -26,6 +28,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
                     close the port in the node's firewall"
             .into());
     }
+
     let sets_port = spec.env.contains_key("PORT")
         || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
     if sets_port && !spec.ports.is_empty() && !has_image {
@@ -49,6 +52,7 @@ fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, Stri
         .enumerate()
         .map(|(i, item)| port(&format!("{at}[{i}]"), item))
         .collect::<Result<Vec<_>, _>>()?;
+
     for (i, one) in ports.iter().enumerate() {
         // A task maps each declared port number to one port of the node, regardless of the
         // protocol. So a number can be there twice only with `public` ports. They must be equal,
@@ -69,8 +73,9 @@ fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, Stri
     Ok(ports)
 }
 
-/// A node chooses the port of the container by the public port's number, whatever address the
-/// visitor has called.
+/// Checks that two entries with the same public port do not conflict. A node chooses the
+/// container's port by the number of the public port alone, whichever address the client has
+/// called.
 fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), String> {
     if (one.public, one.udp) != (other.public, other.udp) {
         return Ok(());
@@ -79,7 +84,7 @@ fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), Str
         return Ok(());
     };
     match (&one.at, &other.at) {
-        // f15b0fb3 accepted this, and the scripts that it stored must still load.
+        // Release f15b0fb3 accepted this, and the scripts that it stored must still load.
         (None, None) => Ok(()),
         _ if one.port != other.port => Err(format!(
             "`{at}` leads public port {public} to both {} and {}: choose another public port for \
@@ -93,6 +98,7 @@ fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), Str
     }
 }
 
+/// Reads one entry of `ports`: a number, or an object with options.
 fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     if !value.is_object() {
         return Ok(PortSpec {
@@ -103,6 +109,7 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
             scope: None,
         });
     }
+
     let fields = Fields::of(
         value,
         &format!("{at}."),
@@ -112,6 +119,8 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     if fields.get("at").is_some() && fields.get("public").is_none() {
         return Err(format!("`{at}.at` needs `public`, the port to open at that address"));
     }
+
+    // `private: false` excludes a public port, and `mode: "host"` requires one.
     let is_closed = fields.read("private", boolean)? == Some(false);
     let is_host_mode =
         fields.read("mode", |at, value| one_of(at, value, &["ingress", "host"]))? == Some("host");
@@ -128,6 +137,7 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
         }
         _ => is_closed.then_some(PortScope::Closed).or(is_host_mode.then_some(PortScope::Host)),
     };
+
     let number = |at: &str, value: &Value| integer(at, value, 1, u16::MAX);
     Ok(PortSpec {
         scope,

@@ -18,7 +18,7 @@ use disco_model::{
     services::service::ServiceSpec,
 };
 
-/// Call this after `ports` has been read.
+/// Reads `public`, and checks it against the other fields. Call this after `ports` has been read.
 pub(crate) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.public = fields.read("public", |at, value| public(service, at, value))?.map(Box::new);
     // A service of a Compose file gets the port of its image, as with Traefik.
@@ -56,6 +56,7 @@ fn public(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> 
     }
 }
 
+/// Reads the object form of `public`. Its options are the defaults for all its routes.
 fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, String> {
     let fields = Fields::of(
         value,
@@ -90,7 +91,8 @@ fn with_options(service: &str, at: &str, value: &Value) -> Result<PublicSpec, St
     })
 }
 
-/// The first name answers, and the others redirect to it.
+/// Reads a list of names. The first name serves requests with the options of `main`, and the other
+/// names redirect to it.
 fn with_aliases(at: &str, value: &Value, main: PublicRoute) -> Result<PublicSpec, String> {
     let mut names = names(at, value)?;
     if names.len() > 1 && is_wildcard(&names[0].host) {
@@ -99,7 +101,7 @@ fn with_aliases(at: &str, value: &Value, main: PublicRoute) -> Result<PublicSpec
             names[0]
         ));
     }
-    // What earlier releases can express keeps its stored form.
+    // If earlier releases can express these options, keep the form in which they store them.
     if main.port.is_none() && main.options == RouteOptions::default() {
         return Ok(PublicSpec {
             names,
@@ -120,6 +122,7 @@ fn with_aliases(at: &str, value: &Value, main: PublicRoute) -> Result<PublicSpec
     ))
 }
 
+/// Creates a route that redirects to `to`. It keeps only the options that apply to a redirect.
 fn redirect(
     to: PublicName,
     RouteOptions { response_headers, allow, deny, .. }: RouteOptions,
@@ -128,7 +131,8 @@ fn redirect(
     PublicRoute { redirect: Some(to), options, ..PublicRoute::default() }
 }
 
-/// Joins the routes that differ only in their names, so that the spec has their options once.
+/// Reads `public.routes`. Merges routes that differ only in their names, so that the spec stores
+/// their options once.
 fn routes(
     service: &str,
     at: &str,

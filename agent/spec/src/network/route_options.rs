@@ -1,4 +1,5 @@
-//! Reads the options that stand beside the names of `public`, or in one of its routes.
+//! Reads the options of a route. They appear directly in `public`, or in an entry of
+//! `public.routes`.
 
 use super::{address_ranges, links::is_in_project};
 use crate::{
@@ -16,7 +17,7 @@ use disco_model::{
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// The options that mean nothing to a redirect.
+/// The options for routes that a service answers. A redirect cannot have them.
 pub(super) const OF_ANSWERS: &[&str] = &[
     "password",
     "timeout",
@@ -29,9 +30,11 @@ pub(super) const OF_ANSWERS: &[&str] = &[
     "down",
     "max_upload",
 ];
+/// The options for all routes, including redirects.
 pub(super) const OF_ALL: &[&str] = &["headers", "allow", "deny"];
 
-/// These describe one connection, or where a message ends (RFC 9110, 7.6.1).
+/// The headers that a route cannot set, because they describe one connection or where a message
+/// ends (RFC 9110, 7.6.1).
 const OF_CONNECTION: [&str; 9] = [
     "connection",
     "content-length",
@@ -49,14 +52,15 @@ const TOKEN_BYTES_MAX: usize = 128;
 const PATH_BYTES_MAX: usize = 2048;
 const PAGE_BYTES_MAX: usize = 32 * 1024;
 
-/// `route` has the defaults.
+/// Reads the options in `fields`, and applies them to `route`, which holds the defaults.
 pub(crate) fn read(
     service: &str,
     fields: &Fields,
     mut route: PublicRoute,
 ) -> Result<PublicRoute, String> {
     set(fields, "port", &mut route.port, port)?;
-    // A null beside the names is more likely a mistake than the wish for an open site.
+    // Accept null only to remove an inherited password. Elsewhere, null is more likely a mistake
+    // than a request for an open site.
     if route.password.is_some() {
         set(fields, "password", &mut route.password, password)?;
     } else {
@@ -66,6 +70,7 @@ pub(crate) fn read(
         0 => Err(format!("`{at}` must be longer than 0")),
         ms => Ok(ms),
     })?;
+
     let options = &mut route.options;
     set(fields, "strip", &mut options.strip, boolean)?;
     set(fields, "compress", &mut options.compress, boolean)?;
@@ -82,6 +87,7 @@ pub(crate) fn read(
         Value::String(name) if is_token(name) => Ok(Some(name.clone())),
         other => Err(format!("`{at}` must be true or the name of a cookie, not {}", shown(other))),
     })?;
+
     set(fields, "allow", &mut options.allow, |at, value| match address_ranges::read(at, value)? {
         ranges if ranges.is_empty() => {
             Err(format!("`{at}` is empty: name who may visit, or use null for everybody"))
@@ -92,6 +98,8 @@ pub(crate) fn read(
     set(fields, "auth", &mut options.auth, auth)?;
     set(fields, "max_upload", &mut options.upload_bytes_max, size)?;
     set(fields, "down", &mut options.down_page, page)?;
+
+    // Headers are merged with the inherited headers. Null removes all of those.
     if fields.get("headers").is_some_and(Value::is_null) {
         (options.request_headers, options.response_headers) = Default::default();
     } else if let Some(both) = fields.inner("headers", &["request", "response"], &[])? {
@@ -101,7 +109,8 @@ pub(crate) fn read(
     Ok(route)
 }
 
-/// Null turns a default off.
+/// Overwrites `option` if the field is present. Null resets the option, which turns off an
+/// inherited value.
 fn set<T: Default, U: Into<T>>(
     fields: &Fields,
     field: &str,
@@ -132,7 +141,8 @@ fn password(at: &str, value: &Value) -> Result<String, String> {
     secret(at, value, "a secret whose lines are USER:PASSWORD, like secret(\"visitors\")")
 }
 
-/// Accepts only the form `secret("name")`, because cluster.js must not contain the secret's value.
+/// Reads `secret("name")`, and returns the name. A plain string is refused, because cluster.js must
+/// not contain the secret's value.
 pub(crate) fn secret(at: &str, value: &Value, expected: &str) -> Result<String, String> {
     if !value.is_object() {
         return Err(format!("`{at}` must be {expected}"));
@@ -176,6 +186,7 @@ fn auth(at: &str, value: &Value) -> Result<ForwardAuth, String> {
     Ok(ForwardAuth { service, port: fields.read("port", port)?.unwrap_or(0), path, headers })
 }
 
+/// Reads the page that is shown while the service is down. Refuses what looks like a path or a URL.
 fn page(at: &str, value: &Value) -> Result<String, String> {
     let page = text(at, value)?;
     if page.is_empty()
@@ -195,6 +206,8 @@ fn page(at: &str, value: &Value) -> Result<String, String> {
     Ok(page)
 }
 
+/// Reads an object of headers, and merges it into `headers`. Null becomes an empty value, which
+/// removes the header from the message.
 fn add_headers(at: &str, value: &Value, headers: &mut Vec<(String, String)>) -> Result<(), String> {
     let entries = value.as_object().ok_or_else(|| {
         format!("`{at}` must be an object like {{ \"X-Frame-Options\": \"DENY\" }}")
@@ -240,7 +253,7 @@ fn header_name(at: &str, written: &str) -> Result<String, String> {
     }
 }
 
-/// RFC 9110, 5.6.2.
+/// Returns whether the text is an HTTP token (RFC 9110, 5.6.2) of at most `TOKEN_BYTES_MAX` bytes.
 fn is_token(text: &str) -> bool {
     (1..=TOKEN_BYTES_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c))
