@@ -1,4 +1,14 @@
 //! The data types that all other crates use. They need no operating system.
+//!
+//! The folders form four levels, and none imports from a higher level:
+//!
+//! 1. `base`
+//! 2. `cluster` and `machines`
+//! 3. `services`, `volumes` and `network`
+//! 4. `projects`
+//!
+//! So a type is defined on the lowest level that needs it. The module of its subject re-exports it:
+//! other crates find `ProjectName` in `projects::project`, although `base` defines it.
 
 #![warn(unreachable_pub)]
 #![no_std]

@@ -5,9 +5,10 @@
 //! administrators, just as a node's key must be in the list of nodes. As a result, an administrator
 //! can be revoked, and a thief who steals the CA's key cannot create an administrator.
 
-use crate::{
-    base::ids::{AdminId, NodeId},
-    projects::{permissions::Permissions, project::ProjectName},
+use super::permissions::Permissions;
+use crate::base::{
+    ids::{AdminId, NodeId},
+    names::ProjectName,
 };
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};

@@ -4,7 +4,6 @@
 use crate::{
     base::{digest::Digest, ids::NodeId},
     problem::Problem,
-    services::runner::ResidentProcess,
 };
 use alloc::{string::String, vec, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -182,5 +181,28 @@ impl NodeCondition {
             // Only the leader knows whether the other node should answer.
             NodeCondition::CannotReach(_) => return None,
         })
+    }
+}
+
+/// A process of a node that keeps running while the daemon restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum ResidentProcess {
+    #[n(0)]
+    Runner,
+    #[n(1)]
+    Links,
+    #[n(2)]
+    Ingress,
+}
+
+impl ResidentProcess {
+    /// The word after `discod` in its command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            ResidentProcess::Runner => "runner",
+            ResidentProcess::Links => "links",
+            ResidentProcess::Ingress => "ingress",
+        }
     }
 }

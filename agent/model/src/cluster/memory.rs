@@ -1,6 +1,6 @@
 //! What a node's runner measures of the machine's memory. All sizes are bytes.
 
-use crate::services::task::TaskNumber;
+use crate::base::ids::TaskNumber;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 

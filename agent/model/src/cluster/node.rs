@@ -1,6 +1,10 @@
 //! A node in the replicated state.
 
-use super::{authority::CertificateStatus, share::ShareOffer};
+use super::{
+    authority::CertificateStatus,
+    host::{DockerObservation, HostRecord},
+    share::ShareOffer,
+};
 use crate::base::{
     ids::{MemberId, NodeId},
     limits::ADDRESS_BYTES_MAX,
@@ -78,7 +82,7 @@ pub struct NodeRecord {
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
     /// Set if the node watches a Docker (kind 8).
     #[n(24)]
-    pub docker: Option<Box<crate::services::docker::DockerObservation>>,
+    pub docker: Option<Box<DockerObservation>>,
     /// Its processor, as Rust names it (kind 8).
     #[n(21)]
     pub architecture: Option<String>,
@@ -90,7 +94,7 @@ pub struct NodeRecord {
     pub last_memory_kill: Option<u64>,
     /// Kind 11.
     #[n(27)]
-    pub host: Option<Box<crate::volumes::host_paths::HostRecord>>,
+    pub host: Option<Box<HostRecord>>,
     /// Set from a planned stop of the node's daemon until the daemon runs again (kind 12).
     #[n(30)]
     pub shutdown: Option<PlannedShutdown>,

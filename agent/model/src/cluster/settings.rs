@@ -1,11 +1,10 @@
 //! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a
 //! field that was introduced with command kind N.
 
-use super::seeds::Seeds;
+use super::{acme_authority::CertificateAuthority, seeds::Seeds};
 use crate::{
-    base::address_range::AddressRange,
+    base::{address_range::AddressRange, ipv4_address::Ipv4Address},
     machines::load::{NodeRange, NodeRangeChange},
-    network::{certificate::CertificateAuthority, dns::DnsProvider, table::Ipv4Address},
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -93,6 +92,35 @@ impl BelowMin {
             BelowMin::Stop => "stop",
             BelowMin::Pause => "pause",
             BelowMin::Keep => "keep",
+        }
+    }
+}
+
+/// Who sets the DNS records of public names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum DnsProvider {
+    #[n(0)]
+    People,
+    /// The cluster, in Amazon's Route 53.
+    #[n(1)]
+    Route53,
+    /// The cluster, by calling the DNS functions defined in cluster.js.
+    #[n(2)]
+    Script,
+    /// The cluster, by calling the DNS functions of the provider's script (kind 8).
+    #[n(3)]
+    Provider,
+}
+
+impl DnsProvider {
+    /// Returns the name that is shown to users.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            DnsProvider::People => "you",
+            DnsProvider::Route53 => "route53",
+            DnsProvider::Script => "cluster.js",
+            DnsProvider::Provider => "the provider",
         }
     }
 }

@@ -30,7 +30,7 @@ pub struct ShareOffer {
     pub trouble: ShareProblem,
     /// Kind 9. `None`: not known.
     #[n(3)]
-    pub mirrors: Option<crate::volumes::mirror::MirrorSupport>,
+    pub mirrors: Option<MirrorSupport>,
 }
 
 /// What the runner finds when it enforces the settings.
@@ -59,4 +59,20 @@ impl fmt::Display for ResourceShare {
         ];
         f.write_str(&parts.into_iter().flatten().collect::<Vec<_>>().join(", "))
     }
+}
+
+/// Whether a node can mirror volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MirrorSupport {
+    /// It has the module. Whether that loads shows only when a volume needs it.
+    #[n(0)]
+    Ready,
+    #[n(1)]
+    LacksRoot,
+    #[n(2)]
+    LacksModule,
+    /// The module is loaded, but in another version, for other software, or outside a container.
+    #[n(3)]
+    Unusable,
 }

@@ -1,9 +1,6 @@
 //! Instances: machines from a provider, both before and after they join the cluster as nodes.
 
-use crate::{
-    base::ids::{NodeId, OperationId},
-    volumes::disk::DiskSite,
-};
+use crate::base::ids::{NodeId, OperationId};
 use alloc::{collections::BTreeMap, format, string::String};
 use minicbor::{Decode, Encode};
 
@@ -182,4 +179,15 @@ impl InstanceRecord {
     pub fn pending_name(&self) -> String {
         format!("launch-{}", self.ordinal)
     }
+}
+
+/// What the state knows about a machine that can take disks.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DiskSite {
+    /// The provider's zone.
+    #[n(0)]
+    pub zone: String,
+    /// How many of the machine's `disk::DEVICES_MAX` device names are used up.
+    #[n(1)]
+    pub devices_used: u32,
 }

@@ -1,7 +1,7 @@
 //! Resolves the fixed addresses of services, which Compose files set with `ipv4_address`.
 
 use super::table::{Ipv4Address, NetworkTable};
-use crate::projects::project::ProjectName;
+use crate::base::names::ProjectName;
 use alloc::collections::BTreeMap;
 
 impl NetworkTable {

@@ -8,8 +8,11 @@
 pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorProblem};
 use super::{public::PublicName, route_options::RouteOptions};
 use crate::{
-    base::{address_range::AddressRange, ids::TaskNumber},
-    projects::secret::{SecretValue, TaskSecrets},
+    base::{
+        address_range::AddressRange,
+        ids::TaskNumber,
+        secret::{SecretValue, TaskSecrets},
+    },
     services::log_drain::LogDrain,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};

@@ -4,7 +4,6 @@ pub mod certificate;
 pub mod dns;
 mod fixed_addresses;
 pub mod ingress;
-pub(super) mod ipv4_address;
 pub mod link;
 pub mod network_options;
 pub mod open_port;

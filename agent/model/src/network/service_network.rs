@@ -1,13 +1,15 @@
 //! What follows from a service's spec for its place in the cluster's network.
 
 use super::{
-    ipv4_address::Ipv4Address,
     link::{is_link_name, link_variable},
     network_options::{NetworkMode, NetworkOptions},
 };
 use crate::{
-    base::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
-    projects::project::ProjectName,
+    base::{
+        ipv4_address::Ipv4Address,
+        limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
+        names::ProjectName,
+    },
     services::service::{ServiceSpec, is_name},
 };
 use alloc::{format, string::String};

@@ -5,8 +5,8 @@
 //! 1,024 for the connection between a switch and its machine. Services get the rest in blocks
 //! of 16.
 
-pub use super::ipv4_address::Ipv4Address;
 use crate::base::ids::{NodeId, TaskNumber};
+pub use crate::base::ipv4_address::Ipv4Address;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::{fmt, net::Ipv4Addr, ops::Range};
 use minicbor::{Decode, Encode};

@@ -3,14 +3,11 @@
 
 use super::project::ProjectName;
 use crate::{base::units, cluster::memory::MachineMemory, services::service::single_name};
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    format,
-    string::String,
-    vec::Vec,
-};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
+
+pub use crate::services::{image::Architectures, runner::CacheCleanup};
 
 /// The full name of the builder image that `disco` pushes.
 pub const BUILDER: &str = "disco-builder:latest";
@@ -21,26 +18,6 @@ pub const BUILD_RISK: &str =
     "without a user namespace, a Dockerfile can take control of the node that builds it";
 /// With less memory, the builder could not even say that it has too little.
 const BUILDER_BYTES: u64 = 64 << 20;
-
-/// Kinds of processors, as Rust names them: `x86_64`, `aarch64`.
-pub type Architectures = BTreeSet<String>;
-
-/// Tells the runner what to delete from its node's build cache.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct CacheCleanup {
-    /// The fingerprints of the projects that exist. `None`: they are unknown.
-    #[n(0)]
-    pub projects: Option<Vec<u64>>,
-    /// The file systems that are short of space. On those, existing projects lose their caches too.
-    #[n(1)]
-    pub short_devices: Vec<u64>,
-}
-
-impl CacheCleanup {
-    pub fn is_removed(&self, project: &ProjectName) -> bool {
-        self.projects.as_ref().is_some_and(|all| !all.contains(&project.fingerprint()))
-    }
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]

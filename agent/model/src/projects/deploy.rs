@@ -3,10 +3,6 @@
 //! It declares a service of the first project. The task of that service asks the git server, runs
 //! `disco apply`, and reports both. The state decides which commit is next.
 
-pub use super::deploy_record::{
-    BranchRecord, DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource,
-    PinnedCommit, PreviewOptions, PreviewSite,
-};
 use super::{permissions::Permissions, project::ProjectName, secret::SecretValue};
 use crate::{
     base::ids::{ClusterId, NodeId},
@@ -15,6 +11,11 @@ use crate::{
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
+
+pub use crate::services::deploy_record::{
+    BranchRecord, DeployAttempt, DeployCertificate, DeployFailure, DeployRecord, DeploySource,
+    PinnedCommit, PreviewOptions, PreviewSite,
+};
 
 /// The name of the service is this and the name of the project.
 pub const SERVICE_PREFIX: &str = "deploy-";

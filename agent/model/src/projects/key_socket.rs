@@ -1,6 +1,6 @@
 //! The socket through which a task reaches the keys of its project.
 
-use minicbor::{Decode, Encode};
+pub use crate::services::container_options::KeyAccess;
 
 /// In the daemon's data dir. It has a folder for each task, named by its number. The container
 /// mounts that folder and not the socket in it, because each daemon makes a new socket.
@@ -8,12 +8,3 @@ pub const FOLDER: &str = "key-sockets";
 /// Where the container has its folder.
 pub const INSIDE: &str = "/run/disco";
 pub const NAME: &str = "keys.sock";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum KeyAccess {
-    #[n(0)]
-    Read,
-    #[n(1)]
-    Write,
-}

@@ -4,7 +4,6 @@ pub mod builds;
 pub mod change;
 pub mod claim;
 pub mod deploy;
-pub(super) mod deploy_record;
 pub mod evaluation;
 pub mod hook;
 pub mod key_socket;
@@ -16,7 +15,9 @@ pub mod rollback;
 pub mod scope;
 pub mod script;
 pub mod secret;
-pub mod secret_text;
 pub mod site;
 pub mod variables;
 pub mod version;
+mod volume_defaults;
+
+pub use crate::base::secret_text;

@@ -7,12 +7,10 @@
 
 use super::project::ProjectName;
 use crate::services::{image, privileges::NodePrivilege, service::ServiceSpec};
-use alloc::{format, string::String, vec::Vec};
-use core::{
-    fmt,
-    net::{IpAddr, SocketAddr},
-};
-use minicbor::{Decode, Encode};
+use alloc::{format, string::String};
+use core::net::{IpAddr, SocketAddr};
+
+pub use crate::cluster::permissions::{Permission, PermissionError, Permissions};
 
 /// The refusal of a request that a certificate for monitoring does not allow.
 pub const ONLY_READS: &str = "this certificate may read the cluster's status, events and metrics, and nothing else; this \
@@ -33,133 +31,11 @@ pub fn only_deploys(project: &ProjectName) -> String {
 /// Many Compose files mount these for the time zone. They hold no secret.
 const HARMLESS_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
-/// The numbers are stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Permission {
-    /// The script may use the leader's machine: `run()`, the daemon's `ENV`, and `fetch` of the
-    /// addresses that only the node reaches.
-    Run = 1,
-    /// Services without an image.
-    Processes = 2,
-    /// All other [`NodePrivilege`]s.
-    Node = 4,
-    /// Links to other projects, their networks and images, and paths below their public hosts.
-    Projects = 8,
-    /// The options of the cluster, its number of nodes, and the bucket for its backup. Only the
-    /// first project has these.
-    Cluster = 16,
-    /// Builds on nodes.
-    Builds = 32,
-}
-
-impl Permission {
-    pub const ALL: [Permission; 6] = [
-        Permission::Run,
-        Permission::Processes,
-        Permission::Node,
-        Permission::Projects,
-        Permission::Cluster,
-        Permission::Builds,
-    ];
-
-    /// Its name in `disco ca issue --allow`, in certificates and on the wire.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Permission::Run => "run",
-            Permission::Processes => "processes",
-            Permission::Node => "node",
-            Permission::Projects => "projects",
-            Permission::Cluster => "cluster",
-            Permission::Builds => "builds",
-        }
-    }
-
-    /// The refusal of something that needs this permission. `what` is a sentence that says what it
-    /// is.
-    pub fn missing(self, what: &str) -> String {
-        let allow = format!("`disco ca issue --deploy PROJECT --allow {}`", self.as_str());
-        format!(
-            "{what}; a deploy certificate needs an administrator's permission for that: {allow}"
-        )
-    }
-}
-
-/// A deploy certificate lacks a permission.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PermissionError {
-    pub permission: Permission,
-    /// A sentence that says what needs it.
-    pub what: String,
-}
-
-impl fmt::Display for PermissionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.permission.missing(&self.what))
-    }
-}
-
-impl core::error::Error for PermissionError {}
-
-impl From<PermissionError> for String {
-    fn from(error: PermissionError) -> String {
-        format!("{error}")
-    }
-}
-
-/// A set of permissions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-#[cbor(transparent)]
-pub struct Permissions(#[n(0)] u32);
-
 impl Permissions {
-    /// Reads a list like `run,node`. Returns `None` if a word is not the name of a permission.
-    pub fn parse(list: &str) -> Option<Permissions> {
-        let permission =
-            |word: &str| Permission::ALL.into_iter().find(|known| known.as_str() == word);
-        let mut words = list.split(',').filter(|word| !word.is_empty());
-        words.try_fold(0, |set, word| Some(set | permission(word)? as u32)).map(Permissions)
-    }
-
-    pub fn has(self, permission: Permission) -> bool {
-        self.0 & permission as u32 != 0
-    }
-
-    /// Whoever may give a node to a service may give it to a Dockerfile.
-    pub fn may_build(self) -> bool {
-        self.has(Permission::Builds) || self.has(Permission::Node)
-    }
-
     /// A negative `oom_score_adj` has the kernel kill the tasks of other projects instead. It is not
     /// refused, because Compose files with it have always been accepted.
     pub fn ignores_oom_score(self, spec: &ServiceSpec) -> bool {
         !self.has(Permission::Node) && spec.oom_score_adj().is_some_and(i16::is_negative)
-    }
-
-    pub fn words(self) -> Vec<&'static str> {
-        Permission::ALL
-            .into_iter()
-            .filter(|permission| self.has(*permission))
-            .map(Permission::as_str)
-            .collect()
-    }
-
-    /// What both allow.
-    pub fn common(one: Option<Permissions>, other: Option<Permissions>) -> Option<Permissions> {
-        one.into_iter().chain(other).reduce(|one, other| Permissions(one.0 & other.0))
-    }
-
-    /// # Errors
-    /// See [`Permission::missing`].
-    pub fn need(
-        self,
-        permission: Permission,
-        what: impl FnOnce() -> String,
-    ) -> Result<(), PermissionError> {
-        if self.has(permission) {
-            Ok(())
-        } else {
-            Err(PermissionError { permission, what: what() })
-        }
     }
 
     /// The first thing that the service gets of its node without a permission, and that permission.
@@ -264,13 +140,6 @@ impl Permissions {
             })?;
         }
         Ok(())
-    }
-}
-
-/// The form that `parse` reads.
-impl fmt::Display for Permissions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words().join(","))
     }
 }
 

@@ -9,30 +9,13 @@ use crate::{
         service::ServiceSpec,
     },
 };
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{collections::BTreeMap, string::String};
 use minicbor::{Decode, Encode};
 
-/// What has begun the newest update of a service, and so what is taken back if it fails.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum UpdateOrigin {
-    /// The version of its project with this number. `is_new`: that version has added the service.
-    #[n(0)]
-    Apply {
-        #[n(0)]
-        number: u32,
-        #[n(1)]
-        is_new: bool,
-    },
-    /// A person has set these secrets.
-    #[n(1)]
-    Secrets(#[n(0)] Vec<String>),
-    /// The cluster itself, after a failure.
-    #[n(2)]
-    WentBack,
-    /// A person has set these secrets of the first project, which `cluster.deploy` passes on (kind 10).
-    #[n(3)]
-    DeploySecrets(#[n(0)] Vec<String>),
-}
+pub use crate::{
+    services::service_record::{ChangedData, Rejection, UpdateOrigin},
+    volumes::volume::VolumeWriter,
+};
 
 /// A version that has failed, so that the cluster has returned to an earlier one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -52,17 +35,6 @@ pub struct FailedVersion {
     pub task: Option<String>,
     #[n(5)]
     pub is_of_commit: bool,
-}
-
-/// An update of a service that a hook has rolled back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Rejection {
-    /// The fingerprint of its spec.
-    #[n(0)]
-    pub spec: u64,
-    /// The version of the project that was in force, if that has declared the spec.
-    #[n(1)]
-    pub number: Option<u32>,
 }
 
 /// What a version did when it first took effect.
@@ -104,30 +76,6 @@ pub struct PriorService {
     /// The apply has removed it.
     #[n(3)]
     pub is_removed: bool,
-}
-
-/// Why a service stays on its new image although it should go back.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ChangedData {
-    /// The volumes on which the new image has run.
-    #[n(0)]
-    pub volumes: Vec<String>,
-    /// A person has restored one of several, so the new image must not start again either.
-    #[n(1)]
-    pub is_being_restored: bool,
-}
-
-/// An image that has run on a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct VolumeWriter {
-    #[n(0)]
-    pub service: String,
-    /// See [`ServiceSpec::image_fingerprint`].
-    #[n(1)]
-    pub image: u64,
-    /// When it first ran there. 0: before the cluster recorded that.
-    #[n(2)]
-    pub since_ms: u64,
 }
 
 impl ServiceSpec {

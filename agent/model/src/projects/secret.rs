@@ -11,53 +11,17 @@ use crate::{
     services::{container::TextOrSecret, service::ServiceSpec},
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
-use core::fmt;
-use minicbor::{Decode, Encode};
+
+pub use crate::{
+    base::secret::{
+        BACKUP_KEY, NodeSecrets, PROVIDER, SecretName, SecretValue, TaskSecrets, is_secret_name,
+    },
+    services::task_secrets::{SecretError, of_task},
+};
 
 /// A secret with this prefix in its name is the login for an image registry, for example
 /// `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
-/// The name of the secret that encrypts the cluster's own backups; it belongs to the first project.
-/// A backup contains the secrets of all projects, so no script may use this key. The name contains
-/// a space, which `is_secret_name` does not allow, so a script cannot refer to it.
-pub const BACKUP_KEY: &str = "disco backup";
-/// The name of the secret with the script of a `ScriptProvider` and the cloud's token; it belongs
-/// to the first project. The token can end every machine, so this name has a space too.
-pub const PROVIDER: &str = "disco provider";
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct SecretName {
-    #[n(0)]
-    pub project: ProjectName,
-    #[n(1)]
-    pub name: String,
-}
-
-impl SecretName {
-    pub fn new(project: ProjectName, name: &str) -> SecretName {
-        SecretName { project, name: name.into() }
-    }
-
-    pub fn is_backup_key(&self) -> bool {
-        self.project.is_first() && self.name == BACKUP_KEY
-    }
-
-    /// Whether only the cluster itself may use this secret.
-    pub fn is_reserved(&self) -> bool {
-        self.project.is_first() && [BACKUP_KEY, PROVIDER].contains(&self.name.as_str())
-    }
-
-    /// The message for a task that cannot run because this secret has no value.
-    pub fn missing(&self) -> String {
-        let name = &self.name;
-        let project = if self.project.is_first() {
-            String::new()
-        } else {
-            format!(" --project {}", self.project)
-        };
-        format!("the secret `{name}` is not set: `disco secret set {name}{project}`")
-    }
-}
 
 impl ServiceSpec {
     /// The secrets with the password and the certificate of its public names. Its tasks do not get
@@ -71,15 +35,6 @@ impl ServiceSpec {
             .chain(of_previews)
             .map(String::as_str)
     }
-}
-
-/// Whether a secret may have this name. Only characters that need no quotes in a shell are allowed.
-pub fn is_secret_name(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-    !name.is_empty()
-        && name.len() <= NAME_BYTES_MAX
-        && !name.starts_with('-')
-        && name.chars().all(plain)
 }
 
 /// The secrets that the cluster makes if they have no value: the length of each, by its name.
@@ -101,88 +56,6 @@ pub fn check_generated(name: &str, length: u32) -> Result<(), String> {
     } else {
         Ok(())
     }
-}
-
-/// A secret's value. `Debug` does not show it, so that it cannot get into a log or a message.
-#[derive(Clone, PartialEq, Eq, Encode, Decode)]
-#[cbor(transparent)]
-pub struct SecretValue(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>);
-
-impl SecretValue {
-    pub fn new(bytes: Vec<u8>) -> SecretValue {
-        SecretValue(bytes)
-    }
-
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    /// `None` if the value cannot be an environment variable: it is not UTF-8, or has a NUL.
-    pub fn as_text(&self) -> Option<&str> {
-        core::str::from_utf8(&self.0).ok().filter(|text| !text.contains('\0'))
-    }
-
-    /// User and password, if the value is the login for a registry.
-    pub fn as_login(&self) -> Option<(&str, &str)> {
-        self.as_text()?
-            .split_once(':')
-            .filter(|(user, password)| !user.is_empty() && !password.is_empty())
-    }
-}
-
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue(..)")
-    }
-}
-
-/// The secrets that the tasks of one node need.
-pub type NodeSecrets = BTreeMap<SecretName, SecretValue>;
-
-/// The secrets that one task uses, by their names within its project, and its texts with secrets
-/// by their references (`secret_text`).
-pub type TaskSecrets = BTreeMap<String, SecretValue>;
-
-/// Selects the secrets that a service's tasks need. `service` is the service's full name.
-///
-/// # Errors
-/// Returns a message for the user that explains why the tasks cannot start.
-pub fn of_task(
-    service: &str,
-    spec: &ServiceSpec,
-    known: &NodeSecrets,
-) -> Result<TaskSecrets, SecretError> {
-    let project = ProjectName::of(service);
-    let mut secrets = TaskSecrets::new();
-    for name in spec.secrets() {
-        let key = SecretName::new(project.clone(), name);
-        secrets.insert(
-            name.into(),
-            known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone(),
-        );
-    }
-    for text in spec.secret_references().filter(|reference| secret_text::is_text(reference)) {
-        let filled = secret_text::fill(text, |name| secrets.get(name)?.as_text())
-            .map_err(|name| SecretError::NotTextForText(name.into()))?;
-        secrets.insert(text.into(), SecretValue::new(filled.into()));
-    }
-    for (variable, name) in spec.env_secrets.iter().flatten() {
-        if secrets[name].as_text().is_none() {
-            return Err(SecretError::NotTextForVariable {
-                name: name.clone(),
-                variable: variable.clone(),
-            });
-        }
-    }
-    if let Some(name) = spec
-        .command_secrets
-        .iter()
-        .flat_map(BTreeMap::values)
-        .find(|name| secrets[*name].as_text().is_none())
-    {
-        return Err(SecretError::NotTextForArgument(name.clone()));
-    }
-    Ok(secrets)
 }
 
 /// Returns the service's command with the secrets' values filled in.
@@ -246,43 +119,6 @@ pub fn bytes_of<'a>(file: &'a TextOrSecret, secrets: &'a TaskSecrets) -> Option<
     match file {
         TextOrSecret::Text(text) => Some(text.as_bytes()),
         TextOrSecret::Secret(name) => secrets.get(name).map(SecretValue::as_bytes),
-    }
-}
-
-/// Why a task cannot get its secrets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SecretError {
-    NotTextForVariable { name: String, variable: String },
-    NotTextForArgument(String),
-    NotTextForText(String),
-    Missing(SecretName),
-}
-
-impl fmt::Display for SecretError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotTextForVariable { name, variable } => {
-                write!(
-                    f,
-                    "the secret `{name}` is not text, so the variable {variable} cannot hold it"
-                )
-            }
-            Self::NotTextForArgument(name) => {
-                write!(f, "the secret `{name}` is not text, so it cannot be an argument")
-            }
-            Self::NotTextForText(name) => {
-                write!(f, "the secret `{name}` is not text, so it cannot be part of a text")
-            }
-            Self::Missing(secret) => f.write_str(&secret.missing()),
-        }
-    }
-}
-
-impl core::error::Error for SecretError {}
-
-impl From<SecretError> for String {
-    fn from(error: SecretError) -> String {
-        format!("{error}")
     }
 }
 

@@ -17,7 +17,7 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-pub use super::image_config::ImageConfig;
+pub use super::image::ImageConfig;
 pub use crate::volumes::local_part::{OverwriteConsent, VolumePart};
 
 /// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the
@@ -124,7 +124,7 @@ impl fmt::Display for TextOrSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             TextOrSecret::Text(text) => f.write_str(text),
-            TextOrSecret::Secret(name) => f.write_str(&crate::projects::secret_text::shown(name)),
+            TextOrSecret::Secret(name) => f.write_str(&crate::base::secret_text::shown(name)),
         }
     }
 }

@@ -5,9 +5,11 @@
 //! reader of cluster.js find them.
 
 use crate::{
-    base::units::{option, size},
-    network::{ipv4_address::Ipv4Address, network_options::NetworkOptions},
-    projects::key_socket::KeyAccess,
+    base::{
+        ipv4_address::Ipv4Address,
+        units::{option, size},
+    },
+    network::network_options::NetworkOptions,
 };
 use alloc::{
     collections::BTreeMap,
@@ -431,6 +433,15 @@ impl From<TmpfsError> for String {
     fn from(error: TmpfsError) -> String {
         format!("{error}")
     }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum KeyAccess {
+    #[n(0)]
+    Read,
+    #[n(1)]
+    Write,
 }
 
 #[cfg(test)]

@@ -2,12 +2,11 @@
 //! or stops one.
 
 use crate::base::ids::TaskNumber;
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    string::String,
-};
+use alloc::string::String;
 use core::fmt;
 use minicbor::{Decode, Encode};
+
+pub use crate::cluster::host::{ContainerObservation, ContainerPresence, DockerObservation};
 
 /// Stands for a container where tables name a task. The first real task is 1.
 pub const NO_TASK: TaskNumber = TaskNumber(0);
@@ -30,43 +29,6 @@ impl fmt::Display for DockerTarget {
         write!(f, "Docker's container {}", self.container)?;
         self.node.iter().try_for_each(|node| write!(f, " on {node}"))
     }
-}
-
-/// What the cluster knows of a node's Docker.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct DockerObservation {
-    /// Empty in the report of a node that watches none.
-    #[n(0)]
-    pub socket: String,
-    /// Why Docker gives no list. `containers` is then from its last one.
-    #[n(1)]
-    pub trouble: Option<String>,
-    /// Only those that services name. A name is missing until the node has looked for it.
-    #[n(2)]
-    pub containers: BTreeMap<String, ContainerObservation>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct ContainerObservation {
-    #[n(0)]
-    pub presence: ContainerPresence,
-    /// The TCP ports that it exposes.
-    #[n(1)]
-    pub ports: BTreeSet<u16>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum ContainerPresence {
-    #[default]
-    #[n(0)]
-    Absent,
-    #[n(1)]
-    Stopped,
-    #[n(2)]
-    WithoutAddress,
-    #[n(3)]
-    Running,
 }
 
 /// Where a container's own node connects to it.

@@ -4,11 +4,9 @@ use super::{
     container::TextOrSecret,
     log_drain::LogDrain,
     task::{NodeOrders, TaskNumber},
+    task_secrets,
 };
-use crate::projects::{
-    secret,
-    secret::{SecretValue, TaskSecrets},
-};
+use crate::base::secret::{SecretValue, TaskSecrets};
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     string::String,
@@ -52,7 +50,8 @@ impl NodeOrders {
         });
         for task in &self.tasks {
             let Some(drain) = task.spec.logs.as_deref() else { continue };
-            let Ok(mut secrets) = secret::of_task(&task.service, &task.spec, &self.secrets) else {
+            let Ok(mut secrets) = task_secrets::of_task(&task.service, &task.spec, &self.secrets)
+            else {
                 continue;
             };
             secrets.retain(|name, _| drain.secrets().any(|used| used == name));

@@ -1,11 +1,18 @@
-//! Images that users push to the cluster (`disco image push`), so that no registry is needed.
+//! The names and the configuration of images, and the images that users push to the cluster
+//! (`disco image push`), so that no registry is needed.
 
-use crate::{
-    base::digest::Digest,
-    projects::{builds::Architectures, project::ProjectName},
+use super::health::HealthSpec;
+use crate::base::{digest::Digest, names::ProjectName};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
 };
-use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
+
+/// Kinds of processors, as Rust names them: `x86_64`, `aarch64`.
+pub type Architectures = BTreeSet<String>;
 
 /// The record of a pushed image. The replicated state stores it under the image's full name. Every
 /// manager has the image's files.
@@ -81,4 +88,36 @@ pub fn is_database(name: &str) -> bool {
     const WORDS: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
     let last = name.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
     WORDS.iter().any(|word| last.contains(word))
+}
+
+/// What an image's configuration says about its containers (OCI image specification, "Image
+/// Configuration").
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ImageConfig {
+    /// The digests of the unpacked layers (`rootfs.diff_ids`); the lowest layer comes first.
+    #[n(0)]
+    pub layers: Vec<Digest>,
+    #[n(1)]
+    pub entrypoint: Vec<String>,
+    #[n(2)]
+    pub command: Vec<String>,
+    /// `NAME=value`.
+    #[n(3)]
+    pub env: Vec<String>,
+    /// `user`, `user:group`, or their numbers; empty: root.
+    #[n(4)]
+    pub user: String,
+    #[n(5)]
+    pub cwd: String,
+    /// Like `SIGTERM`; empty: not given.
+    #[n(6)]
+    pub stop_signal: String,
+    /// Paths that the image declares as volumes.
+    #[n(7)]
+    pub volumes: Vec<String>,
+    #[n(8)]
+    pub health: Option<HealthSpec>,
+    /// The lowest TCP port of `EXPOSE`. Earlier releases have not kept it.
+    #[n(9)]
+    pub port: Option<u16>,
 }

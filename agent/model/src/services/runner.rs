@@ -11,10 +11,11 @@ use crate::{
         digest::Digest,
         ids::{ClusterId, NodeId},
         limits::LARGE_MESSAGE_BYTES_MAX,
+        names::ProjectName,
+        secret::TaskSecrets,
     },
     cluster::share::{ResourceShare, ShareProblem},
     network::{switch::ConnectionCounts, table::Ipv4Address},
-    projects::secret::TaskSecrets,
     services::{
         container::ImageConfig,
         docker::DockerQuery,
@@ -24,6 +25,8 @@ use crate::{
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
+
+pub use crate::cluster::condition::ResidentProcess;
 
 /// The socket's name in the runner's folder.
 pub const SOCKET: &str = "runner.sock";
@@ -306,7 +309,7 @@ pub enum Request {
         #[n(0)]
         cluster: ClusterId,
         #[n(1)]
-        order: crate::projects::builds::CacheCleanup,
+        order: CacheCleanup,
     },
     /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`
     /// messages follow.
@@ -530,29 +533,6 @@ pub enum LinkRequest {
     },
 }
 
-/// A process of a node that keeps running while the daemon restarts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum ResidentProcess {
-    #[n(0)]
-    Runner,
-    #[n(1)]
-    Links,
-    #[n(2)]
-    Ingress,
-}
-
-impl ResidentProcess {
-    /// The word after `discod` in its command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            ResidentProcess::Runner => "runner",
-            ResidentProcess::Links => "links",
-            ResidentProcess::Ingress => "ingress",
-        }
-    }
-}
-
 /// A resident process that runs another program than its node's daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OldProcess {
@@ -729,4 +709,21 @@ pub enum Reply {
     /// Only for a daemon that has set a share.
     #[n(210)]
     Share(#[n(0)] ShareProblem),
+}
+
+/// Tells the runner what to delete from its node's build cache.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CacheCleanup {
+    /// The fingerprints of the projects that exist. `None`: they are unknown.
+    #[n(0)]
+    pub projects: Option<Vec<u64>>,
+    /// The file systems that are short of space. On those, existing projects lose their caches too.
+    #[n(1)]
+    pub short_devices: Vec<u64>,
+}
+
+impl CacheCleanup {
+    pub fn is_removed(&self, project: &ProjectName) -> bool {
+        self.projects.as_ref().is_some_and(|all| !all.contains(&project.fingerprint()))
+    }
 }

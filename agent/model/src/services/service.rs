@@ -2,16 +2,17 @@
 
 use super::{
     container::{ContainerSpec, MountSource, TextOrSecret, is_cdi_device},
-    container_options::{ContainerOptions, SwapLimit},
+    container_options::{ContainerOptions, KeyAccess, SwapLimit},
+    deploy_record::DeploySource,
     docker::{DockerTarget, is_socket},
     health::{HealthCheck, HealthSpec, WaitCondition},
     log_drain::LogDrain,
     schedule::Schedule,
 };
 use crate::{
-    base::{codec, ids::NodeId, limits::NAME_BYTES_MAX, units, units::option},
+    base::{codec, ids::NodeId, secret_text, units, units::option},
+    machines::load::ReplicaRange,
     network::public::PublicSpec,
-    projects::{deploy_record::DeploySource, key_socket::KeyAccess, secret_text},
 };
 use alloc::{
     borrow::ToOwned,
@@ -29,6 +30,7 @@ pub use super::service_options::{
     Placement, PortScope, PortSpec, Replicas, Reservation, RestartPolicy, RestartSpec,
     STOP_SIGNALS, UpdateSpec,
 };
+pub use crate::base::names::is_name;
 
 /// The Unix user ids that services get. Login accounts and system packages use lower ids
 /// (login.defs(5), Debian policy 9.2.2). Ids from 100,000 on are reserved for the containers of
@@ -40,12 +42,6 @@ pub const USER_INGRESS: u32 = 99_999;
 /// The Unix user id that services share until an upgrade is finished. After the upgrade, each
 /// service has its own id.
 pub const USER_SHARED: u32 = 70_000;
-
-/// Whether a service may have this name: names are used in paths, links and DNS labels.
-pub fn is_name(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
-}
 
 /// Whether a new service or volume may have this name. A leading dash is refused, because `disco`
 /// would parse the name as a flag. Earlier releases did not have this rule and may have stored such
@@ -799,4 +795,52 @@ fn signal_name(number: u32) -> String {
         .iter()
         .find(|(_, known)| *known == number)
         .map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+}
+
+impl ServiceSpec {
+    pub fn replica_range(&self) -> Option<ReplicaRange> {
+        if let Replicas::Range(range) = self.replicas { Some(range) } else { None }
+    }
+
+    /// The spec for a task's order. An older runner cannot read a range, and a node needs to know
+    /// only that there may be several tasks.
+    pub fn without_range(self) -> ServiceSpec {
+        ServiceSpec {
+            replicas: self.replica_range().map_or(self.replicas, |_| Replicas::Count(2)),
+            ..self
+        }
+    }
+
+    /// # Errors
+    /// The range of `replicas` cannot work.
+    pub fn check_replica_range(&self) -> Result<(), &'static str> {
+        let Some(range) = self.replica_range() else { return Ok(()) };
+        Err(match (range.cpu_percent, range.requests) {
+            _ if range.min == 0 => {
+                "`replicas.min` must be at least 1; to stop an idle service, use `sleep` in place \
+                 of the range"
+            }
+            _ if range.max <= range.min => {
+                "`replicas.max` must be more than `min`; a fixed number is written like `replicas: \
+                 2`"
+            }
+            _ if range.down_after_ms < 1_000 => "`replicas.down_after` must be at least \"1s\"",
+            (None | Some(0), None | Some(0)) => {
+                "`replicas` needs the load for one task: `cpu: 70` (percent) or `requests: 100` (a \
+                 second)"
+            }
+            (_, Some(_)) if self.public.is_none() => {
+                "`replicas.requests` counts the requests of clients: add `public`, or use `cpu`"
+            }
+            _ if self.sleep_ms.is_some() => {
+                "a service cannot both sleep and follow the load: remove `sleep`, or give \
+                 `replicas` a number"
+            }
+            _ if self.restart.policy != RestartPolicy::Always => {
+                "a task that has ended takes no load, so a range of `replicas` needs `restart: { \
+                 policy: \"always\" }`"
+            }
+            _ => return Ok(()),
+        })
+    }
 }

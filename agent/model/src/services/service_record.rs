@@ -1,6 +1,7 @@
 //! What the cluster stores of a service: its versions, and how far the newest one is rolled out.
 
 use super::{
+    deploy_record::DeployRecord,
     halt::ManualStop,
     schedule::{Schedule, ScheduledRuns},
     service::ServiceSpec,
@@ -9,10 +10,6 @@ use super::{
 };
 use crate::{
     base::ids::TaskNumber,
-    projects::{
-        deploy_record::DeployRecord,
-        rollback::{ChangedData, Rejection, UpdateOrigin},
-    },
     volumes::update_copy::{UpdateCopies, UpdateCopy},
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
@@ -207,4 +204,48 @@ impl ServiceRecord {
             Some(_) => {}
         }
     }
+}
+
+/// What has begun the newest update of a service, and so what is taken back if it fails.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum UpdateOrigin {
+    /// The version of its project with this number. `is_new`: that version has added the service.
+    #[n(0)]
+    Apply {
+        #[n(0)]
+        number: u32,
+        #[n(1)]
+        is_new: bool,
+    },
+    /// A person has set these secrets.
+    #[n(1)]
+    Secrets(#[n(0)] Vec<String>),
+    /// The cluster itself, after a failure.
+    #[n(2)]
+    WentBack,
+    /// A person has set these secrets of the first project, which `cluster.deploy` passes on (kind 10).
+    #[n(3)]
+    DeploySecrets(#[n(0)] Vec<String>),
+}
+
+/// An update of a service that a hook has rolled back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Rejection {
+    /// The fingerprint of its spec.
+    #[n(0)]
+    pub spec: u64,
+    /// The version of the project that was in force, if that has declared the spec.
+    #[n(1)]
+    pub number: Option<u32>,
+}
+
+/// Why a service stays on its new image although it should go back.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ChangedData {
+    /// The volumes on which the new image has run.
+    #[n(0)]
+    pub volumes: Vec<String>,
+    /// A person has restored one of several, so the new image must not start again either.
+    #[n(1)]
+    pub is_being_restored: bool,
 }

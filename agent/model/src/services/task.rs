@@ -2,14 +2,16 @@
 
 use super::{container::Image, health::HealthLimits, service::ServiceSpec};
 use crate::{
-    base::ids::NodeId,
+    base::{
+        ids::NodeId,
+        secret::{NodeSecrets, SecretValue, TaskSecrets},
+    },
     cluster::node::NodeState,
     network::{
         ingress::IngressTable,
         link::LinkTable,
         table::{Ipv4Address, NetworkAttachment},
     },
-    projects::secret::{NodeSecrets, SecretValue, TaskSecrets},
     volumes::local_volumes::VolumeMerge,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};

@@ -11,11 +11,9 @@ use crate::{
             COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, RESTORE_AFTER_MS_MIN,
             VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
         },
-        units::{duration, size},
-    },
-    projects::{
-        project::ProjectName,
+        names::ProjectName,
         secret::{SecretName, SecretValue, is_secret_name},
+        units::{duration, size},
     },
     services::container::Image,
 };

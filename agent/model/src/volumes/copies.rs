@@ -4,8 +4,10 @@
 use super::backup_options::{BackupPlace, Bucket, VolumeBackupOptions};
 pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
 use crate::{
-    base::ids::{ClusterId, NodeId},
-    projects::secret::SecretValue,
+    base::{
+        ids::{ClusterId, NodeId},
+        secret::SecretValue,
+    },
     services::container::Image,
 };
 use alloc::{boxed::Box, format, string::String, vec::Vec};

@@ -5,51 +5,15 @@
 //! gives each volume its options when all mounts are known, and no pattern enters the log.
 
 use super::backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions};
-use crate::{
-    projects::{project::ProjectName, script::Declaration},
-    services::service::is_name,
-};
-use alloc::{collections::BTreeSet, format, string::String};
+use crate::services::service::is_name;
+use alloc::{collections::BTreeSet, string::String};
 
 pub fn is_pattern(name: &str) -> bool {
     name == "*" || name.strip_suffix(":*").is_some_and(is_name)
 }
 
-impl Declaration {
-    /// Replaces the patterns in a declaration that has full names.
-    pub fn apply_volume_defaults(&mut self, project: &ProjectName) {
-        let Some(options) = &mut self.backups else { return };
-        let is_ordinary = |name: &str| !is_pattern(&project.short_name(name));
-        if options.volumes.keys().all(|name| is_ordinary(name)) {
-            return;
-        }
-        let waiting = options.waiting.take().unwrap_or_default();
-        let mut waiting: BTreeSet<_> = waiting.iter().map(|name| project.full_name(name)).collect();
-        // What a volume has already takes precedence, so the general pattern comes last.
-        for is_general in [false, true] {
-            for (service, spec) in &self.services {
-                let pattern =
-                    if is_general { project.full_name("*") } else { format!("{service}:*") };
-                let mounts = spec.container.iter().flat_map(|container| &container.mounts);
-                for volume in mounts.filter_map(|mount| mount.source.volume()) {
-                    if project.owns(volume) {
-                        options.inherit(volume, &pattern, &mut waiting);
-                    }
-                }
-            }
-        }
-        options.volumes.retain(|name, _| is_ordinary(name));
-        options.sizes.retain(|name, _| is_ordinary(name));
-        for container in self.services.values_mut().filter_map(|spec| spec.container.as_mut()) {
-            let volumes = container.mounts.iter().filter_map(|mount| mount.source.volume());
-            let leases = volumes.filter_map(|volume| options.of(volume).lease_ms());
-            container.lease_ms = leases.chain(container.lease_ms).min();
-        }
-    }
-}
-
 impl BackupOptions {
-    fn inherit(&mut self, volume: &str, pattern: &str, waiting: &mut BTreeSet<String>) {
+    pub(crate) fn inherit(&mut self, volume: &str, pattern: &str, waiting: &mut BTreeSet<String>) {
         let Some(default) = self.volumes.get(pattern) else { return };
         if waiting.contains(pattern) {
             waiting.insert(volume.into());

@@ -10,6 +10,8 @@ use crate::base::ids::NodeId;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
+pub use crate::machines::instance::DiskSite;
+
 /// The largest `disk`, in GiB. Every region of AWS offers gp3 volumes of this size.
 pub(crate) const DISK_GIB_MAX: u32 = 16 << 10;
 /// The maximum number of disks on a machine. Most Nitro instances have 28 slots, and network
@@ -107,17 +109,6 @@ pub struct DiskAttachment {
     /// The name that the provider knows, like `/dev/xvdaa`. The machine's kernel uses another name.
     #[n(1)]
     pub device: String,
-}
-
-/// What the state knows about a machine that can take disks.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct DiskSite {
-    /// The provider's zone.
-    #[n(0)]
-    pub zone: String,
-    /// How many of the machine's [`DEVICES_MAX`] device names are used up.
-    #[n(1)]
-    pub devices_used: u32,
 }
 
 /// The device name with this index, which is below [`DEVICES_MAX`]: `/dev/xvdaa` to `/dev/xvddx`

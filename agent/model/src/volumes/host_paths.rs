@@ -5,11 +5,8 @@ use crate::services::{
     docker::is_socket,
     service::ServiceSpec,
 };
-use alloc::{
-    collections::{BTreeMap, BTreeSet},
-    string::String,
-};
-use minicbor::{Decode, Encode};
+
+pub use crate::cluster::host::{FolderCopy, FolderSize, HostRecord, PathContent};
 
 /// Services mount these to reach the system, and keep no data in them.
 const SYSTEM: [&str; 7] =
@@ -60,71 +57,6 @@ impl PathKind {
         } else {
             PathKind::Data
         }
-    }
-}
-
-/// What a node has at a path.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct PathContent {
-    /// It exists, and is no folder with only `PLACEHOLDERS`.
-    #[n(0)]
-    pub has_files: bool,
-    /// It is on a network share, or the nodes are on one machine.
-    #[n(1)]
-    pub is_shared: bool,
-}
-
-/// How much a node has of a read-only folder.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct FolderSize {
-    /// The lengths of its files, and one for each.
-    #[n(0)]
-    pub bytes: u64,
-    /// Equal for folders that have the same files, and in a large folder the same times.
-    #[n(1)]
-    pub digest: u64,
-}
-
-/// A read-only folder of one node, as of the last new verdict.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct FolderCopy {
-    /// `None`: it has not been listed since it was accepted.
-    #[n(0)]
-    pub size: Option<FolderSize>,
-    /// The original, if this copy has yet to match it.
-    #[n(1)]
-    pub needed: Option<FolderSize>,
-    /// It was mounted when tasks were last seen with the folder.
-    #[n(2)]
-    pub was_used: bool,
-}
-
-impl FolderCopy {
-    pub fn is_whole(self) -> bool {
-        self.needed.is_none()
-    }
-}
-
-/// What the cluster knows of a node's machine.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct HostRecord {
-    /// Its host name. Empty: not known yet.
-    #[n(0)]
-    pub name: String,
-    #[n(1)]
-    pub paths: BTreeMap<String, PathContent>,
-    /// The paths to which Compose replicas have written here.
-    #[n(2)]
-    pub written: BTreeSet<String>,
-    #[n(3)]
-    pub sizes: BTreeMap<String, FolderCopy>,
-}
-
-impl HostRecord {
-    pub fn forget(&mut self, path: &str) {
-        self.paths.insert(path.into(), PathContent::default());
-        self.written.remove(path);
-        self.sizes.remove(path);
     }
 }
 

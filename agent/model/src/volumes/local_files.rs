@@ -11,8 +11,7 @@ use super::{
     local_volumes::{LocalVolumes, VolumeRoots, below},
 };
 use crate::{
-    base::{digest::Digest, limits::NAME_BYTES_MAX},
-    projects::project::ProjectName,
+    base::{digest::Digest, limits::NAME_BYTES_MAX, names::ProjectName},
     services::{
         container::{
             ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, OverwriteConsent,

@@ -6,12 +6,13 @@
 //! arrive late, so a change names the turn that its author saw, and a step also the status.
 
 use crate::{
-    base::{codec, ids::NodeId},
-    projects::secret::SecretValue,
+    base::{codec, ids::NodeId, secret::SecretValue},
     services::container::Image,
 };
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
+
+pub use crate::cluster::share::MirrorSupport;
 
 /// The lease of a task with a mirrored volume: the mirror takes over after this long.
 pub const MIRROR_LEASE_MS: u64 = 30_000;
@@ -21,22 +22,6 @@ pub const MIRROR_LISTENS_MS: u64 = 20_000;
 pub const MIRROR_BLOCK_BYTES: u64 = 4096;
 /// How much a node reads for one order of a comparison. It gets about one order a second.
 pub const MIRROR_RANGE_BYTES: u64 = 8 << 20;
-
-/// Whether a node can mirror volumes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum MirrorSupport {
-    /// It has the module. Whether that loads shows only when a volume needs it.
-    #[n(0)]
-    Ready,
-    #[n(1)]
-    LacksRoot,
-    #[n(2)]
-    LacksModule,
-    /// The module is loaded, but in another version, for other software, or outside a container.
-    #[n(3)]
-    Unusable,
-}
 
 /// The mirror of a volume, in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

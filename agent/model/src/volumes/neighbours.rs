@@ -4,7 +4,7 @@
 //! its data. Different services share folders on purpose.
 
 use crate::{
-    projects::project::ProjectName,
+    base::names::ProjectName,
     services::{
         container::{MountSource, contains},
         service::{ServiceSpec, single_of},

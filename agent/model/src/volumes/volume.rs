@@ -50,7 +50,7 @@ pub struct VolumeRecord {
     pub dropped: Option<DroppedWrites>,
     /// The last images that have run on it, in the order of their first runs (kind 9).
     #[n(7)]
-    pub writers: Option<Vec<crate::projects::rollback::VolumeWriter>>,
+    pub writers: Option<Vec<VolumeWriter>>,
     /// Set once a backup has lacked most of the data of the one before it (kind 12).
     #[n(8)]
     pub shrinkage: Option<super::shrinkage::Shrinkage>,
@@ -587,4 +587,17 @@ impl VolumeChange {
             Pruned { .. } | Waited(_) | CopiesMoved { .. } | Mirror { .. } => CommandTopic::Leader,
         }
     }
+}
+
+/// An image that has run on a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct VolumeWriter {
+    #[n(0)]
+    pub service: String,
+    /// See `ServiceSpec::image_fingerprint`.
+    #[n(1)]
+    pub image: u64,
+    /// When it first ran there. 0: before the cluster recorded that.
+    #[n(2)]
+    pub since_ms: u64,
 }

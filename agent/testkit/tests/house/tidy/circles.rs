@@ -7,7 +7,8 @@
 //!
 //! The folders of the six subjects do not count as modules, because subjects refer to each other: a
 //! service has volumes, and a volume its services. Their files count as siblings, so they still may
-//! form no circle.
+//! form no circle. In the model, the subjects also have an order, which
+//! [`Modules::upward_imports`] checks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -98,6 +99,28 @@ impl Modules {
                 let lines: Vec<&str> =
                     circle.iter().zip(after).map(|(from, to)| graph[*from][*to].as_str()).collect();
                 found.push(format!("{}: {}", folder.join("/"), lines.join(", ")));
+            }
+        }
+        found
+    }
+
+    /// Returns one line for each import from a folder of a higher level. `levels` lists folders at
+    /// the top of the crate, the lowest level first. Other modules are not checked.
+    pub fn upward_imports(&self, levels: &[&[&str]]) -> Vec<String> {
+        let level = |path: &[String]| {
+            let folder = path.first()?;
+            levels.iter().position(|folders| folders.contains(&folder.as_str()))
+        };
+        let mut found = Vec::new();
+        for (from, module) in &self.0 {
+            let Some(own_level) = level(from) else { continue };
+            for path in &module.uses {
+                // With a re-export, the path names another folder than the one with the definition.
+                let named = if path[0] == "crate" { level(&path[1..]) } else { None };
+                let defining = self.resolve(from, path, 0).and_then(|to| level(&to));
+                if named.max(defining) > Some(own_level) {
+                    found.push(format!("{} uses {}", from.join("/"), path.join("::")));
+                }
             }
         }
         found
@@ -348,4 +371,26 @@ fn a_circle_is_found_however_it_is_written() {
     assert_eq!(circles(&files), [""; 0]);
     files.push(("services/c.rs", "use super::a;"));
     assert_eq!(circles(&files).len(), 1);
+}
+
+#[test]
+fn an_import_from_a_higher_level_is_found() {
+    let mut modules = Modules::default();
+    for (file, code) in [
+        ("low/mod.rs", ""),
+        ("low/a.rs", "use crate::{beside::B, top::Top}; pub struct A;"),
+        ("low/b.rs", "use crate::top::A; fn up() { super::super::top::call() }"),
+        ("beside.rs", "use crate::low::a::A; pub struct B;"),
+        ("top.rs", "pub use crate::low::a::A; pub struct Top; pub fn call() {}"),
+    ] {
+        modules.add(file, code);
+    }
+    assert_eq!(
+        modules.upward_imports(&[&["low", "beside"], &["top"]]),
+        [
+            "low/a uses crate::top::Top",
+            "low/b uses crate::top::A",
+            "low/b uses super::super::top::call"
+        ]
+    );
 }

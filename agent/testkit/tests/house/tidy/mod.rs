@@ -169,20 +169,38 @@ fn drivers_import_neither_the_logic_nor_the_daemon() {
     );
 }
 
-#[test]
-fn no_modules_import_each_other_in_a_circle() {
+/// The modules of each crate, by the crate's source folder.
+fn crates() -> BTreeMap<String, Modules> {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for source in sources().iter().filter(|source| !source.is_test_module()) {
         let Some((package, file)) = source.path.split_once("/src/") else { continue };
         let code: Vec<&str> = source.code().map(|(_, line)| line).collect();
         crates.entry(format!("{package}/src/")).or_default().add(file, &code.join("\n"));
     }
+    crates
+}
+
+#[test]
+fn no_modules_import_each_other_in_a_circle() {
+    let crates = crates();
     let circles = crates.iter().flat_map(|(name, modules)| {
         modules.circles().into_iter().map(move |circle| format!("{name}{circle}"))
     });
     assert_none(
         "modules import each other; move the shared code into a module that both can import",
         circles.collect(),
+    );
+}
+
+/// Services run on the cluster's nodes, and projects declare services. Folders of one level may
+/// import each other: a service has volumes and ports, and a volume has its services.
+#[test]
+fn the_subjects_of_the_model_import_only_downwards() {
+    let levels: [&[&str]; 4] =
+        [&["base"], &["cluster", "machines"], &["services", "volumes", "network"], &["projects"]];
+    assert_none(
+        "a folder of the model imports from a higher level; move the type down to its lowest user",
+        crates()["agent/model/src/"].upward_imports(&levels),
     );
 }
 

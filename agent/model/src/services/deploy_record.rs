@@ -1,5 +1,5 @@
-//! What a service stores for `cluster.deploy` (see `deploy`). Projects and permissions build on
-//! services, so they are plain text here.
+//! What a service stores for `cluster.deploy` (see `projects::deploy`). Projects and permissions
+//! build on services, so they are plain text here.
 
 use crate::base::{
     ids::TaskNumber,

@@ -1,0 +1,110 @@
+//! What the cluster records about a node's machine: the paths that containers mount, and the
+//! containers of the machine's own Docker.
+
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    string::String,
+};
+use minicbor::{Decode, Encode};
+
+/// What the cluster knows of a node's machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct HostRecord {
+    /// Its host name. Empty: not known yet.
+    #[n(0)]
+    pub name: String,
+    #[n(1)]
+    pub paths: BTreeMap<String, PathContent>,
+    /// The paths to which Compose replicas have written here.
+    #[n(2)]
+    pub written: BTreeSet<String>,
+    #[n(3)]
+    pub sizes: BTreeMap<String, FolderCopy>,
+}
+
+impl HostRecord {
+    pub fn forget(&mut self, path: &str) {
+        self.paths.insert(path.into(), PathContent::default());
+        self.written.remove(path);
+        self.sizes.remove(path);
+    }
+}
+
+/// What a node has at a path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PathContent {
+    /// It exists, and is no folder with only `PLACEHOLDERS`.
+    #[n(0)]
+    pub has_files: bool,
+    /// It is on a network share, or the nodes are on one machine.
+    #[n(1)]
+    pub is_shared: bool,
+}
+
+/// How much a node has of a read-only folder.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct FolderSize {
+    /// The lengths of its files, and one for each.
+    #[n(0)]
+    pub bytes: u64,
+    /// Equal for folders that have the same files, and in a large folder the same times.
+    #[n(1)]
+    pub digest: u64,
+}
+
+/// A read-only folder of one node, as of the last new verdict.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct FolderCopy {
+    /// `None`: it has not been listed since it was accepted.
+    #[n(0)]
+    pub size: Option<FolderSize>,
+    /// The original, if this copy has yet to match it.
+    #[n(1)]
+    pub needed: Option<FolderSize>,
+    /// It was mounted when tasks were last seen with the folder.
+    #[n(2)]
+    pub was_used: bool,
+}
+
+impl FolderCopy {
+    pub fn is_whole(self) -> bool {
+        self.needed.is_none()
+    }
+}
+
+/// What the cluster knows of a node's Docker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct DockerObservation {
+    /// Empty in the report of a node that watches none.
+    #[n(0)]
+    pub socket: String,
+    /// Why Docker gives no list. `containers` is then from its last one.
+    #[n(1)]
+    pub trouble: Option<String>,
+    /// Only those that services name. A name is missing until the node has looked for it.
+    #[n(2)]
+    pub containers: BTreeMap<String, ContainerObservation>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ContainerObservation {
+    #[n(0)]
+    pub presence: ContainerPresence,
+    /// The TCP ports that it exposes.
+    #[n(1)]
+    pub ports: BTreeSet<u16>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum ContainerPresence {
+    #[default]
+    #[n(0)]
+    Absent,
+    #[n(1)]
+    Stopped,
+    #[n(2)]
+    WithoutAddress,
+    #[n(3)]
+    Running,
+}

@@ -1,0 +1,89 @@
+//! Selects the secrets that a task gets.
+
+use super::service::ServiceSpec;
+use crate::base::{
+    names::ProjectName,
+    secret::{NodeSecrets, SecretName, SecretValue, TaskSecrets},
+    secret_text,
+};
+use alloc::{collections::BTreeMap, format, string::String};
+use core::fmt;
+
+/// Selects the secrets that a service's tasks need. `service` is the service's full name.
+///
+/// # Errors
+/// Returns a message for the user that explains why the tasks cannot start.
+pub fn of_task(
+    service: &str,
+    spec: &ServiceSpec,
+    known: &NodeSecrets,
+) -> Result<TaskSecrets, SecretError> {
+    let project = ProjectName::of(service);
+    let mut secrets = TaskSecrets::new();
+    for name in spec.secrets() {
+        let key = SecretName::new(project.clone(), name);
+        secrets.insert(
+            name.into(),
+            known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone(),
+        );
+    }
+    for text in spec.secret_references().filter(|reference| secret_text::is_text(reference)) {
+        let filled = secret_text::fill(text, |name| secrets.get(name)?.as_text())
+            .map_err(|name| SecretError::NotTextForText(name.into()))?;
+        secrets.insert(text.into(), SecretValue::new(filled.into()));
+    }
+    for (variable, name) in spec.env_secrets.iter().flatten() {
+        if secrets[name].as_text().is_none() {
+            return Err(SecretError::NotTextForVariable {
+                name: name.clone(),
+                variable: variable.clone(),
+            });
+        }
+    }
+    if let Some(name) = spec
+        .command_secrets
+        .iter()
+        .flat_map(BTreeMap::values)
+        .find(|name| secrets[*name].as_text().is_none())
+    {
+        return Err(SecretError::NotTextForArgument(name.clone()));
+    }
+    Ok(secrets)
+}
+
+/// Why a task cannot get its secrets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SecretError {
+    NotTextForVariable { name: String, variable: String },
+    NotTextForArgument(String),
+    NotTextForText(String),
+    Missing(SecretName),
+}
+
+impl fmt::Display for SecretError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotTextForVariable { name, variable } => {
+                write!(
+                    f,
+                    "the secret `{name}` is not text, so the variable {variable} cannot hold it"
+                )
+            }
+            Self::NotTextForArgument(name) => {
+                write!(f, "the secret `{name}` is not text, so it cannot be an argument")
+            }
+            Self::NotTextForText(name) => {
+                write!(f, "the secret `{name}` is not text, so it cannot be part of a text")
+            }
+            Self::Missing(secret) => f.write_str(&secret.missing()),
+        }
+    }
+}
+
+impl core::error::Error for SecretError {}
+
+impl From<SecretError> for String {
+    fn from(error: SecretError) -> String {
+        format!("{error}")
+    }
+}
