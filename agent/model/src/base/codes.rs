@@ -108,6 +108,9 @@ impl<T: Field> Field for Option<T> {
 
 /// Declares an enum whose variants have the form `Variant = "code" { field: Type }`. Released codes
 /// and names of fields must not change.
+///
+/// If each variant is followed by `=> sentence`, the macro also implements `Display`. The sentence
+/// is a format string, or a block that returns a `String`. Both can use the fields by their names.
 macro_rules! coded {
     (
         $(#[$attribute:meta])*
@@ -138,6 +141,37 @@ macro_rules! coded {
             }
         }
     };
+
+    // The form with sentences.
+    (
+        $(#[$attribute:meta])*
+        pub enum $name:ident {
+            $($(#[$of_variant:meta])* $variant:ident = $code:literal $({ $($field:ident: $type:ty),* })? => $sentence:tt,)*
+        }
+    ) => {
+        $crate::base::codes::coded! {
+            $(#[$attribute])*
+            pub enum $name {
+                $($(#[$of_variant])* $variant = $code $({ $($field: $type),* })?,)*
+            }
+        }
+
+        impl core::fmt::Display for $name {
+            #[allow(unused_variables, reason = "a sentence need not show every field")]
+            fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+                match self {
+                    $($name::$variant $({ $($field),* })? => $crate::base::codes::coded!(@write f, $sentence),)*
+                }
+            }
+        }
+    };
+    (@write $f:ident, $format:literal) => {
+        write!($f, $format)
+    };
+    (@write $f:ident, $block:block) => {{
+        let sentence: alloc::string::String = $block;
+        $f.write_str(&sentence)
+    }};
 }
 pub(crate) use coded;
 
