@@ -21,12 +21,12 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The file name of the cluster's own backup, within the cluster's folder in a place.
+/// The file name of the cluster's own backup, within the cluster's folder in a [`BackupPlace`].
 pub const FILE: &str = "cluster.age";
-/// How long a bucket that `disco` has made keeps what was deleted or replaced.
+/// How long a bucket that `disco` has created keeps deleted or replaced objects.
 pub const OLD_VERSIONS_DAYS: u32 = 30;
-/// The texts in a `Bucket`, and a folder's path, must be short, because the record of each
-/// repository there repeats them.
+/// The maximum length of each text in a `Bucket`, and of a folder's path. They must be short,
+/// because the record of each repository in that place repeats them.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 const VERIFY_DAYS_MAX: u64 = 3650;
 
@@ -59,16 +59,19 @@ pub struct BackupOptions {
     /// The time within which a whole repository is read back (kind 10, as is the next field).
     #[n(14)]
     pub verify_ms: Option<u64>,
-    /// Set by `to: "node"`: the project does not take the cluster's place.
+    /// Set by `to: "node"`: the project's backups stay on nodes, and do not go to the cluster's
+    /// bucket or folder.
     #[n(15)]
     pub stays_on_nodes: Option<bool>,
-    /// The names with `on_loss: "wait"`, as written. It is only set beside patterns, from which
-    /// they take no failover (`defaults.rs`, kind 11).
+    /// The volume names that have `on_loss: "wait"`, as written in cluster.js. These volumes do not
+    /// inherit failover options from a pattern like `*`. Set only if the project uses such patterns
+    /// (`defaults.rs`, kind 11).
     #[n(16)]
     pub waiting: Option<Vec<String>>,
 }
 
-/// Where backups outlive their cluster. Each cluster has a folder there, named by its id.
+/// A bucket or folder in which backups outlive their cluster. Each cluster has a folder there,
+/// named by the cluster's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupPlace {
     Bucket(Bucket),
@@ -97,7 +100,7 @@ impl fmt::Display for BackupPlace {
     }
 }
 
-/// How far the leader has come with storing the cluster's own backup in its places.
+/// The state of the leader's upload of the cluster's own backup to its places.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum UploadState {
     #[default]
@@ -139,7 +142,7 @@ pub struct VolumeBackupOptions {
     /// `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
-    /// On how many nodes the volume is, if on more than one (kind 9).
+    /// The number of nodes that hold the volume, if more than one node does (kind 9).
     #[n(9)]
     pub mirrors: Option<u8>,
 }
@@ -154,7 +157,8 @@ pub static NIGHTLY: VolumeBackupOptions = VolumeBackupOptions {
     mirrors: None,
 };
 
-/// The default for a folder of a node. It may be a whole disk, or be backed up by other means.
+/// The default options for a bind mount: no automatic backups. A node's folder may be a whole disk,
+/// or be backed up by other means.
 static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
     every_ms: None,
     before: Vec::new(),
@@ -165,12 +169,13 @@ static ON_REQUEST: VolumeBackupOptions = VolumeBackupOptions {
 };
 
 impl VolumeBackupOptions {
-    /// The options of a volume or a node's folder that cluster.js does not name.
+    /// Returns the default options for a volume or a bind mount that cluster.js does not name.
     pub fn usual(volume: &str) -> &'static VolumeBackupOptions {
         if volume.starts_with('/') { &ON_REQUEST } else { &NIGHTLY }
     }
 
-    /// The lease that the volume's tasks need, because it may go on without their node.
+    /// Returns the length of the lease that the volume's tasks need. They need a lease only if the
+    /// volume can fail over to another node.
     pub fn lease_ms(&self) -> Option<u64> {
         self.mirrors.map(|_| MIRROR_LEASE_MS).or(self.restore_after_ms)
     }
@@ -191,8 +196,8 @@ pub struct Bucket {
     /// [`Bucket::uses_role`].
     #[n(3)]
     pub key: String,
-    /// The project that has this secret, if it is not that of the backups. No script can set this
-    /// (kind 10).
+    /// The project that owns the secret `key`, if that is not the project of the backups. No script
+    /// can set this (kind 10).
     #[n(4)]
     pub key_owner: Option<ProjectName>,
 }
@@ -204,22 +209,25 @@ pub struct PlainBackup {
     pub key: SecretValue,
     /// An encoded `ClusterBackup`.
     pub content: SecretValue,
-    /// The images that go beside it in a bucket (`stored_images`), their passphrase, and how long
-    /// those stay that are no longer named here.
+    /// The images that are stored beside the backup in a bucket (`image_backup`). The next two
+    /// fields are their passphrase, and how long a stored image is kept once this list no longer
+    /// names it.
     pub images: Vec<Image>,
     pub images_passphrase: SecretValue,
     pub kept_ms: u64,
     pub at_ms: u64,
-    /// Also store it as the dated backup of its day, unless the place has one.
+    /// Also store the backup as the dated backup of its day, unless the place has one for that day.
     pub is_daily: bool,
 }
 
 impl BackupOptions {
+    /// Returns the options of a volume: the declared options, or else the defaults.
     pub fn of(&self, volume: &str) -> &VolumeBackupOptions {
         self.declared(volume).unwrap_or(VolumeBackupOptions::usual(volume))
     }
 
-    /// A folder is declared without a `/` at its end, but may be mounted with one.
+    /// Returns the options that cluster.js declares for a volume. Ignores a trailing `/`, because a
+    /// folder is declared without it, but may be mounted with it.
     pub fn declared(&self, volume: &str) -> Option<&VolumeBackupOptions> {
         self.volumes.get(volume.trim_end_matches('/'))
     }
@@ -232,12 +240,13 @@ impl BackupOptions {
         self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
     }
 
+    /// Returns the bucket or folder that gets the backups. `None`: these options name neither.
     pub fn place(&self) -> Option<BackupPlace> {
         let bucket = self.bucket.clone().map(BackupPlace::Bucket);
         bucket.or_else(|| self.folder.clone().map(BackupPlace::Folder))
     }
 
-    /// The bucket, if it is that of `to: "s3"`.
+    /// Returns the bucket if it is the cluster's own, which `to: "s3"` selects.
     pub fn own_bucket(&self) -> Option<&Bucket> {
         self.bucket.as_ref().filter(|bucket| bucket.uses_role())
     }
@@ -246,12 +255,16 @@ impl BackupOptions {
         self.keep_ms.unwrap_or(COPIES_KEPT_MS)
     }
 
+    /// Checks that all options are within their limits, and that they fit together.
+    ///
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
     pub fn check(&self, volumes_max: usize) -> Result<(), BackupsError> {
         if self.volumes.len().max(self.sizes.len()).max(self.disks.len()) > volumes_max {
             return Err(BackupsError::TooManyVolumes(volumes_max));
         }
+
+        // The sizes of volumes and disks.
         if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
             return Err(BackupsError::Size);
         }
@@ -266,6 +279,8 @@ impl BackupOptions {
                 return Err(BackupsError::DiskWithOnLoss(name.clone()));
             }
         }
+
+        // A mirror needs a fixed size, and takes the place of `on_loss`.
         for (name, how) in self.volumes.iter().filter(|(_, how)| how.mirrors.is_some()) {
             if how.mirrors != Some(2) {
                 return Err(BackupsError::Mirrors(name.clone()));
@@ -277,6 +292,8 @@ impl BackupOptions {
                 return Err(BackupsError::MirrorsWithOnLoss(name.clone()));
             }
         }
+
+        // Rates and times.
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
             return Err(BackupsError::Rate);
         }
@@ -297,6 +314,8 @@ impl BackupOptions {
                 return Err(BackupsError::Pause);
             }
         }
+
+        // Where the backups go.
         if let Some(folder) = &self.folder {
             let is_plain =
                 |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
@@ -323,7 +342,7 @@ impl Bucket {
         self.key.is_empty()
     }
 
-    /// The secret with which backups of this project get there.
+    /// Returns the name of the secret with the bucket's key, for the backups of `project`.
     pub fn secret(&self, project: &ProjectName) -> SecretName {
         SecretName::new(self.key_owner.as_ref().unwrap_or(project).clone(), &self.key)
     }
@@ -333,7 +352,7 @@ impl Bucket {
         Bucket { path: format!("{}/{cluster}", self.path), ..self.clone() }
     }
 
-    /// Allows only characters that need no escaping in a URL.
+    /// Checks the bucket's options. Allows only characters that need no escaping in a URL.
     ///
     /// # Errors
     /// Which part is wrong.

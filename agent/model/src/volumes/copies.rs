@@ -1,5 +1,8 @@
 //! Backups of volumes. On a node or in a bucket, the backups of one volume are stored in a folder
 //! that is a `restic` repository.
+//!
+//! The names of the types call a backup a *copy*. The *keeper* is the node or bucket that stores a
+//! repository, and the *holder* is the node that has the volume.
 
 use super::backup_options::{BackupPlace, Bucket, VolumeBackupOptions};
 pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
@@ -25,8 +28,9 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: RepositoryLocation,
-    /// The full name that the volume had at its first backup. The password is derived from it, so
-    /// it is the same for all its repositories. See [`Repository::volume_name`].
+    /// The full name that the volume had at its first backup. The password is derived from this
+    /// name, so all repositories of a volume have the same password. See
+    /// [`Repository::volume_name`].
     #[n(10)]
     pub name: String,
     /// How many backups of the volume have failed since the last good one.
@@ -83,37 +87,43 @@ pub struct Repository {
     /// as are the next fields).
     #[n(20)]
     pub owner: Option<String>,
-    /// Set if the volume has got other data since the newest backup: the number of the volume that
+    /// Set if the volume's data was replaced after the newest backup: the number of the volume that
     /// was backed up.
     #[n(21)]
     pub former: Option<u64>,
-    /// The last backup before the volume lost most of its data. It stays, with all older ones,
-    /// until the data is back or a person accepts.
+    /// The last backup before the volume lost most of its data. This backup and all older backups
+    /// are kept until the data is back, or until a user accepts the loss.
     #[n(22)]
     pub held: Option<CopyRecord>,
-    /// The shares of the packs have been read back without a gap, up to the share of this time.
+    /// How far verification has come. Each backup also reads back a share of the repository's
+    /// packs. All shares up to the share of this time have been read, without a gap.
     #[n(23)]
     pub read_until_ms: Option<u64>,
-    /// `Some(true)`: a volume with backups of its own was renamed to this name. This repository
-    /// gets none of its backups, and does not follow it to its next name.
+    /// `Some(true)`: another volume, which has backups of its own, was renamed to this repository's
+    /// volume name. This repository gets no backups of that volume, and does not follow a further
+    /// rename.
     #[n(24)]
     pub is_displaced: Option<bool>,
     /// Set while the repository has data that no backup needs any more (kind 9, as is the next
     /// field).
     #[n(25)]
     pub pruning: Option<PruneState>,
-    /// For how long leaders have seen that no volume has its name. See `VolumeChange::Waited`.
+    /// For how long leaders have seen that no volume has this repository's volume name. See
+    /// `VolumeChange::Waited`.
     #[n(26)]
     pub waited_ms: Option<u64>,
-    /// Set while its files go to another node: the number of the repository there (kind 9). That
-    /// one has neither a name nor a volume until it takes this one's place.
+    /// Set while the repository's files move to another node: the number of the new repository
+    /// there (kind 9). The new repository has neither a name nor a volume until it replaces this
+    /// repository.
     #[n(27)]
     pub moves_to: Option<u64>,
     /// The times of the first and the last backup that could not be read back. Later backups may
-    /// share their data, so none from the first on is verified (kind 10, as are the next fields).
+    /// share data with these, so no backup from the first time on counts as verified (kind 10, as
+    /// are the next fields).
     #[n(28)]
     pub unverified_ms: Option<(u64, u64)>,
-    /// Where `disco restore` has found it, relative to its place.
+    /// The path at which `disco restore` has found the repository, relative to its bucket or
+    /// folder.
     #[n(29)]
     pub found_at: Option<String>,
     /// Set if a person has said that the password is kept outside of the cluster.
@@ -133,13 +143,15 @@ pub struct Repository {
     pub deleted_for_space_ms: Option<u64>,
 }
 
+/// A pending request to delete unneeded data from a repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PruneState {
-    /// Counts the requests, so that the answer to one does not settle a later one.
+    /// Counts the requests, so that the answer to an earlier request does not complete a later
+    /// request.
     #[n(0)]
     pub round: u64,
-    /// The newest backup that was taken off the list. The older ones that are not listed go with
-    /// it.
+    /// The newest backup that was taken off the list. Older backups that are not listed are deleted
+    /// with it.
     #[n(1)]
     pub up_to: Option<EarlierCopy>,
 }
@@ -154,15 +166,16 @@ pub struct PruneOrder {
     pub retention: Retention,
 }
 
-/// An order to give the files of a repository to an empty one. Each comes with its number.
+/// An order to copy the files of a repository into an empty repository. Each tuple has a
+/// repository's number and the way to reach it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferOrder {
     pub from: (u64, RepositoryAccess),
     pub to: (u64, RepositoryAccess),
 }
 
-/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`.
-/// Each is an id, or its first digits.
+/// Which snapshots a pruning deletes: `up_to` and all older snapshots, unless they are in `kept` or
+/// not newer than `held`. Each string is a snapshot's id, or its first digits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Retention {
     #[n(0)]
@@ -171,7 +184,7 @@ pub struct Retention {
     pub held: Option<String>,
     #[n(2)]
     pub kept: Vec<String>,
-    /// These go too, unless they are `kept`, or their snapshots lack the tag for thinning.
+    /// These snapshots are deleted too, unless they are in `kept` or lack the tag for thinning.
     #[n(3)]
     pub thinned: Vec<String>,
 }
@@ -244,7 +257,7 @@ impl Repository {
         self.owner.as_ref().unwrap_or(&self.name)
     }
 
-    /// The newest backup, unless the volume has got other data since.
+    /// Returns the newest backup, unless the volume's data was replaced after that backup.
     pub fn current(&self) -> Option<&CopyRecord> {
         if self.former.is_none() { self.newest.as_ref() } else { None }
     }
@@ -269,7 +282,8 @@ impl Repository {
         }
     }
 
-    /// `None`: it is in a node's data folder, and ends with the cluster.
+    /// Returns the bucket or folder that holds the repository. `None`: the repository is in a
+    /// node's data folder, so it does not outlive the cluster.
     pub fn place(&self) -> Option<BackupPlace> {
         match &self.keeper {
             RepositoryLocation::Node(_) => None,
@@ -280,7 +294,7 @@ impl Repository {
         }
     }
 
-    /// Its path, relative to its place.
+    /// Returns the repository's path, relative to its bucket or folder.
     fn path_in_place(&self, cluster: ClusterId, number: u64) -> String {
         let cluster = self.origin.unwrap_or(cluster);
         match &self.found_at {
@@ -290,7 +304,7 @@ impl Repository {
         }
     }
 
-    /// Its whole path, if its place is a folder.
+    /// Returns the repository's absolute path. `None`: its place is not a folder.
     pub fn path_on_node(&self, cluster: ClusterId, number: u64) -> Option<String> {
         let BackupPlace::Folder(place) = self.place()? else { return None };
         Some(format!("{place}/{}", self.path_in_place(cluster, number)))
@@ -304,15 +318,15 @@ impl Repository {
         matches!(self.keeper, RepositoryLocation::Folder(..))
     }
 
-    /// The folder with this cluster's repositories, unless that is in the node's data folder. A
-    /// disk may serve several clusters.
+    /// Returns the folder with this cluster's repositories, if cluster.js has named a folder for
+    /// backups. The path ends with the cluster's id, because a disk may serve several clusters.
     pub fn path(&self, cluster: ClusterId) -> Option<String> {
         let RepositoryLocation::Folder(_, folder) = &self.keeper else { return None };
         Some(format!("{folder}/{cluster}"))
     }
 
-    /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it
-    /// is on a node.
+    /// Returns the repository's own folder in its bucket, which several clusters may share. `None`:
+    /// the repository is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let RepositoryLocation::Bucket(bucket) = &self.keeper else { return None };
         let path = format!("{}/{}", bucket.path, self.path_in_place(cluster, number));
@@ -341,7 +355,7 @@ impl Repository {
 /// The newest backup of a volume with `on_loss`, unpacked on the node that would take over.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StandbyCopy {
-    /// The number of the volume that it would become.
+    /// The number that the volume gets if this standby takes over.
     #[n(0)]
     pub number: u64,
     #[n(1)]
@@ -349,7 +363,7 @@ pub struct StandbyCopy {
     /// The volume's full name, which is part of the folder's name.
     #[n(2)]
     pub name: String,
-    /// What the node has unpacked. `None`: nothing yet.
+    /// The snapshot that the node has unpacked. `None`: nothing yet.
     #[n(3)]
     pub snapshot: Option<String>,
     /// How many attempts have failed in a row, also on earlier nodes.
@@ -363,18 +377,20 @@ pub struct StandbyCopy {
     /// The images that the node had when it last unpacked a backup (kind 12).
     #[n(7)]
     pub images: Option<Vec<crate::base::digest::Digest>>,
-    /// The standby on another node that this one replaces. It is kept until this one has unpacked
-    /// a backup (kind 12).
+    /// The standby on another node that this standby replaces. The previous standby is kept until
+    /// this standby has unpacked a backup (kind 12).
     #[n(8)]
     pub previous: Option<Box<StandbyCopy>>,
-    /// Set if it has come here because it failed on another node. It then does not follow the
-    /// standbys of other volumes, which could lead it back there (kind 12).
+    /// Set if the standby has moved to this node because it failed on another node. A pinned
+    /// standby does not follow the standbys of other volumes, which could lead it back to that node
+    /// (kind 12).
     #[n(9)]
     pub is_pinned: Option<bool>,
 }
 
 impl StandbyCopy {
-    /// The standby that would take over now: this one, or the one that it is still replacing.
+    /// Returns the standby that would take over now: the previous standby while it exists, or else
+    /// `self`.
     pub fn active(&self) -> &StandbyCopy {
         self.previous.as_deref().unwrap_or(self)
     }
@@ -419,7 +435,7 @@ pub enum MoveStep {
     /// The services are stopped, and then the rest is copied.
     #[n(1)]
     Last,
-    /// The new volumes are filled from the copies made in the step `Last`.
+    /// The new volumes are filled from the backups made in the step `Last`.
     #[n(2)]
     Fill,
 }
@@ -482,8 +498,8 @@ pub struct CopySource {
     #[n(8)]
     #[cbor(default)]
     pub is_filled: bool,
-    /// Set while an older backup may take the place of a damaged one: the repository with which the
-    /// restore began (kind 8).
+    /// Set while the restore may fall back from a damaged backup to an older backup: the repository
+    /// with which the restore began (kind 8).
     #[n(9)]
     pub began_with: Option<u64>,
     /// Set if `on_loss` or `disco node restore` began the restore (kind 12).
@@ -513,13 +529,14 @@ pub struct CopyOrder {
     pub is_thinnable: bool,
     /// Verify the finished backup by reading it back.
     pub is_to_prove: bool,
-    /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many
-    /// follow each other. The range wraps.
+    /// Also read back a share of the repository's packs, selected by the first 16 bits of their
+    /// ids. The tuple has the first value of these bits, and the number of consecutive values. The
+    /// range wraps around.
     pub share: Option<(u16, u32)>,
     /// The repository's newest snapshot, on which the backup builds.
     pub parent: Option<String>,
-    /// With `fill_from`: leave the volume unfinished, so that a later order can bring it to another
-    /// snapshot.
+    /// With `fill_from`: leave the volume unfinished, so that a later order can update it to
+    /// another snapshot.
     pub is_standby: bool,
     /// The log may record damage, so the node may answer with [`CopyOutcome::Damaged`].
     pub reports_damage: bool,
@@ -543,7 +560,7 @@ pub struct CopyOrder {
     pub images: Vec<(Image, Option<SecretValue>)>,
 }
 
-/// How the work of a [`CopyOrder`] has ended.
+/// The result of a [`CopyOrder`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CopyOutcome {
     #[n(0)]

@@ -1,5 +1,5 @@
-//! How far a backup, a restore or a step of a move has come. It is only shown: the leader keeps it
-//! in memory, and decides nothing by it.
+//! The progress of a backup, a restore or a step of a move. It is only for display: the leader
+//! keeps it in memory, and bases no decision on it.
 
 use minicbor::{Decode, Encode};
 
@@ -31,7 +31,7 @@ pub struct CopyProgress {
     pub stage: CopyStage,
     #[n(1)]
     pub done_bytes: u64,
-    /// An estimate, which `done_bytes` may pass. 0: not known.
+    /// The estimated total, which `done_bytes` may exceed. 0: not known.
     #[n(2)]
     pub bytes: u64,
 }

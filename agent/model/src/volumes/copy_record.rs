@@ -25,8 +25,8 @@ pub struct CopyRecord {
 }
 
 impl CopyRecord {
-    /// Whether this backup lacks most of what `earlier` had. Small volumes vary too much, so they
-    /// count only when they become empty.
+    /// Whether this backup lacks most of the bytes or files of the backup `earlier`. The size of a
+    /// small volume varies too much, so a small volume counts only when it becomes empty.
     pub fn has_lost_most_of(&self, earlier: &CopyRecord) -> bool {
         let lacks_bytes = if earlier.bytes >= 64 << 10 {
             self.bytes < earlier.bytes / 2
@@ -55,14 +55,15 @@ pub struct CopyFacts {
     /// The node has read back `CopyOrder::share`, and all that this backup has stored.
     #[n(3)]
     pub is_share_read: bool,
-    /// The leader sets this: the time for which it had ordered that share. See
+    /// The time for which the leader had ordered that share. The leader sets this field. See
     /// `Repository::read_until_ms`.
     #[n(4)]
     pub read_until_ms: Option<u64>,
-    /// Set if the backup is stored, but its bucket did not give it back (kind 10).
+    /// Set if the backup is stored, but could not be read back from its bucket (kind 10).
     #[n(5)]
     pub is_unverified: Option<bool>,
-    /// Set if a bind mount is a single file. The backup has it under its name (kind 11).
+    /// Set if the bind mount is a single file. The backup has the file under the file's name (kind
+    /// 11).
     #[n(6)]
     pub is_file: Option<bool>,
 }
@@ -76,14 +77,14 @@ pub struct EarlierCopy {
     /// The first 16 hexadecimal digits of the snapshot's id.
     #[n(1)]
     id: u64,
-    /// Set if thinning may delete the backup: when the schedule asked for it. Volumes that are
-    /// backed up together have the same value (kind 12).
+    /// Set if thinning may delete the backup: the time at which the schedule asked for the backup.
+    /// Volumes that are backed up together have the same value (kind 12).
     #[n(2)]
     pub round_ms: Option<u64>,
 }
 
 impl EarlierCopy {
-    /// `None`: the id of its snapshot is not hexadecimal.
+    /// Returns the compact form of a backup's record. `None`: the snapshot's id is not hexadecimal.
     pub fn of(backup: &CopyRecord) -> Option<EarlierCopy> {
         Some(EarlierCopy {
             at_ms: backup.at_ms,
@@ -98,7 +99,8 @@ impl EarlierCopy {
     }
 }
 
-/// The command that restores this backup. A folder of a node comes back as a volume.
+/// Returns the command that restores a snapshot, for use in a message. A bind mount is restored as
+/// a volume, so its command asks for a name.
 pub fn restore_command(volume: &str, snapshot: &str) -> String {
     let other = if volume.starts_with('/') { " --as NAME" } else { "" };
     format!("`disco volume restore {volume} --snapshot {snapshot:.8}{other}`")

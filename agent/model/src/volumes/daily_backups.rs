@@ -1,12 +1,13 @@
-//! The dated cluster backups in a place: the first upload of each day (UTC), which is never
-//! overwritten. The leader writes them, and `disco restore --at` reads them.
+//! The dated cluster backups in a bucket or folder: the first upload of each day (UTC), which is
+//! never overwritten. The leader writes them, and `disco restore --at` reads them.
 //!
 //! A file is named after its time, like `2026-12-22T03-00-05Z.age`, so names sort by age.
 
 use crate::base::{duration::DAY_MS, units::rfc3339};
 use alloc::{format, string::String, vec::Vec};
 
-/// Within the cluster's folder in a place. No project or repository can have this name.
+/// The folder of the dated backups, within the cluster's folder. No project or repository can have
+/// this name.
 pub const FOLDER: &str = "cluster.daily/";
 /// The form of a name, with each digit replaced by a zero.
 const PATTERN: &str = "0000-00-00T00-00-00Z.age";
@@ -16,7 +17,7 @@ const DATE_BYTES: usize = "0000-00-00".len();
 pub struct DailyBackups(Vec<String>);
 
 impl DailyBackups {
-    /// Ignores the names of other files.
+    /// Selects the backups from a list of file names, and ignores all other names.
     pub fn among(names: impl IntoIterator<Item = String>) -> DailyBackups {
         let is_backup =
             |name: &String| name.replace(|it: char| it.is_ascii_digit(), "0") == PATTERN;
@@ -31,8 +32,9 @@ impl DailyBackups {
         self.0.iter().all(|known| known[..DATE_BYTES] != name[..DATE_BYTES]).then_some(name)
     }
 
-    /// Returns the backups that are older than `kept_ms`. As many backups as that time has days
-    /// always stay, so that neither an outage nor a jump of the clock deletes the whole history.
+    /// Returns the backups that are older than `kept_ms` and may be deleted. At least one backup
+    /// for each day of `kept_ms` always stays, so that neither an outage nor a jump of the clock
+    /// deletes the whole history.
     pub fn expired(&self, now_ms: u64, kept_ms: u64) -> &[String] {
         let old = self.until(now_ms.saturating_sub(kept_ms));
         let surplus = self.0.len().saturating_sub(kept_ms.div_ceil(DAY_MS) as usize);

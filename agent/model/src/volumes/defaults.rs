@@ -8,16 +8,21 @@ use super::backup_options::{BackupOptions, NIGHTLY, VolumeBackupOptions};
 use crate::services::service::is_name;
 use alloc::{collections::BTreeSet, string::String};
 
+/// Whether a volume name is a pattern: `*` or `SERVICE:*`.
 pub fn is_pattern(name: &str) -> bool {
     name == "*" || name.strip_suffix(":*").is_some_and(is_name)
 }
 
 impl BackupOptions {
+    /// Gives `volume` those options of `pattern` that the volume does not set itself. `waiting` has
+    /// the names with `on_loss: "wait"`, and gets the volume if it has the pattern.
     pub(crate) fn inherit(&mut self, volume: &str, pattern: &str, waiting: &mut BTreeSet<String>) {
         let Some(default) = self.volumes.get(pattern) else { return };
         if waiting.contains(pattern) {
             waiting.insert(volume.into());
         }
+
+        // The volume inherits the failover options and the backup options separately.
         let own = self.of(volume);
         let has_disk = self.disks.contains_key(volume);
         let has_failover = has_disk || own.lease_ms().is_some() || waiting.contains(volume);
@@ -31,6 +36,7 @@ impl BackupOptions {
         if merged != NIGHTLY {
             self.volumes.insert(volume.into(), merged);
         }
+
         if !has_disk && let Some(bytes) = self.sizes.get(pattern).copied() {
             self.sizes.entry(volume.into()).or_insert(bytes);
         }

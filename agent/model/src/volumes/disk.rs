@@ -3,7 +3,7 @@
 //!
 //! A disk passes through the steps of [`DiskStep`]. Each step has one call, either to the provider
 //! or to the disk's node, and every leader may repeat that call. A call may also arrive late, so
-//! each one names the situation for which it was made: the provider checks the [`DiskAttachment`],
+//! each call names the situation for which it was made: the provider checks the [`DiskAttachment`],
 //! and the node checks the turn.
 
 use crate::base::ids::NodeId;
@@ -70,8 +70,8 @@ pub enum DiskStep {
     /// The only step in which tasks and backups may use the disk.
     #[n(3)]
     Ready,
-    /// The tasks end, and the node confirms that nothing has the disk mounted. If the node does not
-    /// answer, the provider detaches the disk once the machine is stopped or terminated.
+    /// The tasks stop, and the node confirms that nothing has the disk mounted. If the node does
+    /// not answer, the provider detaches the disk once the machine is stopped or terminated.
     #[n(4)]
     Close,
     /// The node has confirmed, and the provider detaches the disk.

@@ -4,15 +4,15 @@ use crate::services::task::TaskNumber;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// Whose files are meant.
+/// The task or volume whose files are read or written.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FilesPlace {
     #[n(0)]
     Task {
         #[n(0)]
         number: TaskNumber,
-        /// The numbers of the volumes that may be opened. A task that has ended may name others,
-        /// which were replaced since.
+        /// The numbers of the volumes that may be opened. A task that has exited may name other
+        /// volumes, which have been replaced since.
         #[n(1)]
         volumes: Vec<u64>,
     },
@@ -32,7 +32,7 @@ pub struct FilesWork {
     pub action: FilesAction,
     #[n(1)]
     pub path: String,
-    /// If `path` is a link, read what it leads to.
+    /// If `path` is a symbolic link, read the link's target.
     #[n(2)]
     pub follows_link: bool,
     /// Written files get the owners that the archive names.
@@ -47,16 +47,17 @@ pub enum FilesAction {
     Read,
     #[n(1)]
     List,
-    /// An archive as from `Read` follows, in `ExecInput` messages.
+    /// Writes an archive of the form that `Read` produces. The archive follows in `ExecInput`
+    /// messages.
     #[n(2)]
     Write,
-    /// Like `Write`, with any archive, which goes into the folder `path`.
+    /// Like `Write`, but extracts any archive into the folder `path`.
     #[n(3)]
     Extract,
 }
 
 impl FilesAction {
-    /// As in the API.
+    /// Returns the action's name in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             FilesAction::Read => "read",
@@ -77,10 +78,11 @@ impl FilesAction {
     }
 }
 
-/// `Done` or `Failed` comes last.
+/// A message from the process that reads or writes the files. The last message is `Done` or
+/// `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FilesOutput {
-    /// The place is open.
+    /// The process has opened the [`FilesPlace`].
     #[n(0)]
     Ready,
     /// A piece of a tar archive.
@@ -90,7 +92,7 @@ pub enum FilesOutput {
     Listed(#[n(0)] ListedFile),
     #[n(3)]
     Done {
-        /// The number of sockets and devices.
+        /// The number of sockets and devices that were skipped.
         #[n(0)]
         left_out: u64,
     },

@@ -8,7 +8,7 @@ use crate::services::{
 
 pub use crate::cluster::host::{FolderCopy, FolderSize, HostRecord, PathContent};
 
-/// Services mount these to reach the system, and keep no data in them.
+/// System paths. Services mount these paths to reach the system, and keep no data in them.
 const SYSTEM: [&str; 7] =
     ["/dev", "/proc", "/sys", "/run", "/var/run", "/etc/localtime", "/etc/timezone"];
 
@@ -16,7 +16,7 @@ pub fn is_system(path: &str) -> bool {
     SYSTEM.iter().any(|system| contains(system, path))
 }
 
-/// Each machine has these of its own, with all that is below them.
+/// Paths of which each machine has its own version, including everything below them.
 const OF_EACH_MACHINE: [&str; 14] = [
     "/proc",
     "/sys",
@@ -34,12 +34,13 @@ const OF_EACH_MACHINE: [&str; 14] = [
     "/run/udev",
 ];
 
+/// What a mounted path of a node is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathKind {
     OfEachMachine,
-    /// Each machine has it too, but a task that writes there may leave data.
+    /// Each machine has this path too, but a task that writes there may leave data.
     Common,
-    /// It leads to a program of the machine.
+    /// The path leads to a program that runs on the machine.
     Socket,
     Data,
 }
@@ -61,7 +62,7 @@ impl PathKind {
 }
 
 impl ServiceSpec {
-    /// The mounted paths of the node, each with whether the task can write there.
+    /// Returns the node's paths that the service mounts, each with whether the mount is writable.
     pub fn bind_mounts(&self) -> impl Iterator<Item = (&str, bool)> {
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
         mounts.filter_map(|mount| match &mount.source {

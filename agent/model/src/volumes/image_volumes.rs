@@ -25,7 +25,8 @@ use core::fmt;
 /// The container gets these folders from the kernel.
 const OF_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// An image's `VOLUME`s as absolute paths without needless parts, outer ones first.
+/// Normalizes an image's `VOLUME`s to absolute paths, and sorts outer paths first. Drops `/`, and
+/// paths that contain `..`.
 pub fn plain(declared: &[String]) -> Vec<String> {
     let plain = |path: &String| {
         path.split('/')
@@ -43,9 +44,9 @@ pub fn plain(declared: &[String]) -> Vec<String> {
     paths
 }
 
-/// Those of an image's `VOLUME`s that are neither at nor below a mount, a tmpfs or another of them.
-/// Docker puts a nameless volume even below a named one, which hides the data from the user's
-/// volume.
+/// Returns the `VOLUME`s of an image that are neither at nor below a mount, a tmpfs or another
+/// `VOLUME`. Docker differs here: it puts an anonymous volume even below a named volume, which
+/// hides the data from the user's volume.
 pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for path in plain(declared) {
@@ -67,30 +68,31 @@ pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> 
     found
 }
 
-/// The `VOLUME`s of the image that have no volume, so that an update loses their files.
+/// Returns the image's `VOLUME`s that have no volume. An update loses their files.
 fn unkept(container: &ContainerSpec) -> Vec<String> {
     uncovered(container.volumes_of_image(), container)
 }
 
-/// The volume for `/var/www/html` of the service `web` is `web--var-www-html`. The two dashes keep
-/// it apart from names that people choose.
+/// Returns the name of the anonymous volume for a path. For `/var/www/html` of the service `web`,
+/// that is `web--var-www-html`. The two dashes distinguish it from names that users choose.
 pub fn volume_name(service: &str, path: &str) -> String {
     let name = format!("{service}-{}", path.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
     if name.len() <= NAME_BYTES_MAX && path.chars().all(|c| c.is_ascii_alphanumeric() || c == '/') {
         return name;
     }
-    // Another path could give the same letters.
+    // Append a hash, because another path could give the same name.
     let digest = codec::fingerprint(format!("{service}:{path}").as_bytes()) as u32;
     format!("{}-{digest:08x}", &name[..name.len().min(NAME_BYTES_MAX - 9)])
 }
 
 impl ContainerSpec {
-    /// The paths that hold data, but are among the container's own files.
+    /// Returns the paths that hold data, but have no volume: they are among the container's own
+    /// files.
     pub fn own_data(&self) -> Vec<String> {
         unkept(self).into_iter().chain(self.own_copies()).collect()
     }
 
-    /// The mounted files that it may write to, but that have no volume.
+    /// Returns the paths of the writable mounts of uploaded files that have no volume.
     pub fn own_copies(&self) -> impl Iterator<Item = String> {
         self.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| {
             match &mount.source {
@@ -103,18 +105,22 @@ impl ContainerSpec {
     }
 }
 
-/// Adds these mounts to the services of one declaration. Only a service with one permanent task
-/// gets volumes for its image. `roaming`: the services that must be able to leave their node, which
-/// a volume without options would prevent.
+/// Adds the mounts of `volumes_from` and of the images' `VOLUME`s to the services of one
+/// declaration.
+///
+/// Only a service with one permanent task gets volumes for its image. The services in `roaming` get
+/// none either: they must be able to leave their node, which a volume without options would
+/// prevent.
 ///
 /// # Errors
-/// `volumes_from` names no container, or leads in a circle.
+/// `volumes_from` names a service without a container, or forms a cycle.
 pub fn add(
     services: &mut BTreeMap<&str, &mut ServiceSpec>,
     roaming: &BTreeSet<String>,
 ) -> Result<(), VolumesFromError> {
     let mut open: Vec<&str> = services.keys().copied().collect();
     while !open.is_empty() {
+        // Take a service whose sources are complete, because their mounts may be borrowed too.
         let is_ready = |name: &&str| {
             sources(services[name]).iter().all(|source| !open.contains(&source.service.as_str()))
         };
@@ -123,6 +129,8 @@ pub fn add(
             .position(is_ready)
             .ok_or_else(|| VolumesFromError::Circle { service: open[0].into() })?;
         let name = open.remove(at);
+
+        // Collect the mounts of its sources, and start the service after the sources.
         let mut borrowed = Vec::new();
         let mut after = Vec::new();
         for VolumesFrom { service: source, read_only } in sources(services[name]) {
@@ -141,10 +149,12 @@ pub fn add(
             // A new volume gets its files from the first container that starts.
             after.extend(services[source.as_str()].schedule.is_none().then_some(source));
         }
+
         let spec = services.get_mut(name).expect("the name is a key");
         for source in after {
             spec.after.get_or_insert_default().entry(source).or_insert(WaitCondition::Started);
         }
+
         let keeps = spec.has_one_task() && spec.schedule.is_none() && !roaming.contains(name);
         let Some(container) = &mut spec.container else { continue };
         // As in Docker, the container's own mounts win, and then those of the last source.
@@ -153,6 +163,8 @@ pub fn add(
                 container.mounts.push(mount);
             }
         }
+
+        // Give each remaining `VOLUME` of the image an anonymous volume.
         if !keeps {
             continue;
         }
@@ -171,8 +183,9 @@ pub fn add(
     Ok(())
 }
 
-/// The services that leave a lost node, because a volume of theirs has a `disk` or a lease. If
-/// the user has given such options to all volumes of the image too, the service is not among them.
+/// Returns the services that can leave a lost node, because one of their volumes has a `disk` or a
+/// lease. A service is left out if the user has given such options to all anonymous volumes of its
+/// image too.
 pub fn roaming<'a>(
     services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>,
     backups: &BackupOptions,

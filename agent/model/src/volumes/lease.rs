@@ -9,9 +9,9 @@
 
 use crate::services::service::ServiceSpec;
 
-/// The code for a lapsed lease in the runner's records and messages. It looks like a sentence
-/// because f15b0fb3 shows it as one, and that release reads and writes it during an upgrade. So it
-/// never changes. People see the sentence of `TaskNote::LeaseLapsed`.
+/// The code for an expired lease in the runner's records and messages. It must never change,
+/// because release f15b0fb3 reads and writes it during an upgrade. It looks like a sentence because
+/// that release shows it to users. Now users see the sentence of `TaskNote::LeaseLapsed`.
 pub const LAPSED: &str =
     "stopped because of `on_loss`: its node has not reached the leader in time";
 
@@ -21,7 +21,7 @@ pub const LAPSED: &str =
 pub struct Lease(pub u64);
 
 impl Lease {
-    /// `None`: the task needs no lease.
+    /// Returns the lease that a service's tasks need. `None`: they need no lease.
     pub fn of(spec: &ServiceSpec) -> Option<Lease> {
         spec.container.as_ref()?.lease_ms.map(Lease)
     }
@@ -44,7 +44,8 @@ impl Lease {
 }
 
 impl ServiceSpec {
-    /// For comparing two specs but for their leases.
+    /// Returns this spec with the lease of `other`, so that the two specs can be compared apart
+    /// from their leases.
     pub fn with_lease_of(&self, other: &ServiceSpec) -> ServiceSpec {
         let mut spec = self.clone();
         if let Some(container) = &mut spec.container {

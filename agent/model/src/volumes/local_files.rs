@@ -33,7 +33,7 @@ use core::fmt;
 /// The name of the module that holds the list. It cannot collide with a user's module, because the
 /// names of those modules never begin with a dot.
 pub const LIST: &str = ".files";
-/// What a new disk or a new checkout has in a folder without data.
+/// Entries that a new disk or a new checkout has in a folder without data.
 pub const PLACEHOLDERS: [&str; 4] = ["lost+found", ".gitkeep", ".gitignore", ".keep"];
 
 /// Whether this is the name of an image that holds files uploaded with cluster.js.
@@ -67,14 +67,16 @@ pub struct FileList {
     pub fingerprints: BTreeMap<String, Digest>,
     /// See `VolumePart::overwrite`.
     pub overwrite: BTreeMap<String, OverwriteConsent>,
-    /// Where the nodes themselves have a path, because they run on the machine of the project
-    /// folder. It is not packed then.
+    /// Maps a path to the same path on the nodes, if the nodes run on the machine that has the
+    /// project folder. Such a path is not packed.
     pub on_node: BTreeMap<String, String>,
-    /// The folders with keys below those of `on_node`. Containers find them empty.
+    /// The folders that hold keys and lie below a path of `on_node`. Containers see these folders
+    /// as empty.
     pub hidden: BTreeSet<String>,
-    /// Where a server has a path since a move from Docker. The modules mount that in its place.
+    /// Maps a path to its location on the server, after a move from Docker. The modules mount the
+    /// server's path instead.
     pub moved: BTreeMap<String, String>,
-    /// The server's paths of `moved` that are backed up like the volumes that they stand for.
+    /// The server's paths in `moved` that are backed up like the volumes that they stand for.
     pub backed_up: BTreeSet<String>,
 }
 
@@ -91,6 +93,8 @@ impl FileList {
         list
     }
 
+    /// Adds one line of the list, which has the form `KIND IMAGE LAYER PATH`. Returns `None` if the
+    /// line is malformed.
     fn read(&mut self, line: &str) -> Option<()> {
         let mut words = line.splitn(4, ' ');
         let kind = words.next()?;
@@ -175,8 +179,8 @@ impl FileList {
             .collect()
     }
 
-    /// Gives the options of `cluster.volume("./data")` to the bind mount or the volume that stands
-    /// for this path.
+    /// Renames options like those of `cluster.volume("./data")`, so that they apply to the bind
+    /// mount or the volume that stands for the path.
     pub fn resolve_options(&self, options: &mut BackupOptions) {
         for (name, how) in core::mem::take(&mut options.volumes) {
             let name = match self.on_node.get(&name).or(self.moved.get(&name)) {
@@ -188,7 +192,8 @@ impl FileList {
         }
     }
 
-    /// Lets the container mount the paths of `on_node` themselves.
+    /// Replaces each mount of a path in `on_node` with a bind mount, and covers the `hidden`
+    /// folders below it with a tmpfs.
     fn mount_on_node(&self, container: &mut ContainerSpec) {
         for mount in &mut container.mounts {
             let MountSource::Local(files) = &mount.source else { continue };
@@ -202,10 +207,12 @@ impl FileList {
     }
 
     /// Adds the packed content from this list to the mounts of one declaration's services, and
-    /// gives volumes to those that are written to. Mounts whose paths are not in the list stay as
-    /// they are. `existing`: the project's volumes that stand for such paths. `None`: the modules
-    /// were applied with an earlier release, which knows neither shared nor edited folders.
-    /// `roaming`: see `image_volumes::add`.
+    /// gives a volume to each path that a service writes to. Mounts whose paths are not in the list
+    /// stay as they are.
+    ///
+    /// `existing` has the project's volumes that stand for such paths. It is `None` if the modules
+    /// were applied with an earlier release, which knows neither shared nor edited folders. For
+    /// `roaming`, see `image_volumes::add`.
     ///
     /// # Errors
     /// A sentence that names the service and the mistake.
@@ -220,14 +227,17 @@ impl FileList {
             .iter_mut()
             .flat_map(|(_, spec)| &mut spec.container)
             .for_each(|container| self.mount_on_node(container));
+
         let written = written(services.iter().map(|(_, spec)| &**spec));
         let roots = existing
             .map(|existing| VolumeRoots::new(services.iter().map(|(_, spec)| &**spec), existing));
         let mut names: BTreeMap<String, String> = BTreeMap::new();
+
         for (service, spec) in &mut services {
             let single = spec.has_one_task();
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 if let MountSource::Local(files) = &mut mount.source {
+                    // Fill in the content. A folder that any service writes to becomes a volume.
                     let (packed, is_file) = match self.found.get(&files.path) {
                         Some(LocalPathContent::File(packed)) => (Some(*packed), true),
                         Some(LocalPathContent::Folder(packed)) => (*packed, false),
@@ -236,6 +246,8 @@ impl FileList {
                     files.packed = packed;
                     files.volume = (!is_file && written.contains(&files.path))
                         .then(|| volume_name(&files.path));
+
+                    // Nested paths share the volume of the outermost path.
                     if let Some(roots) = &roots {
                         files.fingerprint = self.fingerprints.get(&files.path).copied();
                         let stays_a_copy = |part: &VolumePart| {
@@ -256,6 +268,9 @@ impl FileList {
                         }
                     }
                 }
+
+                // A folder's volume allows only one task, and two paths must not get the same
+                // volume name.
                 let Some(volume) = mount.source.volume() else { continue };
                 let source = mount.part().map_or(mount.source.as_declared(), |part| &part.root);
                 if source != volume && !single {
@@ -311,7 +326,8 @@ impl ServiceSpec {
     }
 }
 
-/// `./data` becomes the volume `data`, and `./blog/data` the volume `blog_data`.
+/// Returns the name of the volume for a path: `data` for `./data`, and `blog_data` for
+/// `./blog/data`.
 pub fn volume_name(path: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let name: String = path.trim_start_matches("./").chars().map(plain).collect();

@@ -4,11 +4,12 @@ use crate::base::digest::Digest;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
-/// The folder at the top of a volume that keeps the service's files which an upload has replaced.
+/// The folder at the top of a volume that keeps the files which a service had written and an upload
+/// has replaced.
 pub const REPLACED: &str = ".disco-replaced";
 
-/// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the
-/// packed content there before a task starts.
+/// Where a file or folder beside cluster.js lies in its volume. Before a task starts, the node
+/// copies changes of the packed content to that location.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VolumePart {
     /// The path for which the volume stands, as written in cluster.js.
@@ -28,14 +29,14 @@ pub struct VolumePart {
     pub overwrite: Option<OverwriteConsent>,
 }
 
-/// The user has agreed that a content replaces files that a service has changed. The node uses each
-/// agreement once.
+/// The user's consent that an upload replaces files which a service has changed. The node uses each
+/// consent once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OverwriteConsent {
     #[n(0)]
     pub id: u64,
-    /// The number of the newest volume at that time. A volume that is restored later has files that
-    /// the user has not seen.
+    /// The number of the newest volume at the time of the consent. A volume that is restored later
+    /// has files that the user has not seen.
     #[n(1)]
     pub newest_volume: u64,
 }

@@ -18,8 +18,10 @@ pub type LocalVolumes = BTreeMap<String, bool>;
 pub struct VolumeRoots(Vec<String>);
 
 impl VolumeRoots {
-    /// Services with several tasks take no part: they get copies. A volume that exists stays the
-    /// root when nothing mounts all of it any more, because the files of its parts are in it.
+    /// Finds the outermost known path around each writable mount. Ignores services with several
+    /// tasks, because each of their tasks gets its own copy of the files. An existing volume stays
+    /// a root even if no service mounts all of it any more, because it holds the files of its
+    /// parts.
     pub fn new<'a>(
         services: impl Iterator<Item = &'a ServiceSpec>,
         existing: &LocalVolumes,
@@ -48,7 +50,7 @@ impl VolumeRoots {
         )
     }
 
-    /// `None`: the path lies in no volume.
+    /// Returns where a path lies in its volume. `None`: the path lies in no volume.
     pub fn part_of(&self, path: &str, is_file: bool) -> Option<VolumePart> {
         let root = self.0.iter().find(|root| contains(root, path))?;
         let below =
@@ -67,8 +69,9 @@ pub fn below<'a>(root: &str, path: &'a str) -> &'a str {
     path[root.len()..].trim_start_matches('/')
 }
 
-/// A volume whose path has come to lie inside the path of another volume. Its files are copied
-/// there before a task uses that volume.
+/// An order to merge two volumes, because the path of one volume now lies inside the path of the
+/// other. The inner volume's files are copied into the outer volume before a task uses the outer
+/// volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeMerge {
     /// The full name of the inner volume.

@@ -1,9 +1,10 @@
-//! Mirrors: a volume whose blocks the kernel's DRBD keeps on a second node. The *writer* is the
-//! volume's node, and the *mirror* the other one. `docs/decisions/0033` has the reasons.
+//! Mirrors: a volume whose blocks the kernel's DRBD replicates to a second node. The *writer* is
+//! the volume's node, and the *mirror* is the second node. `docs/decisions/0033` has the reasons.
 //!
-//! The nodes decide nothing. The leader asks both for their [`MirrorStatus`] every second, and
-//! answers with a [`MirrorStep`] for one of them, or with a [`MirrorChange`] in the log. Both may
-//! arrive late, so a change names the turn that its author saw, and a step also the status.
+//! The nodes decide nothing. The leader asks both nodes for their [`MirrorStatus`] every second. It
+//! answers with a [`MirrorStep`] for one node, or with a [`MirrorChange`] in the log. Steps and
+//! changes may arrive late, so each names the turn that the leader saw, and a step also names the
+//! status.
 
 use crate::{
     base::{codec, ids::NodeId, secret::SecretValue},
@@ -16,7 +17,7 @@ pub use crate::cluster::share::MirrorSupport;
 
 /// The lease of a task with a mirrored volume: the mirror takes over after this long.
 pub const MIRROR_LEASE_MS: u64 = 30_000;
-/// How long the tunnel of a mirror waits for that of the writer.
+/// How long the mirror's end of the tunnel waits for the writer to connect.
 pub const MIRROR_LISTENS_MS: u64 = 20_000;
 /// The unit in which a volume is written, and compared.
 pub const MIRROR_BLOCK_BYTES: u64 = 4096;
@@ -26,7 +27,8 @@ pub const MIRROR_RANGE_BYTES: u64 = 8 << 20;
 /// The mirror of a volume, in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MirrorRecord {
-    /// A full name that the volume has or had. With the number, nodes find its files.
+    /// A full name that the volume has or had. Nodes find the volume's files by this name and the
+    /// volume's number.
     #[n(0)]
     pub name: String,
     #[n(1)]
@@ -38,17 +40,18 @@ pub struct MirrorRecord {
     pub bytes: u64,
     #[n(4)]
     pub mirror: Option<NodeId>,
-    /// The turn at which the two nodes became a pair. What DRBD has noted before about the
-    /// differences between two disks does not hold for them.
+    /// The turn at which the two nodes became a pair. DRBD's earlier record of the differences
+    /// between two disks is not valid for this pair.
     #[n(5)]
     pub pairing: u64,
-    /// Set while the mirror has every acknowledged write: its [`MirrorStatus::attachment`].
+    /// Set while the mirror is in sync, which means that it has every acknowledged write. The value
+    /// is the mirror's [`MirrorStatus::attachment`].
     #[n(6)]
     pub in_step: Option<u64>,
-    /// The [`MirrorStatus::stamp`] at which the writer may go on alone.
+    /// The [`MirrorStatus::stamp`] at which the writer may continue without the mirror.
     #[n(7)]
     pub released: Option<u64>,
-    /// When the mirror fell behind. `None`: it is in step, or has never been.
+    /// When the mirror fell behind. `None`: the mirror is in sync, or has never been.
     #[n(8)]
     pub behind_since_ms: Option<u64>,
     /// The user wants the mirror to become the writer.
@@ -57,7 +60,7 @@ pub struct MirrorRecord {
     /// The services stop, so that the two nodes can change roles.
     #[n(10)]
     pub is_yielding: bool,
-    /// The writer may lack acknowledged writes, so it does not go on without a person.
+    /// The writer may lack acknowledged writes, so it does not continue until a user decides.
     #[n(11)]
     pub is_doubted: bool,
     /// Nodes that may have files of an earlier mirror.
@@ -68,15 +71,17 @@ pub struct MirrorRecord {
     pub comparison: Option<MirrorComparison>,
 }
 
-/// What a comparison of the writer's file and the mirror's has found so far. All are bytes.
+/// The progress and the findings of a comparison of the writer's file with the mirror's file. All
+/// fields are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MirrorComparison {
-    /// All before this offset is compared.
+    /// Everything before this offset has been compared.
     #[n(0)]
     pub offset: u64,
     #[n(1)]
     pub differing: u64,
-    /// Where the writer has zeros, and the mirror data.
+    /// The bytes where the writer has zeros and the mirror has data. The next field counts the
+    /// reverse.
     #[n(2)]
     pub writer_zeros: u64,
     #[n(3)]
@@ -84,12 +89,13 @@ pub struct MirrorComparison {
 }
 
 impl MirrorRecord {
-    /// Whether either file may be damaged, so that none may replace the other without a person.
+    /// Whether the two files differ. Either file may be the damaged one, so only a user may let one
+    /// file replace the other.
     pub fn differs(&self) -> bool {
         self.stage == MirrorStage::Active && self.comparison.is_some_and(|it| it.differing > 0)
     }
 
-    /// Whether this node is the mirror, or a former one.
+    /// Whether this node is the mirror, or a former mirror.
     pub fn has_file_on(&self, node: NodeId) -> bool {
         self.mirror == Some(node) || self.former.contains(&node)
     }
@@ -106,10 +112,10 @@ pub enum MirrorStage {
     /// The writer takes DRBD away again.
     #[n(2)]
     Ending,
-    /// The record stays for its turn, and for `former`.
+    /// The volume is not mirrored. The record is kept for its `turn` and its `former`.
     #[n(3)]
     Off,
-    /// The volume is an ordinary one, until two nodes have loaded the module.
+    /// The volume stays an ordinary volume until two nodes have loaded the DRBD module.
     #[n(4)]
     Postponed,
 }
@@ -117,7 +123,7 @@ pub enum MirrorStage {
 /// A change of mirrors, in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum MirrorChange {
-    /// The writer may go on alone from the status with this stamp.
+    /// The writer may continue without the mirror, from the status with this stamp.
     #[n(0)]
     Alone(#[n(0)] u64),
     /// The mirror with this attachment has caught up.
@@ -185,8 +191,8 @@ pub struct MirrorOrder {
     /// For `Listen` and `Connect`.
     #[n(7)]
     pub peer: Option<MirrorPeer>,
-    /// Now and then, for the mirror: what the volume's services would need there, each with the
-    /// login for its registry.
+    /// The images that the volume's services would need on the mirror's node, each with the login
+    /// for its registry. Only some of the orders for the mirror have them.
     #[n(8)]
     pub images: Vec<(Image, Option<SecretValue>)>,
     /// Asks for the checksums of [`MIRROR_RANGE_BYTES`] from this offset.
@@ -200,7 +206,8 @@ pub struct MirrorPeer {
     pub node: NodeId,
     #[n(1)]
     pub address: String,
-    /// DRBD's shared secret. Each turn has its own, so only nodes that know the same turn connect.
+    /// DRBD's shared secret. Each turn has its own secret, so only nodes that know the same turn
+    /// connect.
     #[n(2)]
     pub secret: String,
 }
@@ -246,7 +253,8 @@ pub enum MirrorStep {
 }
 
 impl MirrorOrder {
-    /// Whether a node may take this step. `turn`: the highest that the node has seen.
+    /// Whether this order is still up to date, so that a node may take its step. `turn` is the
+    /// highest turn that the node has seen.
     pub fn is_current(&self, turn: u64, status: &MirrorStatus) -> bool {
         self.turn >= turn && self.stamp == status.stamp
     }
@@ -260,8 +268,8 @@ pub struct MirrorAnswer {
     /// Why the step has failed, as a message for the user.
     #[n(1)]
     pub failure: Option<String>,
-    /// One for each block of the range; 0 stands for zeros. `None`: the order has not asked for
-    /// them, or the runner is of release 88f832cc.
+    /// One checksum for each block of the range; 0 stands for a block of zeros. `None`: the order
+    /// has not asked for checksums, or the runner is of release 88f832cc.
     #[n(2)]
     pub checksums: Option<Result<Vec<u32>, String>>,
 }
@@ -272,7 +280,8 @@ pub struct MirrorStatus {
     /// See [`MirrorStatus::stamped`].
     #[n(0)]
     pub stamp: u64,
-    /// A random number that lasts as long as DRBD has the file. `None`: it does not have it.
+    /// A random number that stays the same as long as the file is attached to DRBD. `None`: the
+    /// file is not attached.
     #[n(1)]
     pub attachment: Option<u64>,
     /// The [`MirrorRecord::pairing`] of the last connection.
@@ -305,7 +314,7 @@ pub struct MirrorStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MirrorLink {
-    /// No connection can come about without an order.
+    /// The node makes no connection until it gets an order.
     #[default]
     #[n(0)]
     StandAlone,
@@ -327,20 +336,20 @@ pub enum MirrorDisk {
     Missing,
     #[n(1)]
     Failed,
-    /// A resync has begun, and has not ended or not reached the disk. So the file has no usable
-    /// file system.
+    /// A resync has begun, and has not finished or has not reached the disk. So the file has no
+    /// usable file system.
     #[n(2)]
     Inconsistent,
     #[n(3)]
     Consistent,
-    /// A stale mirror says this too, so it is no reason for a takeover by itself.
+    /// A stale mirror reports this state too, so the state alone does not justify a takeover.
     #[n(4)]
     UpToDate,
 }
 
 impl MirrorStatus {
-    /// Sets a stamp that no other freeze has. `steps` must change with each step that the node
-    /// takes, and with each boot.
+    /// Returns the status with its stamp, which is different for each freeze of the writes. `steps`
+    /// must change with each step that the node takes, and with each boot.
     pub fn stamped(self, steps: u64) -> MirrorStatus {
         let facts = (steps, self.attachment, self.is_frozen, self.link == MirrorLink::StandAlone);
         MirrorStatus { stamp: codec::fingerprint_of(&facts), ..self }
@@ -350,8 +359,9 @@ impl MirrorStatus {
         self.is_primary && !self.is_frozen && self.disk != MirrorDisk::Failed
     }
 
-    /// Whether DRBD's record of the blocks that this mirror lacks is true. DRBD counts a block as
-    /// copied before it is on the disk, so a resync may go on only in the attachment that began it.
+    /// Whether DRBD's record of the blocks that this mirror lacks can be trusted. DRBD counts a
+    /// block as copied before the block is on the disk, so a resync may continue only in the
+    /// attachment that began it.
     pub fn knows_missing_blocks(&self, pairing: u64) -> bool {
         self.pairing == pairing && (self.is_whole() || self.attachment.is_some())
     }
@@ -367,14 +377,15 @@ impl MirrorStatus {
 pub struct MirrorView {
     pub node: Option<NodeId>,
     pub state: MirrorState,
-    /// Set while it is catching up.
+    /// The progress of the resync. Set while the mirror is catching up.
     pub percent: Option<u8>,
-    /// Why it is not in step, for the user.
+    /// Why the mirror is not in sync, as text for the user.
     pub why: String,
     pub behind_since_ms: Option<u64>,
     pub is_moving: bool,
     pub is_postponed: bool,
-    /// Also while its state is `Waiting`, and for the volumes that are used with one that differs.
+    /// See [`MirrorRecord::differs`]. This is also true while the state is `Waiting`, and for
+    /// volumes that are used together with a volume that differs.
     pub differs: bool,
 }
 

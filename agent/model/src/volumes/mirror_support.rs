@@ -4,12 +4,14 @@ use super::mirror::MirrorSupport;
 use crate::{cluster::node::NodeRecord, machines::node_image::is_volunteer};
 use alloc::{format, string::String};
 
+/// Checks that a node can be the writer or the mirror of a volume.
+///
 /// # Errors
 /// What the node lacks to be a writer or a mirror, for the user.
 pub fn check_support(node: &NodeRecord) -> Result<(), String> {
     let name = &node.name;
     match node.offer().mirrors {
-        // Its owner could read the data, and change it on the other node.
+        // A volunteer could read the data, and change it on the other node.
         _ if is_volunteer(node) => Err(format!("{name} is a volunteer's node")),
         Some(MirrorSupport::Ready) => Ok(()),
         Some(MirrorSupport::LacksRoot) => Err(format!("{name} runs without root")),

@@ -1,7 +1,7 @@
-//! The other containers on a node's machine that write to its tasks' bind mounts.
+//! Finds other containers on a node's machine that write to the bind mounts of the node's tasks.
 //!
-//! A database's lock file does not hold across containers, so a second copy of one service destroys
-//! its data. Different services share folders on purpose.
+//! A database's lock file does not work across containers, so a second instance of the same service
+//! destroys the data. Different services may share folders on purpose.
 
 use crate::{
     base::names::ProjectName,
@@ -17,7 +17,7 @@ use minicbor::{Decode, Encode};
 /// A bind mount that a service writes to.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct WrittenFolder {
-    /// The full name.
+    /// The service's full name.
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -32,14 +32,15 @@ pub struct WrittenFolder {
     pub allows_others: bool,
 }
 
+/// Asks a node which other containers on its machine write to some folders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NeighbourQuery {
     #[n(0)]
     pub folders: Vec<WrittenFolder>,
-    /// Adds the folders of these services' tasks on the node, also of stopped ones.
+    /// Also check the folders of these services' tasks on the node, including stopped tasks.
     #[n(1)]
     pub services: Vec<String>,
-    /// Adds the folders of all running tasks.
+    /// Also check the folders of all running tasks.
     #[n(2)]
     pub of_running_tasks: bool,
     /// The Compose projects whose containers and volumes are to be listed.
@@ -50,31 +51,33 @@ pub struct NeighbourQuery {
     pub project_folder: Option<String>,
 }
 
+/// The answer to a [`NeighbourQuery`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NeighbourReport {
     #[n(0)]
     pub shared: Vec<SharedFolder>,
-    /// What Docker has of the asked stacks.
+    /// Docker's containers of the stacks in the query. The next field has their volumes.
     #[n(1)]
     pub containers: Vec<String>,
     #[n(2)]
     pub volumes: Vec<String>,
-    /// One of `containers` runs.
+    /// At least one of `containers` is running.
     #[n(3)]
     pub is_running: bool,
-    /// Compose's project and service of each of those.
+    /// The Compose project and service of each running container.
     #[n(4)]
     #[cbor(default)]
     pub running: Vec<(String, String)>,
 }
 
-/// A stack that has come from Docker, which must not run it any more.
+/// A stack that was moved here from Docker. Docker must not run the stack any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MovedStack {
-    /// With its project.
+    /// The stack's name, including its project.
     pub name: String,
     pub docker_project: String,
-    /// Without the name of the stack. Those that the move has left out may run in Docker.
+    /// The moved services, without the stack's name. Services that the move has left out may still
+    /// run in Docker.
     pub services: Vec<String>,
 }
 
@@ -86,24 +89,25 @@ impl MovedStack {
     }
 }
 
+/// A bind mount that both a service and another container write to.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SharedFolder {
     #[n(0)]
     pub service: String,
     #[n(1)]
     pub path: String,
-    /// For people: `Docker's container shop-db-1`.
+    /// The other container, as text for the user: `Docker's container shop-db-1`.
     #[n(2)]
     pub other: String,
-    /// The other one counts as the same service, and no option allows that.
+    /// The other container counts as the same service, and no option allows a second writer.
     #[n(3)]
     pub is_second_writer: bool,
-    /// False: the other one is stopped, but Docker would start it again.
+    /// False: the other container is stopped, but Docker would start it again.
     #[n(4)]
     pub runs: bool,
 }
 
-/// A container that is not of this cluster.
+/// A container that does not belong to this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Neighbour {
     pub identity: NeighbourIdentity,
@@ -125,7 +129,7 @@ pub enum NeighbourIdentity {
         image: String,
         pid: u32,
     },
-    /// Only its mounts are known.
+    /// A container of which only the mounts are known.
     Unknown {
         program: String,
         pid: u32,
@@ -140,6 +144,7 @@ pub struct ComposeLabels {
 }
 
 impl WrittenFolder {
+    /// Returns the writable bind mounts of a service that may hold data.
     pub fn all_of(service: &str, spec: &ServiceSpec) -> Vec<WrittenFolder> {
         let Some(container) = &spec.container else { return Vec::new() };
         let options = container.surroundings.as_ref();
@@ -160,7 +165,9 @@ impl WrittenFolder {
         folders
     }
 
-    /// All paths are free of links. `project_folder`: the one that `self.path` belongs to.
+    /// Checks whether the container `other` writes to this folder too, and whether it counts as the
+    /// same service. All paths must be free of symbolic links. `project_folder` is the project
+    /// folder that `self.path` belongs to.
     pub fn shared_with(
         &self,
         other: &Neighbour,
@@ -173,6 +180,8 @@ impl WrittenFolder {
         if overlapping.is_empty() {
             return None;
         }
+
+        // Recognize the same service by its image, its name or, failing these, its mounts.
         let own_name = ProjectName::of(&self.service).short_name(&self.service);
         let is_same_image = |image: &str| program_of(image) == program_of(&self.image);
         let is_same_service = match &other.identity {
@@ -194,7 +203,8 @@ impl WrittenFolder {
                         || source == path && *target == self.target
                 };
                 let is_same = overlapping.iter().any(is_ours);
-                // The sandbox of a desktop program has all of /home.
+                // Ignore a container that only mounts a folder further out. For example, the
+                // sandbox of a desktop program has all of /home.
                 if !is_same && !overlapping.iter().any(|(source, _)| contains(path, source)) {
                     return None;
                 }
@@ -211,12 +221,14 @@ impl WrittenFolder {
     }
 }
 
-/// Desktops mount disks below /run/media.
+/// Whether a mounted path may hold data. System paths do not, except for /run/media, where desktops
+/// mount disks.
 pub fn may_have_data(path: &str) -> bool {
     !super::host_paths::is_system(path) || contains("/run/media", path)
 }
 
-/// `postgres` for `docker.io/library/postgres:17`. A built image keeps its whole name.
+/// Returns an image's name without registry and tag: `postgres` for
+/// `docker.io/library/postgres:17`. A built image keeps its whole name.
 pub fn program_of(image: &str) -> &str {
     if crate::services::image::owner(image).is_some() {
         return image;

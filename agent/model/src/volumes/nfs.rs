@@ -1,5 +1,5 @@
-//! A folder on an NFS server that containers mount. It is no volume: the cluster neither records,
-//! nor copies, nor deletes its files.
+//! A folder on an NFS server that containers mount. Such a share is not a volume: the cluster does
+//! not record, back up or delete its files.
 
 use alloc::string::String;
 use minicbor::{Decode, Encode};
@@ -9,7 +9,7 @@ pub struct NfsShare {
     /// `HOST:/PATH`.
     #[n(0)]
     pub source: String,
-    /// As in nfs(5), with commas between them.
+    /// The mount options of nfs(5), separated by commas.
     #[n(1)]
     pub options: String,
 }
@@ -35,6 +35,7 @@ impl NfsShare {
         })
     }
 
+    /// Whether the options select a version of NFS.
     pub fn names_version(&self) -> bool {
         self.each_option()
             .any(|(name, _)| matches!(name, "vers" | "nfsvers" | "v3") || name.starts_with("v4"))

@@ -1,7 +1,8 @@
 //! The sizes to which a volume may shrink without an alarm.
 //!
-//! A compaction looks like a loss of data, and only a person can tell them apart. But a program
-//! compacts to about the same size each time, so one answer also covers the later ones.
+//! A compaction looks like a loss of data, and only a person can tell the two apart. But a program
+//! compacts to about the same size each time, so a size that the user has accepted once also covers
+//! later compactions.
 
 use super::copy_record::CopyRecord;
 use crate::base::limits::ACCEPTED_SIZES_MAX;
@@ -13,11 +14,11 @@ pub const EMPTY_BYTES_MAX: u64 = 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Shrinkage {
-    /// The size after the last fall that raised an alarm. The volume may have grown again by the
-    /// time that a person accepts it.
+    /// The size after the last drop that raised an alarm. It is stored because the volume may have
+    /// grown again by the time that a user accepts the drop.
     #[n(0)]
     unaccepted: Option<BackupSize>,
-    /// The oldest first.
+    /// The sizes that a user has accepted, oldest first.
     #[n(1)]
     accepted: Vec<BackupSize>,
 }
@@ -56,7 +57,8 @@ impl Shrinkage {
         self.accepted.drain(..self.accepted.len().saturating_sub(ACCEPTED_SIZES_MAX));
     }
 
-    /// What remains when the volume is restored from a backup, which undoes its last fall.
+    /// Returns the record for a volume that is restored from a backup. The restore undoes the last
+    /// drop in size, so only the accepted sizes remain.
     pub fn after_restore(&self) -> Shrinkage {
         Shrinkage { unaccepted: None, accepted: self.accepted.clone() }
     }

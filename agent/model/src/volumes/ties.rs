@@ -1,4 +1,5 @@
-//! What ties a service to some nodes. `State::ties` in the core finds them.
+//! Ties: the reasons why a service can run only on certain nodes, such as a volume or a mounted
+//! socket. `State::ties` in the core finds them.
 
 use super::{host_paths::PathKind, lease::Lease};
 use crate::{
@@ -13,7 +14,7 @@ use alloc::{format, string::String, vec::Vec};
 
 pub use crate::services::service_options::Placement;
 
-/// The words of `place.on_each_node` besides paths.
+/// The words that `place.on_each_node` accepts besides paths.
 pub const NETWORK: &str = "network";
 pub const HOST_GATEWAY: &str = "host-gateway";
 
@@ -27,19 +28,20 @@ pub struct Tie {
     pub name: String,
     /// The nodes that the tie allows, also lost ones.
     pub nodes: Vec<NodeId>,
-    /// Otherwise these nodes are only a home: if none can take a task, it runs elsewhere.
+    /// If false, these nodes are only a preference: a task runs elsewhere if none of them can take
+    /// it.
     pub is_firm: bool,
 }
 
 worded! {
     pub enum TieKind {
-        /// Also a bind mount that a single task writes to.
+        /// A volume, or a bind mount that a single task writes to.
         Volume = "volume",
         /// A bind mount that has files on these nodes.
         Folder = "folder",
         /// A bind mount with files that Compose replicas write to.
         WrittenFolder = "written_folder",
-        /// Like `WrittenFolder`, before they have written anything.
+        /// Like `WrittenFolder`, but the replicas have not written anything yet.
         NewFolder = "new_folder",
         Socket = "socket",
         Network = "network",
@@ -47,13 +49,14 @@ worded! {
         /// A CDI device, such as a GPU, that these nodes have.
         Device = "device",
         NamedNode = "named_node",
-        /// An update rather stops first than leave this node.
+        /// The service prefers this node. An update stops the old task first rather than leave the
+        /// node.
         Home = "home",
     }
 }
 
 impl TieKind {
-    /// Whether the tie goes along when the service's volumes get another node.
+    /// Whether the tie follows the service's volumes when they move to another node.
     pub fn moves_with_volumes(self) -> bool {
         matches!(self, TieKind::Volume | TieKind::NewFolder | TieKind::Home)
     }
@@ -62,7 +65,8 @@ impl TieKind {
         matches!(self, TieKind::Socket | TieKind::Network | TieKind::HostGateway)
     }
 
-    /// `name`: that of the tie. `nodes`: its nodes, for people.
+    /// Describes the tie for the user. `name` is the tie's name, and `nodes` lists its nodes as
+    /// text.
     pub fn explain(self, name: &str, nodes: &str) -> String {
         match self {
             TieKind::Volume => format!("its volume {name} is on {nodes}"),
@@ -79,7 +83,7 @@ impl TieKind {
         }
     }
 
-    /// How a person lets the service run on another node.
+    /// Returns a hint that tells the user how to let the service run on another node.
     pub fn way_out(self, name: &str) -> String {
         let each = format!("`place: {{ on_each_node: [\"{name}\"] }}`");
         match self {
@@ -105,18 +109,22 @@ impl ServiceSpec {
         self.placement.as_ref()?.node.as_deref()
     }
 
+    /// Whether `place.on_each_node` covers this path or word, so that it ties the service to no
+    /// node.
     pub fn is_on_each_node(&self, tie: &str) -> bool {
         let mut named = self.placement.iter().flat_map(|placement| &placement.on_each_node);
         named.any(|outer| contains(outer, tie))
     }
 
-    /// Previews and drills have no leases.
+    /// Whether `place.at_most_one` is in effect. The option needs a lease, which previews and
+    /// drills do not have.
     pub fn is_at_most_one(&self) -> bool {
         self.placement.as_ref().is_some_and(|placement| placement.at_most_one)
             && Lease::of(self).is_some()
     }
 
-    /// The bind mounts of this kind that may tie the service, each with whether it is written.
+    /// Returns the bind mounts of this kind that may tie the service to nodes, each with whether
+    /// the mount is writable.
     pub fn tying_paths(&self, kind: PathKind) -> impl Iterator<Item = (&str, bool)> {
         self.bind_mounts().filter(move |(path, _)| {
             self.replicas != Replicas::EveryNode
@@ -133,7 +141,8 @@ impl ServiceSpec {
             .map(|(path, _)| path)
     }
 
-    /// What it uses of its machine, besides files.
+    /// Returns what the service uses of its machine besides files: sockets, the host network and
+    /// `host-gateway`.
     pub fn uses_of_host(&self) -> Vec<(TieKind, &str)> {
         let Some(container) = &self.container else { return Vec::new() };
         let sockets = self.tying_paths(PathKind::Socket);

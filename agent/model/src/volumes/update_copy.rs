@@ -1,5 +1,6 @@
 //! The backups that are made before a new image starts on a volume. The new program may change the
-//! data so that the old one cannot read it, and going back to the old image does not undo that.
+//! data so that the old program cannot read it, and a rollback to the old image does not undo that
+//! change.
 
 use super::copy_record::{EarlierCopy, restore_command};
 use crate::base::units::utc;
@@ -9,18 +10,18 @@ use minicbor::{Decode, Encode};
 /// The backup of one volume for the update of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateCopy {
-    /// Its full name.
+    /// The volume's full name.
     #[n(0)]
     pub volume: String,
     #[n(1)]
     pub step: UpdateCopyStep,
-    /// The plan has promised the backup, so the update stops if it fails.
+    /// The plan has promised the backup, so the update stops if the backup fails.
     #[n(2)]
     pub is_promised: bool,
     #[n(3)]
     pub copy: Option<EarlierCopy>,
-    /// The backup before an earlier update that has failed, or that this one takes back. That
-    /// update may have changed the data already.
+    /// The backup from before an earlier update that has failed, or that this update rolls back.
+    /// The earlier update may have changed the data already.
     #[n(4)]
     pub earlier: Option<EarlierCopy>,
 }
@@ -47,6 +48,8 @@ impl UpdateCopy {
         Some(format!("volume {} was not backed up before the update: {why}", self.volume))
     }
 
+    /// Returns sentences for the user: why the backup has failed, and how to restore each backup
+    /// that exists.
     fn sentences(&self) -> impl Iterator<Item = String> {
         let way_back = |(backup, update): (Option<EarlierCopy>, &str)| {
             let volume = &self.volume;
@@ -70,7 +73,7 @@ impl UpdateCopy {
 pub struct UpdateCopies<'a>(pub &'a [UpdateCopy]);
 
 impl UpdateCopies<'_> {
-    /// Says so while the newest version waits for a backup.
+    /// Returns a note for the user while the newest version waits for a backup.
     pub fn awaited(&self) -> Option<String> {
         self.0
             .iter()
@@ -78,12 +81,13 @@ impl UpdateCopies<'_> {
             .map(|backup| format!("volume {} is being backed up first", backup.volume))
     }
 
-    /// Why the update must stop.
+    /// Returns why the update must stop, if a promised backup has failed.
     pub fn broken_promise(&self) -> Option<String> {
         self.0.iter().filter(|backup| backup.is_promised).find_map(UpdateCopy::failure)
     }
 
-    /// What a person must know about the data if the update fails. Empty, or it begins with `; `.
+    /// Returns what a user must know about the data if the update fails. The text is empty or
+    /// begins with `; `, so that it can be appended to a message.
     pub fn way_back(&self) -> String {
         if self.broken_promise().is_some() {
             return "; the new image has not run, and when the update begins anew, this failure \
@@ -97,9 +101,9 @@ impl UpdateCopies<'_> {
             .collect()
     }
 
-    /// Lists the backups that have failed, and those from before an update that this one repairs or
-    /// takes back. The plan has announced the others, and [`Self::way_back`] names them if the
-    /// update fails.
+    /// Lists the backups that have failed, and the backups from before an update that this update
+    /// repairs or rolls back. Other backups are left out: the plan has announced them, and
+    /// [`Self::way_back`] names them if the update fails.
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         for backup in self.0 {

@@ -38,31 +38,31 @@ pub struct VolumeRecord {
     /// folder is an error, and not a new volume.
     #[n(3)]
     pub is_filled: Option<bool>,
-    /// If it was restored, or is being restored: the time of the backup (kind 8).
+    /// If the volume was restored, or is being restored: the time of the backup (kind 8).
     #[n(4)]
     pub restored_ms: Option<u64>,
-    /// Set once it was renamed (kind 8). A service that still asks for one of these names waits,
-    /// instead of beginning empty.
+    /// The names that the volume had before it was renamed (kind 8). A service that still asks for
+    /// one of these names waits, instead of starting with an empty volume.
     #[n(5)]
     pub former_names: Option<Vec<String>>,
-    /// Set from a restore by `on_loss` until a person has seen it (kind 9).
+    /// Set from a restore by `on_loss` until a user acknowledges the lost writes (kind 9).
     #[n(6)]
     pub dropped: Option<DroppedWrites>,
-    /// The last images that have run on it, in the order of their first runs (kind 9).
+    /// The last images that have run on the volume, in the order of their first runs (kind 9).
     #[n(7)]
     pub writers: Option<Vec<VolumeWriter>>,
-    /// Set once a backup has lacked most of the data of the one before it (kind 12).
+    /// Set once a backup has lacked most of the data of the previous backup (kind 12).
     #[n(8)]
     pub shrinkage: Option<super::shrinkage::Shrinkage>,
 }
 
-/// The writes that a volume lacks, because a backup has replaced it.
+/// The writes that a volume lacks, because the volume was restored from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DroppedWrites {
-    /// How old the backup was then.
+    /// How old the backup was at the time of the restore.
     #[n(0)]
     pub copy_age_ms: u64,
-    /// The number of the volume that has them.
+    /// The number of the replaced volume, which has the later writes.
     #[n(1)]
     pub volume: u64,
 }
@@ -171,9 +171,10 @@ pub struct VolumeView {
     pub copies: Vec<(u64, Repository)>,
     /// If the volume is being moved: the destination node and the current step.
     pub moves: Option<(NodeId, MoveStep)>,
-    /// It is backed up only when a person asks.
+    /// The volume is backed up only when a user asks.
     pub is_left_out: bool,
-    /// How long its backups would outlive it. 0: they go with its data, as before kind 8.
+    /// How long the backups would outlive the volume. 0: they are deleted with its data, as before
+    /// kind 8.
     pub kept_ms: u64,
     /// The node that would take over, and whether it has the newest backup and the images.
     pub standby: Option<(NodeId, bool)>,
@@ -185,7 +186,7 @@ pub struct VolumeView {
 pub struct OrphanedCopies {
     pub name: String,
     pub copies: Vec<(u64, Repository)>,
-    /// When the last of them will be deleted.
+    /// When the last of these backups will be deleted.
     pub deleted_ms: u64,
 }
 
@@ -323,7 +324,7 @@ pub enum VolumeChange {
         repository: u64,
         #[n(1)]
         step: MoveStep,
-        /// The copy that the step has made; empty after [`MoveStep::Fill`].
+        /// The backup that the step has made; empty after [`MoveStep::Fill`].
         #[n(2)]
         snapshot: String,
     },
@@ -406,16 +407,16 @@ pub enum VolumeChange {
         name: String,
         #[n(1)]
         to: String,
-        /// If a volume has the name `to`, give that one up.
+        /// If another volume has the name `to`, give that volume up.
         #[n(2)]
         replace: bool,
     },
-    /// A person has seen that this volume has lost data. See [`Repository::held`] and
+    /// A user acknowledges that this volume has lost data. See [`Repository::held`] and
     /// [`VolumeRecord::dropped`].
     #[n(23)]
     Accept(#[n(0)] String),
-    /// Chooses the standby node for this volume and those that are used with it. `None`: the volume
-    /// needs none any more.
+    /// Chooses the standby node for this volume and for the volumes that are used together with it.
+    /// `None`: the volume no longer needs a standby.
     #[n(24)]
     Standby {
         #[n(0)]
@@ -445,8 +446,9 @@ pub enum VolumeChange {
         #[n(1)]
         round: u64,
     },
-    /// The leader has run for this many more milliseconds. Data that waits for its deletion adds
-    /// them up, because no monotonic clock survives a reboot, and a wall clock may be wrong.
+    /// The leader has run for this many more milliseconds. The records of data that waits for its
+    /// deletion add these times up, because no monotonic clock survives a reboot, and a wall clock
+    /// may be wrong.
     #[n(27)]
     Waited(#[n(0)] u64),
     /// Moves a repository with all its backups to `node`.
@@ -457,8 +459,8 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
-    /// The repository with this number has got all files of the one that moves there, unless there
-    /// is a `problem`.
+    /// The repository `to` has received all files of the repository that is being moved, unless
+    /// there is a `problem`.
     #[n(46)]
     CopiesMoved {
         #[n(0)]
@@ -484,7 +486,8 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
-    /// A person chooses the node of a mirrored volume that goes on, whatever it may lack.
+    /// A user chooses the node on which a mirrored volume continues, even if that node lacks
+    /// writes.
     #[n(49)]
     Promote {
         #[n(0)]
@@ -495,7 +498,7 @@ pub enum VolumeChange {
     /// A person keeps the password of this volume's backups outside of the cluster.
     #[n(55)]
     PasswordSaved(#[n(0)] String),
-    /// Like `FromCopy`, for a backup that is in the repository but not in the state's list.
+    /// Like `FromCopy`, but for a backup that is in the repository and not in the state's list.
     #[n(63)]
     FromSnapshot {
         #[n(0)]
@@ -509,7 +512,7 @@ pub enum VolumeChange {
         /// The time that the snapshot records.
         #[n(4)]
         at_ms: u64,
-        /// Its whole id.
+        /// The snapshot's whole id.
         #[n(5)]
         snapshot: String,
     },
@@ -554,7 +557,7 @@ impl VolumeChange {
         }
     }
 
-    /// Who may ask for this change.
+    /// Returns the topic, which decides who may ask for this change.
     pub fn topic(&self) -> CommandTopic {
         use self::VolumeChange::*;
         match self {
@@ -597,7 +600,7 @@ pub struct VolumeWriter {
     /// See `ServiceSpec::image_fingerprint`.
     #[n(1)]
     pub image: u64,
-    /// When it first ran there. 0: before the cluster recorded that.
+    /// When the image first ran on the volume. 0: before the cluster recorded such times.
     #[n(2)]
     pub since_ms: u64,
 }
