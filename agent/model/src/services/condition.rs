@@ -1,29 +1,30 @@
-//! The one answer to "does this service run as declared?". The core computes it; commands, the
-//! status, events and metrics read it.
+//! A service's condition: the single answer to "does this service run as declared?". The core
+//! computes the condition; commands, the status, events and metrics read it.
 
 use crate::worded;
 use alloc::string::String;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// It runs as declared, sleeps, waits for its schedule, or has ended with 0.
+    /// The service runs as declared, sleeps, waits for its schedule, or has exited with code 0.
     Ready,
-    /// By `disco stop`.
+    /// A user has stopped the service with `disco stop`.
     Stopped,
-    /// The cluster is at work, within a deadline.
+    /// The cluster is still working on the service, and has a deadline for that.
     Progressing(Cause),
-    /// It lacks something, and goes on by itself once that is there.
+    /// The service lacks something, and continues by itself once that is available.
     Blocked(Cause),
-    /// It was tried, and has not worked.
+    /// The cluster has tried to run the service, without success.
     Failed(Cause),
 }
 
+/// Why a service is not ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cause {
-    /// Whose reason it is: the service itself, or one that it waits for.
+    /// The service that has the reason: the service itself, or a service that it waits for.
     pub service: String,
     pub reason: Reason,
-    /// For people. It may be empty while all goes well.
+    /// A message for the user. It may be empty while there is no trouble.
     pub message: String,
 }
 
@@ -39,7 +40,7 @@ worded! {
 }
 
 worded! {
-    /// `docs/reference/json.md` explains each.
+    /// The code of a [`Cause`]. `docs/reference/json.md` explains each reason.
     pub enum Reason {
         Starting = "starting",
         Fetching = "fetching",
@@ -68,7 +69,8 @@ worded! {
 }
 
 impl Reason {
-    /// Whether the cluster's own work does not remove it. If it lasts, the service is blocked.
+    /// Whether this reason does not go away through the cluster's own work. If such a reason lasts,
+    /// the service is blocked.
     pub fn is_obstacle(self) -> bool {
         use Reason::*;
         matches!(
@@ -106,7 +108,7 @@ impl Condition {
         }
     }
 
-    /// Whether the service is as a person has asked.
+    /// Whether the service is in the state that the user has asked for: ready or stopped.
     pub fn is_well(&self) -> bool {
         self.cause().is_none()
     }

@@ -84,17 +84,18 @@ pub struct ContainerSpec {
     /// knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
-    /// `None`: all of them are the defaults.
+    /// Further options. `None`: all of them have their defaults.
     #[n(23)]
     pub surroundings: Option<Box<ContainerOptions>>,
-    /// `None`: the image was not asked, because the service was declared with an earlier release.
+    /// The image's `VOLUME`s. `None`: they were not looked up, because the service was declared
+    /// with an earlier release.
     #[n(24)]
     pub image_volumes: Option<ImageVolumes>,
-    /// Services whose mounts this container gets too. `mounts` has the result.
+    /// Services whose mounts this container gets too. `mounts` already includes those mounts.
     #[n(25)]
     pub volumes_from: Option<Vec<VolumesFrom>>,
     /// Folders of the node that other services write to, and that overlap with folders of this
-    /// container. They tie it to their node.
+    /// container. These folders tie the container to their node.
     #[n(26)]
     pub shares: Option<Vec<String>>,
 }
@@ -104,7 +105,7 @@ pub struct ContainerSpec {
 pub enum ImageVolumes {
     #[n(0)]
     At(#[n(0)] Vec<String>),
-    /// `image_volumes: false`: they are ordinary folders of the container.
+    /// `image_volumes: false`: the `VOLUME`s are ordinary folders of the container.
     #[n(1)]
     Off,
 }
@@ -178,8 +179,8 @@ macro_rules! added_field {
     };
 }
 
-/// Says which release introduced each such option. The kind of a spec, the module of a Compose file
-/// and the evaluation of older versions all follow from this table.
+/// The release that introduced each [`AddedOption`]. The kind of a spec, the module of a Compose
+/// file and the evaluation of older versions all follow from this table.
 pub const ADDED_OPTIONS: &[AddedOption] = &[
     added_field!(unset_env, 10),
     AddedOption {
@@ -222,15 +223,16 @@ impl ContainerSpec {
         }
     }
 
-    /// Whether the runner of kind 7 would build another container than this one, because it skips
-    /// the fields that it does not know.
+    /// Whether the container needs a runner newer than kind 7. A runner of kind 7 skips the fields
+    /// that it does not know, and would build a different container.
     pub fn needs_newer_runner(&self) -> bool {
         self.surroundings.is_some()
             || self.has_nfs()
             || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
     }
 
-    /// An earlier runner would mount the volume's whole folder instead.
+    /// Whether a mount has `subpath` or `tmpfs`. An earlier runner would mount the volume's whole
+    /// folder instead.
     pub fn has_mounts_of_kind_10(&self) -> bool {
         self.mounts.iter().any(|mount| mount.subpath.is_some() || mount.tmpfs.is_some())
     }
@@ -262,7 +264,8 @@ impl ContainerSpec {
         is_set || self.needs_newer_runner() || self.mounts.iter().any(has_fingerprint)
     }
 
-    /// The mounts whose volumes continue files that a task of `before` has in its own container.
+    /// Returns the mounts whose volumes take over files from a task of `before`, which has those
+    /// files in its own container and not in a volume.
     pub fn takes_over<'a>(&'a self, before: &ContainerSpec) -> Vec<&'a Mount> {
         let is_own = |path: &str| {
             !before
@@ -294,7 +297,7 @@ impl ContainerSpec {
         self.mounts.iter().filter(takes).collect()
     }
 
-    /// The `VOLUME`s of the image, as far as they are known and wanted.
+    /// Returns the image's `VOLUME`s. Empty if they are unknown or turned off.
     pub fn volumes_of_image(&self) -> &[String] {
         if let Some(ImageVolumes::At(paths)) = &self.image_volumes { paths } else { &[] }
     }
@@ -342,11 +345,13 @@ impl ContainerSpec {
             volumes_from,
             shares,
         } = self;
+
         let surroundings = surroundings.as_deref().cloned().unwrap_or_default();
         let with_options = |path: &String| {
             surroundings.tmpfs.get(path).map_or(path.clone(), |options| format!("{path}:{options}"))
         };
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
+
         let mut options = vec![
             option("image", [image.to_string()]),
             option("entrypoint", entrypoint.clone().unwrap_or_default()),
@@ -376,6 +381,8 @@ impl ContainerSpec {
             option("pids", pids_max.map(|max| max.to_string())),
             option("lease", lease_ms.map(units::duration)),
         ];
+
+        // Options with a key of their own, like `hosts.NAME`.
         if !surroundings.limits.contains_key("nofile") {
             options.push(option("limits.nofile", files_max.map(|max| max.to_string())));
         }
@@ -432,9 +439,9 @@ pub struct Image {
 }
 
 impl Image {
-    /// The host of its registry, with a port if there is one. As in Docker, the first part of the
-    /// name is a host only if it has a dot or a port, or is `localhost`. Otherwise the image is
-    /// from Docker Hub.
+    /// Returns the host of the image's registry, with its port if it has one. As in Docker, the
+    /// first part of the name is a host only if it has a dot or a port, or is `localhost`.
+    /// Otherwise the image is from Docker Hub.
     pub fn registry(&self) -> &str {
         match self.name.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -443,8 +450,8 @@ impl Image {
     }
 }
 
-/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which distinguishes images
-/// with the same name.
+/// Formats the image like `nginx:1 (4f0d2f8a91c3)`. The digits are the beginning of the digest,
+/// which distinguishes images with the same name.
 impl fmt::Display for Image {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
@@ -468,22 +475,24 @@ pub struct Mount {
     /// What a new volume begins with. `None`: the files that the image has at this path.
     #[n(3)]
     pub filling: Option<MountContent>,
-    /// The folder or file of the volume that is mounted, instead of all of it (kind 10).
+    /// Mount only this folder or file of the volume (kind 10).
     #[n(4)]
     pub subpath: Option<String>,
-    /// The volume's files are in a tmpfs with these options. Its folder stays empty, and only keeps
-    /// its services on one node (kind 10).
+    /// The volume's files are in a tmpfs with these options. The volume's folder stays empty; it
+    /// only keeps the volume's services on one node (kind 10).
     #[n(5)]
     pub tmpfs: Option<String>,
 }
 
+/// What a new volume begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MountContent {
-    /// `nocopy`.
+    /// The volume begins empty (`nocopy`).
     #[n(0)]
     Nothing,
-    /// Like `None`, but the volume is not declared: it stands for a `VOLUME` of the image.
+    /// The volume begins with the image's files, as with `None`. It is an anonymous volume, which
+    /// stands for a `VOLUME` of the image.
     #[n(1)]
     OfImage,
 }
@@ -493,7 +502,8 @@ impl Mount {
         Mount { source, path, read_only, filling: None, subpath: None, tmpfs: None }
     }
 
-    /// Which part of its volume a file or folder beside cluster.js is.
+    /// Returns where the mounted file or folder lies in its volume, if the source is beside
+    /// cluster.js.
     pub fn part(&self) -> Option<&VolumePart> {
         if let MountSource::Local(files) = &self.source { files.part.as_deref() } else { None }
     }
@@ -532,15 +542,15 @@ pub struct LocalFiles {
     /// yet.
     #[n(1)]
     pub packed: Option<PackedContent>,
-    /// The volume that holds the files, if a container writes to them or to files around them.
+    /// The volume that holds the files, if a container writes to them or to a folder around them.
     #[n(2)]
     pub volume: Option<String>,
-    /// A digest of the content without its times, which differ after each checkout. While it stays
-    /// the same, the service keeps `packed`.
+    /// A digest of the content without the file times, which differ after each checkout. While this
+    /// digest stays the same, the service keeps its `packed`.
     #[n(3)]
     pub fingerprint: Option<Digest>,
-    /// `None` although there is a volume: declared with an earlier release. Only a new volume then
-    /// gets the content of `packed`.
+    /// Where the path lies in `volume`. If this is `None` although there is a volume, the mount was
+    /// declared with an earlier release, and only a new volume gets the content of `packed`.
     #[n(4)]
     pub part: Option<Box<VolumePart>>,
 }

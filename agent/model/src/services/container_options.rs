@@ -1,8 +1,8 @@
-//! What a container's program finds around itself: kernel settings, limits, a terminal, groups, and
-//! the permissions of given files.
+//! The further options of a container: kernel settings, limits, a terminal, groups, and the
+//! permissions of the files that it is given.
 //!
-//! The runner is root and checks these values again, so their rules are here, where both it and the
-//! reader of cluster.js find them.
+//! The rules for these values are here, because two programs apply them: the reader of cluster.js,
+//! and the runner, which is root and checks the values again.
 
 use crate::{
     base::{
@@ -52,16 +52,16 @@ pub struct ContainerOptions {
     pub compose: bool,
     #[n(1)]
     pub sysctls: BTreeMap<String, String>,
-    /// By the names in [`LIMITS`].
+    /// Resource limits, by the names in [`LIMITS`].
     #[n(2)]
     pub limits: BTreeMap<String, Ulimit>,
-    /// The options of the folders in `ContainerSpec::tmpfs` that have any, in the form that
-    /// [`Tmpfs::parse`] reads.
+    /// The mount options of each folder in `ContainerSpec::tmpfs` that has options, in the form
+    /// that [`Tmpfs::parse`] reads.
     #[n(3)]
     pub tmpfs: BTreeMap<String, String>,
     #[n(4)]
     pub tty: bool,
-    /// Standard input stays open and silent, instead of being at its end.
+    /// Standard input stays open without data, instead of reporting end-of-file.
     #[n(5)]
     pub stdin_open: bool,
     /// Further groups of the user: names or numbers.
@@ -69,28 +69,29 @@ pub struct ContainerOptions {
     pub groups: Vec<String>,
     #[n(7)]
     pub no_new_privileges: bool,
-    /// There is no filter for system calls.
+    /// The container has no seccomp filter for system calls.
     #[n(8)]
     pub unconfined: bool,
-    /// The permissions of those `ContainerSpec::files` that are not root's and readable by all.
+    /// The permissions of the files in `ContainerSpec::files` that differ from the default: owned
+    /// by root, and readable by all.
     #[n(9)]
     pub files: BTreeMap<String, FilePermissions>,
     #[n(10)]
     pub network: Option<NetworkOptions>,
     #[n(16)]
     pub keys: Option<KeyAccess>,
-    /// The options of mounts of the node's folders that have any, by their paths in the container
-    /// (kind 9).
+    /// The options of each bind mount that has options, by its path in the container (kind 9).
     #[n(17)]
     pub binds: Option<BTreeMap<String, Vec<BindOption>>>,
-    /// The path in the container of each device that has another one there, by its path on the node
-    /// (kind 9).
+    /// Maps a device's path on the node to its path in the container, if the two differ (kind 9).
     #[n(18)]
     pub device_paths: Option<BTreeMap<String, String>>,
-    /// These run in the container after each start, before it counts as running (kind 9).
+    /// Commands that run in the container after each start, before the task counts as running (kind
+    /// 9).
     #[n(19)]
     pub post_start: Option<Vec<LifecycleHook>>,
-    /// `Some(true)`: a mount of Docker's socket gets Disco's, even on a node with Docker (kind 9).
+    /// `Some(true)`: a mount of Docker's socket gets Disco's socket instead, even on a node with
+    /// Docker (kind 9).
     #[n(20)]
     pub docker_api: Option<bool>,
     /// `Some(true)`: on a person's own machine, containers also reach the ports that are open at a
@@ -100,11 +101,11 @@ pub struct ContainerOptions {
     /// The image's variables that the container does not get (kind 10).
     #[n(22)]
     pub unset_env: Option<Vec<String>>,
-    /// `Some(true)`: the same service may write to its bind mounts from outside of the cluster
-    /// (kind 10).
+    /// `Some(true)`: an instance of the same service outside of the cluster may write to the bind
+    /// mounts too (kind 10).
     #[n(40)]
     pub other_writers: Option<bool>,
-    /// `None`: no swap for a task with `memory`, and any amount for others (kind 11).
+    /// `None`: a task with `memory` gets no swap, and other tasks get any amount (kind 11).
     #[n(41)]
     pub swap: Option<SwapLimit>,
     /// From -1000 to 1000, as in proc_pid_oom_score_adj(5) (kind 11).
@@ -137,13 +138,13 @@ impl fmt::Display for SwapLimit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum BindOption {
-    /// A missing folder is an error, and is not made.
+    /// A missing folder is an error, and is not created.
     #[n(0)]
     NoCreate,
     /// An empty folder gets the image's files and owner, like a new volume.
     #[n(1)]
     Copy,
-    /// What the node mounts below it later appears in the container.
+    /// File systems that the node later mounts below the folder appear in the container too.
     #[n(2)]
     Slave,
 }
@@ -151,7 +152,7 @@ pub enum BindOption {
 impl BindOption {
     pub const ALL: [BindOption; 3] = [BindOption::NoCreate, BindOption::Copy, BindOption::Slave];
 
-    /// The word for it in `volumes`.
+    /// Returns the option's name in `volumes`.
     pub fn as_str(self) -> &'static str {
         match self {
             BindOption::NoCreate => "nocreate",
@@ -165,12 +166,12 @@ impl BindOption {
 pub struct LifecycleHook {
     #[n(0)]
     pub command: Vec<String>,
-    /// `None`: the task's.
+    /// The user that runs the command. `None`: the task's user.
     #[n(1)]
     pub user: Option<String>,
 }
 
-/// `None`: no limit.
+/// A soft and a hard resource limit. `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Ulimit {
     #[n(0)]
@@ -224,8 +225,8 @@ impl ContainerOptions {
 
     /// See `ServiceSpec::options`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // The pattern has no `..` on purpose. The container shows `tmpfs` together with its
-        // folders.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field. `tmpfs` is
+        // left out because `ContainerSpec::options` shows it together with its folders.
         let ContainerOptions {
             compose,
             sysctls,
@@ -250,6 +251,7 @@ impl ContainerOptions {
             oom_score_adj,
             ipv4_addresses,
         } = self;
+
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
             flag("compose", compose),
@@ -269,6 +271,8 @@ impl ContainerOptions {
             option("hairpin", hairpin.map(|is_on| is_on.to_string())),
             option("other_writers", other_writers.map(|is_on| is_on.to_string())),
         ];
+
+        // Options with a key of their own, like `sysctls.NAME`.
         let words =
             |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
         options.extend(
@@ -364,7 +368,7 @@ impl Tmpfs {
                 ("suid" | "nosuid", "") => tmpfs.suid = option == "suid",
                 ("dev" | "nodev", "") => tmpfs.dev = option == "dev",
                 ("ro" | "rw", "") => tmpfs.read_only = option == "ro",
-                // They make no difference for files in memory.
+                // These options make no difference for files in memory.
                 (
                     "" | "defaults" | "sync" | "async" | "atime" | "noatime" | "nodiratime"
                     | "relatime" | "private" | "rprivate",
@@ -435,6 +439,7 @@ impl From<TmpfsError> for String {
     }
 }
 
+/// What a task may do with the keys of its project (see `projects::key_socket`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum KeyAccess {

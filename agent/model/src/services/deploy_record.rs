@@ -1,5 +1,5 @@
-//! What a service stores for `cluster.deploy` (see `projects::deploy`). Projects and permissions
-//! build on services, so they are plain text here.
+//! What a service stores for `cluster.deploy` (see `projects::deploy`). This module is below
+//! `projects`, and stores a project's name and permissions as plain text.
 
 use crate::base::{
     ids::TaskNumber,
@@ -13,38 +13,40 @@ use alloc::{
 };
 use minicbor::{Decode, Encode};
 
-/// The options of `cluster.deploy`. Its secrets are variables of the service.
+/// The options of `cluster.deploy`. The secrets among the options are environment variables of the
+/// service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeploySource {
     #[n(0)]
     pub project: String,
     #[n(1)]
     pub git: String,
-    /// Empty: the repository's own.
+    /// Empty: the repository's default branch.
     #[n(2)]
     pub branch: String,
     #[n(3)]
     pub folder: String,
-    /// One `TYPE KEY` in each line.
+    /// The SSH host keys of the git server, one `TYPE KEY` in each line.
     #[n(4)]
     pub host_keys: String,
-    /// PEM. Empty: the usual authorities.
+    /// The authorities that may certify the git server, as PEM. Empty: the usual authorities.
     #[n(5)]
     pub ca: String,
     #[n(6)]
     pub every_ms: u64,
     #[n(7)]
     pub allow: String,
-    /// The Compose file, below `folder`. Empty: it is looked for, if there is no cluster.js.
+    /// The Compose file, below `folder`. Empty: a Compose file is looked for if there is no
+    /// cluster.js.
     #[n(8)]
     pub compose: String,
-    /// A pattern. The highest tag that matches takes the place of a branch (kind 9).
+    /// A pattern for tags. The highest tag that matches is deployed instead of a branch (kind 9).
     #[n(9)]
     pub tag: Option<String>,
     /// The public name of a repository without cluster.js (kind 9).
     #[n(10)]
     pub public: Option<String>,
-    /// Kind 9.
+    /// The option `previews` (kind 9).
     #[n(11)]
     pub previews: Option<Box<PreviewOptions>>,
     /// Set if the project is a preview. No script can declare this (kind 9).
@@ -61,7 +63,7 @@ pub struct DeploySource {
 /// The option `previews`. Its `env` is among the variables of the service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PreviewOptions {
-    /// A pattern.
+    /// A pattern that selects the branches with a preview.
     #[n(0)]
     pub branches: String,
     /// A host name that begins with `*.`.
@@ -73,17 +75,18 @@ pub struct PreviewOptions {
     pub keep_ms: u64,
     #[n(4)]
     pub sleep_ms: u64,
-    /// This and the next are names of secrets of the first project, so no branch can read them.
+    /// This field and the next name secrets of the first project, so no branch can read the values.
     #[n(5)]
     pub password: Option<String>,
     #[n(6)]
     pub certificate: Option<String>,
 }
 
-/// The options that shape the services of one preview. A change deploys its commit again.
+/// The options that shape the services of one preview. If they change, the preview's commit is
+/// deployed again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PreviewSite {
-    /// The branch, as a part of names.
+    /// The branch's name, in the form that is used within other names.
     #[n(0)]
     pub label: String,
     /// See [`PreviewOptions::public`].
@@ -135,6 +138,7 @@ impl DeploySource {
             build_args,
             share,
         } = self;
+
         let previews = previews.iter().flat_map(|previews| {
             let PreviewOptions { branches, public, max, keep_ms, sleep_ms, password, certificate } =
                 PreviewOptions::clone(previews);
@@ -148,6 +152,7 @@ impl DeploySource {
                 option("previews.certificate", certificate),
             ]
         });
+
         let every = &duration(*every_ms);
         [
             ("git", git),
@@ -168,6 +173,7 @@ impl DeploySource {
     }
 }
 
+/// The progress of the deploys of one `cluster.deploy`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DeployRecord {
     /// The newest commit of the branch.
@@ -176,12 +182,12 @@ pub struct DeployRecord {
     /// Why the last poll has failed.
     #[n(1)]
     pub git_error: Option<String>,
-    /// Nothing begins before the next poll, which is due at once.
+    /// The next poll is due at once, and no attempt begins before that poll.
     #[n(2)]
     pub awaits_poll: bool,
     #[n(3)]
     pub pin: Option<PinnedCommit>,
-    /// It stays if it is cut short, until the next one begins.
+    /// The current attempt. An interrupted attempt stays here until the next attempt begins.
     #[n(4)]
     pub building: Option<DeployAttempt>,
     /// The commit that needs no further attempt.
@@ -199,12 +205,14 @@ pub struct DeployRecord {
     /// Somebody has applied a version since the last attempt began.
     #[n(10)]
     pub is_by_hand: bool,
-    /// What the last poll that has worked has found, by the names of the branches (kind 9).
+    /// The branches that the last successful poll has found, by name (kind 9).
     #[n(11)]
     pub branches: Option<BTreeMap<String, BranchRecord>>,
 }
 
 impl DeployRecord {
+    /// Returns the commit that should be deployed: the pinned commit, or else the head of the
+    /// branch.
     pub fn wanted(&self) -> Option<&String> {
         match &self.pin {
             Some(PinnedCommit::Commit(commit)) => Some(commit),
@@ -213,7 +221,7 @@ impl DeployRecord {
         }
     }
 
-    /// The commit with which an idle task begins.
+    /// Returns the commit that an idle task should deploy next.
     pub fn next(&self) -> Option<&String> {
         self.wanted().filter(|wanted| {
             Some(*wanted) != self.settled.as_ref() && !self.awaits_poll && self.git_error.is_none()
@@ -228,7 +236,7 @@ impl DeployRecord {
             || self.next().is_some()
     }
 
-    /// Like `start_over`, but a version that was applied by hand stays until another commit comes.
+    /// Like `start_over`, but a version that a user has applied stays until another commit arrives.
     pub fn reconsider(&mut self) {
         self.awaits_poll = true;
         if !self.is_by_hand || self.building.is_some() {
@@ -236,7 +244,7 @@ impl DeployRecord {
         }
     }
 
-    /// Ends the attempt, and asks for a new one even if the commit is the same.
+    /// Abandons the current attempt, and asks for a new attempt even if the commit is the same.
     pub fn start_over(&mut self) {
         (self.building, self.settled, self.awaits_poll) = (None, None, true);
     }
@@ -246,14 +254,14 @@ impl DeployRecord {
 pub enum PinnedCommit {
     #[n(0)]
     Commit(#[n(0)] String),
-    /// By a rollback.
+    /// A rollback has pinned this version.
     #[n(1)]
     Version(#[n(0)] u32),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DeployAttempt {
-    /// Of the log entry with which it began.
+    /// The index of the log entry with which the attempt began.
     #[n(0)]
     pub index: u64,
     #[n(1)]
@@ -261,7 +269,7 @@ pub struct DeployAttempt {
     /// 1 for the first attempt at this commit.
     #[n(2)]
     pub tries: u32,
-    /// The id of the first event after its beginning.
+    /// The id of the first event after the attempt began.
     #[n(3)]
     pub first_event: u64,
 }
@@ -270,10 +278,10 @@ pub struct DeployAttempt {
 pub struct DeployFailure {
     #[n(0)]
     pub why: String,
-    /// The last lines.
+    /// The last lines of the attempt's output.
     #[n(1)]
     pub log: String,
-    /// The commit may not be to blame.
+    /// The attempt was interrupted, so the commit may not be the cause.
     #[n(2)]
     pub is_cut_short: bool,
 }

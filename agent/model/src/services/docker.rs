@@ -8,18 +8,19 @@ use minicbor::{Decode, Encode};
 
 pub use crate::cluster::host::{ContainerObservation, ContainerPresence, DockerObservation};
 
-/// Stands for a container where tables name a task. The first real task is 1.
+/// The task number that stands for one of Docker's containers in tables that name tasks. The first
+/// real task is 1.
 pub const NO_TASK: TaskNumber = TaskNumber(0);
-/// Links lead to this many of the ports that a container exposes. Its service's `ports` can name
-/// others.
+/// The maximum number of a container's exposed ports that links lead to. The `ports` of the
+/// container's service can name further ports.
 pub const EXPOSED_PORTS_MAX: usize = 64;
 
-/// `external: { docker, node }`.
+/// The container that `external: { docker, node }` names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct DockerTarget {
     #[n(0)]
     pub container: String,
-    /// A name or an id. `None`: the only node that has such a container.
+    /// A node's name or id. `None`: the only node that has such a container.
     #[n(1)]
     pub node: Option<String>,
 }
@@ -31,17 +32,17 @@ impl fmt::Display for DockerTarget {
     }
 }
 
-/// Where a container's own node connects to it.
+/// The address at which a container's own node connects to the container.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ContainerAddress {
-    /// It uses the node's network.
+    /// The container uses the node's network.
     #[n(0)]
     Node,
     #[n(1)]
     Ip(#[n(0)] String),
 }
 
-/// All that Disco asks Docker.
+/// The only requests that Disco sends to Docker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum DockerQuery {
@@ -58,10 +59,12 @@ pub fn is_container_name(name: &str) -> bool {
         && name.chars().all(plain)
 }
 
+/// Whether a path is the API socket of Docker or Podman.
 pub fn is_socket(path: &str) -> bool {
     path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
 }
 
-/// The keys in which `disco` notes how it has taken a stack over. They name paths of the node that
-/// later applies mount, so only administrators may write them.
+/// The prefix of the keys in which `disco` records how it has taken a stack over from Docker. Only
+/// administrators may write these keys, because they name paths of the node that later applies
+/// mount.
 pub const TAKEN_OVER_KEYS: &str = ".disco/from-docker/";

@@ -1,5 +1,5 @@
-//! What a node needs to answer Docker's API for Disco's tasks. It has no file and hardly a
-//! variable, because those may be secrets.
+//! What a node needs to answer Docker's API for Disco's tasks. These types contain no files and
+//! almost no environment variables, because both may be secrets.
 
 use super::{
     container::{Image, Mount},
@@ -14,22 +14,23 @@ use minicbor::{Decode, Encode};
 /// The socket's name in the task's folder (`key_socket::FOLDER`).
 pub const NAME: &str = "docker.sock";
 
-/// Whether `Env` shows this variable. nginx-proxy and its companion take their routes from these.
+/// Whether `Env` shows this variable. nginx-proxy and its companion take their routes from such
+/// variables.
 pub fn shows_variable(name: &str) -> bool {
     name.starts_with("VIRTUAL_") || name.starts_with("LETSENCRYPT_")
 }
 
-/// A task with an image.
+/// A task with an image, as Docker's API shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerView {
     #[n(0)]
     pub service: String,
-    /// Among the tasks of its service, from 1.
+    /// The task's position among the tasks of its service, from 1.
     #[n(1)]
     pub ordinal: u16,
     #[n(2)]
     pub seen: TaskReport,
-    /// False once it is being replaced or removed, or its node is lost.
+    /// False once the task is being replaced or removed, or its node is lost.
     #[n(3)]
     pub is_wanted: bool,
     #[n(4)]
@@ -44,7 +45,7 @@ pub struct ContainerView {
     pub command: Vec<String>,
     #[n(9)]
     pub has_check: bool,
-    /// In the cluster's network.
+    /// The task's address in the cluster's network.
     #[n(10)]
     pub ip: Option<String>,
     #[n(11)]
@@ -53,7 +54,7 @@ pub struct ContainerView {
     pub is_on_host: bool,
     #[n(13)]
     pub ports: Vec<PortSpec>,
-    /// See `Scope::descriptions`. Empty: it has none.
+    /// See `Scope::descriptions`. Empty: the service has no description.
     #[n(14)]
     pub description: String,
     /// Empty if the leader is of an earlier release.
@@ -68,7 +69,8 @@ pub struct ContainerView {
 /// What the declaration adds to the image, or replaces in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContainerSettings {
-    /// Whether its labels and variables are shown, which steer a proxy for all projects.
+    /// Whether the container's labels and variables are shown. They can steer a proxy that serves
+    /// all projects.
     #[n(0)]
     pub may_label: bool,
     #[n(1)]
@@ -87,7 +89,7 @@ pub struct ContainerSettings {
     pub restart: Option<RestartPolicy>,
     #[n(8)]
     pub mounts: Vec<Mount>,
-    /// The task whose network it shares.
+    /// The task whose network the container shares.
     #[n(9)]
     pub joins: Option<TaskNumber>,
     #[n(10)]

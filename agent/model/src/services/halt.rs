@@ -1,16 +1,17 @@
-//! Services that a person has stopped. Their tasks stay, with their files, but have no processes.
+//! Services that a user has stopped. Their tasks and the tasks' files are kept, but no processes
+//! run.
 
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum ManualStop {
-    /// It still runs, because services that need it are ending.
+    /// The service still runs, because services that depend on it are stopping.
     #[n(0)]
     Stopping,
     #[n(1)]
     Stopped,
-    /// It is still stopped, because services that it needs are starting.
+    /// The service is still stopped, because its dependencies are starting.
     #[n(2)]
     Starting,
 }

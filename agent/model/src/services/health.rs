@@ -40,7 +40,7 @@ pub struct HealthSpec {
     /// The task is also unhealthy if it does not pass a check within this time after starting.
     #[n(4)]
     pub grace_ms: Option<u64>,
-    /// For an HTTP check, with names in lower case (kind 9).
+    /// The headers of an HTTP check, with names in lower case (kind 9).
     #[n(5)]
     pub headers: Option<BTreeMap<String, String>>,
 }
@@ -90,14 +90,15 @@ pub struct HealthLimits {
 }
 
 impl HealthLimits {
-    /// For a task without a check that only waits for its ports (`TaskOrder::awaited_ports`). It is
-    /// never unhealthy, also for the daemon of an earlier release, which takes these for the limits
-    /// of a check.
+    /// The limits for a task that has no check and only waits for its ports
+    /// (`TaskOrder::awaited_ports`). The limits are so high that the task never becomes unhealthy,
+    /// even for the daemon of an earlier release, which takes them for the limits of a check.
     pub const OF_PORTS: HealthLimits = HealthLimits { failures: u32::MAX, grace_ms: 1 << 40 };
 }
 
 impl HealthPlan {
-    /// `None`: the task is not checked.
+    /// Combines the check of a service with the check of its image and the defaults. `None`: the
+    /// task is not checked.
     pub fn of(service: Option<&HealthSpec>, image: Option<&HealthSpec>) -> Option<HealthPlan> {
         let all = [service, image];
         let check = all
@@ -159,19 +160,19 @@ impl HealthSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum WaitCondition {
-    /// The process of at least one copy has started.
+    /// The process of at least one replica has started.
     #[n(0)]
     Started,
-    /// At least one copy is healthy.
+    /// At least one replica is healthy.
     #[n(1)]
     Healthy,
-    /// All copies have ended with exit code 0.
+    /// All replicas have exited with code 0.
     #[n(2)]
     Done,
-    /// Like `Healthy`, or a copy has failed (kind 9).
+    /// Like `Healthy`, or a replica has failed (kind 9).
     #[n(3)]
     HealthyOrFailed,
-    /// Like `Done`, or a copy has failed (kind 9).
+    /// Like `Done`, or a replica has failed (kind 9).
     #[n(4)]
     DoneOrFailed,
 }
@@ -189,7 +190,7 @@ impl WaitCondition {
         matches!(self, WaitCondition::HealthyOrFailed | WaitCondition::DoneOrFailed)
     }
 
-    /// The word for it in cluster.js.
+    /// Returns the condition's name in cluster.js.
     pub fn as_str(self) -> &'static str {
         match self {
             WaitCondition::Started => "started",

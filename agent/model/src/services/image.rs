@@ -26,8 +26,8 @@ pub struct PushedImage {
     pub bytes: u64,
     #[n(2)]
     pub pushed_ms: u64,
-    /// The processors that can run this image, and the earlier ones of its name that are still
-    /// needed (kind 8).
+    /// The processor architectures of this image, and of each earlier image with this name that is
+    /// still needed (kind 8).
     #[n(3)]
     pub architectures: Option<BTreeMap<Digest, Architectures>>,
 }

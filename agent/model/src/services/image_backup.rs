@@ -1,5 +1,5 @@
-//! How pushed images lie beside the cluster's backup in a bucket. The leader writes these objects,
-//! and `disco restore` reads them.
+//! How pushed images are stored beside the cluster's backup in a bucket. The leader writes these
+//! objects, and `disco restore` reads them.
 //!
 //! Each object is a file of `age`, and its name begins with a digest, so a layer that several
 //! images have is stored once:
@@ -17,9 +17,9 @@ use alloc::{
     vec::Vec,
 };
 
-/// Within the cluster's folder in the bucket.
+/// The folder of the images, within the cluster's folder in the bucket.
 pub const FOLDER: &str = "images/";
-/// The leader has one piece in memory at a time.
+/// The size of a piece. The leader holds one piece in memory at a time.
 pub const PIECE_BYTES: u64 = 2 << 20;
 const UNUSED: &str = "unused-";
 
@@ -39,15 +39,18 @@ pub fn pieces(file: Digest, bytes: u64) -> impl Iterator<Item = (String, u64, u6
     (0..bytes.div_ceil(PIECE_BYTES)).map(piece)
 }
 
-/// Returns the marks to store and the objects to delete, in this order. What the newest backup does
-/// not need stays for `kept_ms`, because a person may have an older file. Objects with other names
-/// than ours stay.
+/// Decides which objects to mark as unused and which to delete, and returns the two lists in that
+/// order.
+///
+/// An object that the newest backup does not need is kept for `kept_ms`, because a user may have an
+/// older backup file. Objects whose names do not have our form are never deleted.
 pub fn sweep<'a>(
     names: impl Iterator<Item = &'a str>,
     needed: &BTreeSet<Digest>,
     now_ms: u64,
     kept_ms: u64,
 ) -> (Vec<String>, Vec<&'a str>) {
+    // Group the objects by their digests, each with the time if it is a mark.
     let mut by_digest: BTreeMap<Digest, Vec<(Option<u64>, &str)>> = BTreeMap::new();
     for name in names {
         let Some((Ok(digest), rest)) =
@@ -60,10 +63,11 @@ pub fn sweep<'a>(
             .or_default()
             .push((rest.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok()), name));
     }
+
     let mut marks = Vec::new();
     let mut deleted = Vec::new();
     for (digest, mut objects) in by_digest {
-        // A mark goes last, so that an interrupted sweep continues.
+        // Sort the marks last, so that they are deleted last and an interrupted sweep can continue.
         objects.sort_unstable();
         match objects.last().and_then(|(since_ms, _)| *since_ms) {
             _ if needed.contains(&digest) => deleted

@@ -11,13 +11,13 @@ use alloc::{
 };
 use minicbor::{Decode, Encode};
 
-/// In the order of their numbers (RFC 5424, 6.2.1).
+/// The syslog facilities, in the order of their numbers (RFC 5424, 6.2.1).
 pub const FACILITIES: [&str; 24] = [
     "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv",
     "ftp", "ntp", "audit", "alert", "clock", "local0", "local1", "local2", "local3", "local4",
     "local5", "local6", "local7",
 ];
-/// The length of APP-NAME (RFC 5424, 6).
+/// The maximum length of APP-NAME (RFC 5424, 6).
 pub const TAG_BYTES_MAX: usize = 48;
 
 pub fn is_tag(text: &str) -> bool {
@@ -29,20 +29,20 @@ pub struct LogDrain {
     /// See [`LogReceiver::parse`].
     #[n(0)]
     pub to: TextOrSecret,
-    /// The names are in lower case. The parts of a value are joined.
+    /// HTTP headers, with names in lower case. The parts of a value are joined.
     #[n(1)]
     pub headers: BTreeMap<String, Vec<TextOrSecret>>,
-    /// Takes the place of the service's name.
+    /// The tag that replaces the service's name in each line.
     #[n(2)]
     pub tag: Option<String>,
     /// One of [`FACILITIES`].
     #[n(3)]
     pub facility: Option<String>,
-    /// The authorities that may certify the receiver, as PEM. `None`: those that the node's machine
-    /// trusts.
+    /// The authorities that may certify the receiver, as PEM. `None`: the authorities that the
+    /// node's machine trusts.
     #[n(4)]
     pub root: Option<String>,
-    /// `Some(true)`: each request of a visitor is a line too (kind 9).
+    /// `Some(true)`: also send a line for each request of a visitor (kind 9).
     #[n(5)]
     pub requests: Option<bool>,
 }

@@ -1,7 +1,8 @@
-//! `update.before`: a program that must end well before the tasks of a new version start.
+//! Migrations (`update.before`): a program that must exit successfully before the tasks of a new
+//! version start.
 //!
-//! It runs as a service of its own, like `web~before`, which exists only meanwhile. The name is
-//! always the same, so two cannot run at once.
+//! A migration runs as a service of its own, like `web~before`, which exists only while the
+//! migration runs. The name is always the same, so two migrations of a service cannot run at once.
 
 use super::service::{Reservation, ServiceSpec, is_detached, single_of};
 use alloc::{format, string::String};
@@ -38,15 +39,15 @@ impl ServiceSpec {
             stop_signal: self.stop_signal,
             stop_timeout_ms: self.stop_timeout_ms,
             update: self.update,
-            // The old tasks make no room for it, so on a full node it would wait for ever. Its
-            // limits stay.
+            // Reserve nothing: the old tasks do not stop for the migration, so on a full node it
+            // would wait for ever. Its limits still apply.
             reserve: Some(Reservation::default()),
             ..self.for_single_task()
         })
     }
 
-    /// Whether a migration for this spec is as good as one for `next`. Other variables, for
-    /// example, may name another database.
+    /// Whether a migration that has run for this spec also counts for `next`. It does not count if
+    /// the specs run differently: other variables, for example, may name another database.
     pub fn migrates_like(&self, next: &ServiceSpec) -> bool {
         let next = ServiceSpec { replicas: self.replicas, ..next.clone() };
         self.before == next.before

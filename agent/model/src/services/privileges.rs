@@ -1,4 +1,4 @@
-//! What a service gets of its node beyond an ordinary container.
+//! The privileges that a service has on its node, beyond those of an ordinary container.
 //!
 //! `disco plan` shows this list, and a deploy certificate needs an administrator's permission for
 //! each kind in it. The patterns here have no `..` on purpose: whoever adds an option must decide
@@ -38,16 +38,17 @@ const PRIORITY_LIMITS: [&str; 2] = ["nice", "rtprio"];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodePrivilege {
-    /// The service has no image. `user` is the user of the machine that it names.
+    /// The service has no image. `user` is the machine's user that the service names.
     NoContainer {
         user: Option<String>,
     },
     Privileged,
-    /// One that containers do not have anyway, or `ALL`.
+    /// A capability that containers do not have by default, or `ALL`.
     Capability(String),
     Device(String),
     HostNetwork,
-    /// `logs`: the node itself sends them, so it reaches what containers do not.
+    /// `logs`: the node itself sends the logs, so it reaches addresses that containers cannot
+    /// reach.
     SendsLogs,
     HostProcesses,
     /// `seccomp: false`.
@@ -57,16 +58,16 @@ pub enum NodePrivilege {
         path: String,
         writable: bool,
     },
-    /// An NFS server trusts the node's address, and the node's kernel trusts the server.
+    /// An NFS share. The server trusts the node's address, and the node's kernel trusts the server.
     Nfs(String),
     /// A folder in memory in which device files work.
     DeviceFiles(String),
     /// A limit that allows a higher priority than other programs have.
     Priority(String),
-    /// `external`: the node itself connects to this address, so it reaches what containers do not,
-    /// like its own loopback addresses.
+    /// `external`: the node itself connects to this address, so it reaches addresses that
+    /// containers cannot reach, like its own loopback addresses.
     Address(String),
-    /// A read-only mount of a socket allows every request.
+    /// A mount of Docker's socket. Even a read-only mount of a socket allows every request.
     DockerSocket(String),
     DockerContainer(DockerTarget),
 }
@@ -105,7 +106,7 @@ impl fmt::Display for NodePrivilege {
 }
 
 impl ServiceSpec {
-    /// What the service gets of its node, sorted. Empty for an ordinary container.
+    /// Returns the service's privileges on its node, sorted. Empty for an ordinary container.
     pub fn node_privileges(&self) -> Vec<NodePrivilege> {
         let ServiceSpec {
             container,
@@ -193,6 +194,7 @@ fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) 
         volumes_from: _,
         shares: _,
     } = container;
+
     privileges.extend(privileged.then_some(NodePrivilege::Privileged));
     privileges.extend(host_network.then_some(NodePrivilege::HostNetwork));
     privileges.extend(host_pids.then_some(NodePrivilege::HostProcesses));
@@ -200,6 +202,7 @@ fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) 
         capabilities_added.iter().filter(|name| !USUAL_CAPABILITIES.contains(&name.as_str()));
     privileges.extend(unusual.cloned().map(NodePrivilege::Capability));
     privileges.extend(devices.iter().cloned().map(NodePrivilege::Device));
+
     for mount in mounts {
         if let MountSource::Nfs(share) = &mount.source {
             privileges.push(NodePrivilege::Nfs(share.source.clone()));
@@ -211,6 +214,7 @@ fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) 
             });
         }
     }
+
     if let Some(options) = surroundings {
         of_options(options, privileges);
     }

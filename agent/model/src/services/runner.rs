@@ -57,7 +57,7 @@ pub struct NodeInfo {
     /// the runner's folder.
     #[n(12)]
     pub volumes_device: Option<String>,
-    /// What all tasks together may take.
+    /// The resources that all tasks together may use.
     #[n(14)]
     #[cbor(default)]
     pub share: ResourceShare,
@@ -74,7 +74,7 @@ pub struct ExecOrder {
     pub task: TaskNumber,
     #[n(1)]
     pub command: Vec<String>,
-    /// The size of its terminal; `None`: it gets pipes.
+    /// The size of the program's terminal; `None`: the program gets pipes.
     #[n(2)]
     pub terminal: Option<TerminalSize>,
     /// The value of the program's environment variable TERM.
@@ -84,19 +84,20 @@ pub struct ExecOrder {
     /// environment.
     #[n(4)]
     pub secrets: TaskSecrets,
-    /// The task's process gets this signal, and no program runs.
+    /// If set, the task's process gets this signal, and no program runs.
     #[n(5)]
     pub signal: Option<u8>,
-    /// If the program fails, the end of its error output goes to the task's log, with this name.
+    /// If the program fails, the last part of its error output goes to the task's log, under this
+    /// name.
     #[n(6)]
     pub logged_as: Option<String>,
 }
 
-/// Begins the line in a task's log that has the output of a failed health check, `post_start` or
-/// `backup.before`.
+/// The prefix of the line in a task's log that has the output of a failed health check,
+/// `post_start` or `backup.before`.
 pub const FAILURE_PREFIX: &str = "disco: failed ";
-/// Stands in an error in place of that output. Errors reach the cluster's state, notifications and
-/// read-only logins, and output may contain secrets.
+/// Replaces the output of such a failed command in an error message. The output may contain
+/// secrets, and errors reach the cluster's state, notifications and read-only logins.
 pub const SEE_LOG: &str = "(`disco logs` has its output)";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -171,7 +172,10 @@ pub enum ExecOutput {
     Ended(#[n(0)] ProcessExit),
 }
 
-/// From the daemon to the runner.
+/// A request from the daemon to the runner.
+///
+/// `Hello` and `Call` share one lasting connection. Every other request is the first and only
+/// request on a connection of its own.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Request {
     #[n(0)]
@@ -186,13 +190,12 @@ pub enum Request {
         #[n(2)]
         image: Option<Box<ImageConfig>>,
     },
-    /// The first and only request on a connection of its own. [`ExecInput`] and [`ExecOutput`]
-    /// follow.
+    /// Run a program in a task. [`ExecInput`] and [`ExecOutput`] messages follow.
     #[n(2)]
     Exec(#[n(0)] ExecOrder),
-    /// Like `Exec`, but the program runs as `user`. This is a request of its own, because an older
+    /// Like `Exec`, but the program runs as `user`. This is a separate request, because an older
     /// runner would skip an unknown field and run the program as the task's user. An unknown
-    /// request makes it close the connection.
+    /// request makes that runner close the connection.
     #[n(7)]
     ExecAs {
         #[n(0)]
@@ -201,28 +204,25 @@ pub enum Request {
         #[n(1)]
         user: String,
     },
-    /// The first and only request on a connection of its own. [`NodeUsage`] follows.
+    /// Measure the memory and the processor time of the tasks. [`NodeUsage`] follows.
     #[n(3)]
     Usage,
-    /// The first and only request on a connection of its own. The SHA-256 of the runner's program
-    /// follows, in hex.
+    /// Identify the runner's program. Its SHA-256 follows, in hex.
     #[n(4)]
     Program,
-    /// The first and only request on a connection of its own. Asks the runner to replace its
-    /// program. [`RenewResult`] follows. Only a process that already has the runner's privileges
-    /// may ask for this.
+    /// Replace the runner's program. [`RenewResult`] follows. Only a process that already has the
+    /// runner's privileges may ask for this.
     #[n(5)]
     Renew {
         /// The program's absolute path.
         #[n(0)]
         program: String,
     },
-    /// The first and only request on a connection of its own. Sent by the process `discod links`.
-    /// [`LinkAnswer`] follows.
+    /// Perform a privileged operation for the process `discod links`. [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),
-    /// The first and only request on a connection of its own. `Done` or `Refused` of [`LinkAnswer`]
-    /// follows, and then Docker's bytes.
+    /// Send a query to Docker's socket. `Done` or `Refused` of [`LinkAnswer`] follows, and then
+    /// Docker's bytes.
     #[n(220)]
     Docker {
         #[n(0)]
@@ -230,7 +230,7 @@ pub enum Request {
         #[n(1)]
         query: DockerQuery,
     },
-    /// The first and only request on a connection of its own. A `NeighbourReport` follows.
+    /// Look for other containers that write to bind mounts. A `NeighbourReport` follows.
     #[n(221)]
     Neighbours {
         #[n(0)]
@@ -238,9 +238,8 @@ pub enum Request {
         #[n(1)]
         query: Box<crate::volumes::neighbours::NeighbourQuery>,
     },
-    /// Unpack a layer of an image. This is the first and only request on a connection of its own.
-    /// The daemon then sends the layer in the form in which the registry stores it, and the runner
-    /// answers with [`LayerAnswer`].
+    /// Unpack a layer of an image. The daemon then sends the layer in the form in which the
+    /// registry stores it, and the runner answers with [`LayerAnswer`].
     #[n(10)]
     Layer {
         /// The digest of the unpacked layer (`diff_id`).
@@ -255,8 +254,8 @@ pub enum Request {
         #[n(2)]
         below: Vec<Digest>,
     },
-    /// The first and only request on a connection of its own. The answer is a list of digests:
-    /// those layers in `wanted` that are not unpacked yet.
+    /// Find missing layers. The answer is a list of digests: the layers in `wanted` that are not
+    /// unpacked yet.
     #[n(11)]
     Layers {
         #[n(0)]
@@ -265,26 +264,24 @@ pub enum Request {
         #[n(1)]
         keep: Option<Vec<Digest>>,
     },
-    /// The first and only request on a connection of its own. A list of `DiskState` follows: the
-    /// runner's own disk, and those that running tasks write to.
+    /// Test the runner's own disk, and the disks that running tasks write to. A list of `DiskState`
+    /// follows.
     #[n(13)]
     Disks,
-    /// The first and only request on a connection of its own. A list of [`DiskUse`] follows.
+    /// Measure what takes space on the node. A list of [`DiskUse`] follows.
     #[n(14)]
     DiskUse,
-    /// The first and only request on a connection of its own. The answer says whether this path
-    /// exists and is no empty folder, or whether the node has the CDI device of this name.
+    /// Check whether this path exists and is not an empty folder, or whether the node has the CDI
+    /// device of this name.
     #[n(15)]
     IsFilled(#[n(0)] String),
-    /// The first and only request on a connection of its own. The answer is `None`, or what keeps
-    /// containers from the network.
+    /// Check what keeps containers from the network. The answer is the cause, or `None`.
     #[n(16)]
     NetworkTrouble,
-    /// The first and only request on a connection of its own. A `MirrorSupport` follows.
+    /// Check whether the node can mirror volumes. A `MirrorSupport` follows.
     #[n(17)]
     MirrorSupport,
-    /// The first and only request on a connection of its own. A `Result<MirrorAnswer, String>`
-    /// follows.
+    /// Carry out an order for a mirrored volume. A `Result<MirrorAnswer, String>` follows.
     #[n(18)]
     Mirror {
         #[n(0)]
@@ -295,15 +292,14 @@ pub enum Request {
         #[n(2)]
         order: crate::volumes::mirror::MirrorOrder,
     },
-    /// Kind 11. The first and only request on a connection of its own. A `MemoryReport` follows.
+    /// Measure the memory of the tasks (kind 11). A `MemoryReport` follows.
     #[n(19)]
     Memory,
-    /// Kind 11. The first and only request on a connection of its own. The answer has the sums and
-    /// the size of the files at this path, or is `None` if they cannot be listed.
+    /// List the files at this path (kind 11). The answer has their sums and their size, or is
+    /// `None` if the files cannot be listed.
     #[n(20)]
     FolderSums(#[n(0)] String),
-    /// Kind 12. The first and only request on a connection of its own. A `CacheCleanupResult`
-    /// follows.
+    /// Delete parts of the build cache (kind 12). A `CacheCleanupResult` follows.
     #[n(25)]
     CleanBuildCache {
         #[n(0)]
@@ -311,8 +307,7 @@ pub enum Request {
         #[n(1)]
         order: CacheCleanup,
     },
-    /// For `disco cp`. The first and only request on a connection of its own. `FilesOutput`
-    /// messages follow.
+    /// Read or write files for `disco cp`. `FilesOutput` messages follow.
     #[n(40)]
     Files {
         #[n(0)]
@@ -322,13 +317,12 @@ pub enum Request {
         #[n(2)]
         work: FilesWork,
     },
-    /// Work on the data of a volume. This is the first and only request on a connection of its own.
-    /// [`VolumeAnswer`] follows.
+    /// Work on the data of a volume. [`VolumeAnswer`] follows.
     #[n(12)]
     Volume {
         #[n(0)]
         cluster: ClusterId,
-        /// Its full name.
+        /// The volume's full name.
         #[n(1)]
         name: String,
         #[n(2)]
@@ -434,7 +428,8 @@ pub enum LinkRequest {
         /// An IP address and a port.
         #[n(0)]
         address: String,
-        /// `::` leaves the same port of IPv4 free. An earlier release ignores this.
+        /// With the address `::`, leave the same port of IPv4 free. An earlier release ignores
+        /// this.
         #[n(1)]
         #[cbor(default)]
         only_ipv6: bool,
@@ -454,7 +449,7 @@ pub enum LinkRequest {
         #[n(0)]
         folder: String,
     },
-    /// Like `Begin` or `BeginIngress`, but the process is to replace the current one.
+    /// Like `Begin` or `BeginIngress`, but the new process replaces the current process.
     #[n(6)]
     BeginSuccessor {
         #[n(0)]
@@ -471,16 +466,16 @@ pub enum LinkRequest {
         #[n(0)]
         pid: u32,
     },
-    /// Count the TCP sockets of such a process.
+    /// Count the TCP sockets of a `discod links` or `discod ingress`.
     #[n(8)]
     CountSockets {
         #[n(0)]
         pid: u32,
     },
-    /// Make the switch, unless it exists, and keep it while this connection is open. The answer is
-    /// [`LinkAnswer::Switch`], or `Done` on a node that may make no namespace. Then any number of
-    /// `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of a task with an
-    /// address starts when an order has named its seat.
+    /// Create the switch, unless it exists, and keep it while this connection is open. The answer
+    /// is [`LinkAnswer::Switch`], or `Done` on a node that may not create namespaces. Then any
+    /// number of `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of a
+    /// task with an address starts once an order has named the task's seat.
     #[n(9)]
     Switch {
         /// See `NetworkTable::own`.
@@ -490,18 +485,18 @@ pub enum LinkRequest {
         #[n(1)]
         host: String,
     },
-    /// Make TCP sockets in the switch, not connected and not blocking. They follow
+    /// Create unconnected, non-blocking TCP sockets in the switch. The sockets follow
     /// [`LinkAnswer::Count`].
     #[n(10)]
     Sockets {
         #[n(0)]
         count: u8,
-        /// True: they reach public ports, on any node. False: they reach all ports of this node's
-        /// tasks.
+        /// True: the sockets reach public ports, on any node. False: they reach all ports of this
+        /// node's tasks.
         #[n(1)]
         for_visitors: bool,
     },
-    /// The answer is [`LinkAnswer::Traffic`].
+    /// Count the connections in the switch. The answer is [`LinkAnswer::Traffic`].
     #[n(11)]
     Traffic,
     /// Like `Listen`, for UDP.
@@ -513,8 +508,8 @@ pub enum LinkRequest {
         #[cbor(default)]
         only_ipv6: bool,
     },
-    /// The answer is [`LinkAnswer::Holder`], or `Done` if no program has this address but those of
-    /// the node itself and its tasks.
+    /// Find the program that listens at this address. The answer is [`LinkAnswer::Holder`], or
+    /// `Done` if there is none besides the node's own processes and tasks.
     #[n(13)]
     Holder {
         #[n(0)]
@@ -533,7 +528,7 @@ pub enum LinkRequest {
     },
 }
 
-/// A resident process that runs another program than its node's daemon.
+/// A resident process that runs a different program than its node's daemon.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OldProcess {
     pub role: ResidentProcess,
@@ -544,13 +539,13 @@ pub struct OldProcess {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OldProcessCause {
-    /// The daemon will renew it shortly, or when its own program is confirmed.
+    /// The daemon will renew the process shortly, or when the daemon's own program is confirmed.
     Pending,
-    /// It takes no new connections, and exits when its open ones have ended.
+    /// The process accepts no new connections, and exits when its open connections have closed.
     HasConnections,
-    /// It is a runner that only root may renew.
+    /// The process is a runner that only root may renew.
     NeedsRoot,
-    /// It gets its program from such a runner.
+    /// The process gets its program from a runner that only root may renew.
     FollowsRunner,
     /// The renewal has failed, and will be tried again. Contains the reason, as a message for the
     /// user.
@@ -558,7 +553,8 @@ pub enum OldProcessCause {
 }
 
 impl OldProcess {
-    /// `None`: the role or the code is from a newer release.
+    /// Builds the value from the fields of a report. `None`: the role or the code is from a newer
+    /// release.
     pub fn parse(role: &str, pid: u32, code: &str, why: &str) -> Option<OldProcess> {
         let role = [ResidentProcess::Runner, ResidentProcess::Links, ResidentProcess::Ingress]
             .into_iter()
@@ -602,7 +598,7 @@ pub enum LinkAnswer {
         #[n(1)]
         started: u64,
     },
-    /// The task uses the node's network, and ends when the process `pid` ends.
+    /// The task uses the node's network, and lasts until the process `pid` exits.
     #[n(2)]
     NodeNetwork {
         #[n(0)]
@@ -635,7 +631,7 @@ pub enum LinkAnswer {
     InSwitch(#[n(0)] Ipv4Address),
     #[n(9)]
     Traffic(#[n(0)] Vec<ConnectionCounts>),
-    /// Like `sshd (process 12)`.
+    /// The program that has the address, like `sshd (process 12)`.
     #[n(10)]
     Holder(#[n(0)] String),
 }
@@ -659,7 +655,7 @@ pub enum LayerAnswer {
     /// The reason for the failure, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
-    /// The disk has no room for the layer. `why` is a message for the user.
+    /// The disk has too little free space for the layer. `why` is a message for the user.
     #[n(2)]
     Full {
         #[n(0)]
@@ -690,7 +686,7 @@ pub enum Reply {
         #[n(1)]
         #[cbor(default)]
         keeps_files: bool,
-        /// Its `KINDS_KNOWN`; 0 before kind 10.
+        /// The runner's `KINDS_KNOWN`; 0 before kind 10.
         #[n(2)]
         #[cbor(default)]
         kinds_known: u32,
@@ -706,7 +702,8 @@ pub enum Reply {
     /// message.
     #[n(3)]
     Done(#[n(0)] u64),
-    /// Only for a daemon that has set a share.
+    /// What the runner has found while enforcing the node's share. Only sent to a daemon that has
+    /// set a share.
     #[n(210)]
     Share(#[n(0)] ShareProblem),
 }
@@ -717,7 +714,8 @@ pub struct CacheCleanup {
     /// The fingerprints of the projects that exist. `None`: they are unknown.
     #[n(0)]
     pub projects: Option<Vec<u64>>,
-    /// The file systems that are short of space. On those, existing projects lose their caches too.
+    /// The file systems that are short of space. On these file systems, the caches of existing
+    /// projects are deleted too.
     #[n(1)]
     pub short_devices: Vec<u64>,
 }

@@ -1,4 +1,4 @@
-//! Services as they are declared, and how newer copies replace older ones.
+//! Services as they are declared, and how new replicas replace old replicas.
 
 use super::{
     container::{ContainerSpec, MountSource, TextOrSecret, is_cdi_device},
@@ -50,7 +50,8 @@ pub fn is_new_name(name: &str) -> bool {
     is_name(name) && !name.starts_with('-')
 }
 
-/// Only the services that `disco run` and `update.before` make have this character in their names.
+/// The character that marks the services which `disco run` and `update.before` create. No other
+/// service has it in its name.
 const SINGLE: char = '~';
 
 /// The name of the service that `disco run` derives from `service`. `index` is the index of the log
@@ -83,7 +84,7 @@ pub struct ServiceSpec {
     pub command: Vec<String>,
     #[n(1)]
     pub cwd: Option<String>,
-    /// Where the nodes send the output of its tasks.
+    /// Where the nodes send the output of the service's tasks.
     #[n(41)]
     pub logs: Option<Box<LogDrain>>,
     /// `logs.size`: the most that a node keeps of each task's output (kind 9).
@@ -91,14 +92,14 @@ pub struct ServiceSpec {
     pub log_bytes_max: Option<u64>,
     #[n(2)]
     pub user: Option<String>,
-    /// Number of the signal that asks the process to end (default SIGTERM, 15).
+    /// Number of the signal that asks the process to stop (default SIGTERM, 15).
     #[n(3)]
     pub stop_signal: u32,
     /// `Some(true)`: SIGTERM is declared, so it overrides the stop signal of the image, as any other
     /// `stop_signal` does (kind 10).
     #[n(50)]
     pub declares_sigterm: Option<bool>,
-    /// If the process has not ended this long after the signal, it is killed.
+    /// If the process has not exited this long after the signal, it is killed.
     #[n(4)]
     pub stop_timeout_ms: u64,
     #[n(5)]
@@ -107,7 +108,7 @@ pub struct ServiceSpec {
     pub replicas: Replicas,
     #[n(7)]
     pub ports: Vec<PortSpec>,
-    /// How many bytes of memory a copy may use.
+    /// How many bytes of memory a replica may use.
     #[n(8)]
     pub memory: Option<u64>,
     /// Thousandths of a core.
@@ -137,12 +138,12 @@ pub struct ServiceSpec {
     /// name to the secret's name, or to a text with secrets (`secret_text`).
     #[n(16)]
     pub env_secrets: Option<BTreeMap<String, String>>,
-    /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms`
+    /// How the tasks are checked. `None`: use the image's check. If the image has none, `grace_ms`
     /// decides.
     #[n(17)]
     pub health: Option<HealthSpec>,
-    /// The milestones that other services must reach before this service starts for the first time
-    /// or is updated. At a boot, it waits for those on its own node.
+    /// The states that other services must reach before this service starts for the first time or
+    /// is updated. After a boot, the service waits for the dependencies on its own node.
     #[n(18)]
     pub after: Option<BTreeMap<String, WaitCondition>>,
     /// If set, the program does not run permanently. It is started at the scheduled times and runs
@@ -167,13 +168,14 @@ pub struct ServiceSpec {
     /// The domain names under which visitors reach the service.
     #[n(23)]
     pub public: Option<Box<PublicSpec>>,
-    /// `None`: the limits `memory` and `cpus_milli` are reserved.
+    /// What placement sets aside for each task. `None`: the limits `memory` and `cpus_milli` are
+    /// reserved.
     #[n(24)]
     pub reserve: Option<Reservation>,
     /// The service restarts whenever one of these services is restarted or updated.
     #[n(25)]
     pub restart_with: Option<Vec<String>>,
-    /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and
+    /// `Some(true)`: the replicas are spread over the values of the nodes' label `zone` first, and
     /// then over the nodes.
     #[n(26)]
     pub spread_zones: Option<bool>,
@@ -181,21 +183,21 @@ pub struct ServiceSpec {
     /// network can call each other. The first name wins over other members' later names.
     #[n(27)]
     pub networks: Option<BTreeMap<String, Vec<String>>>,
-    /// A task is stopped after this long without a connection, and the next one starts it
-    /// (`model::services::sleep`).
+    /// Scale to zero: a task is stopped after this long without a connection, and the next
+    /// connection starts it again (`model::services::sleep`).
     #[n(29)]
     pub sleep_ms: Option<u64>,
-    /// The service is a build on this node (`model::projects::builds`). It gets the node's cache,
-    /// and a low priority. No script can declare this.
+    /// Set if the service is a build, which runs on this node (`model::projects::builds`). A build
+    /// gets the node's cache, and a low priority. No script can declare this.
     #[n(31)]
     pub builds_on: Option<NodeId>,
     /// Set if `cluster.deploy` has declared the service.
     #[n(35)]
     pub deploy: Option<Box<DeploySource>>,
-    /// `Some(true)`: volunteers' nodes may get its secrets and volumes (kind 9).
+    /// `Some(true)`: volunteers' nodes may get the service's secrets and volumes (kind 9).
     #[n(42)]
     pub on_volunteers: Option<bool>,
-    /// Kind 11.
+    /// Further options of `place` (kind 11).
     #[n(44)]
     pub placement: Option<Box<Placement>>,
 }
@@ -252,7 +254,7 @@ impl ServiceSpec {
         names.map(|name| name.host.as_str()).filter(|host| !host.is_empty())
     }
 
-    /// The services that decide who may visit this one.
+    /// The services that decide who may visit this service.
     pub fn auth_services(&self) -> impl Iterator<Item = &str> {
         self.public.iter().flat_map(|public| public.auths()).map(|auth| auth.service.as_str())
     }
@@ -269,12 +271,14 @@ impl ServiceSpec {
         if self.cdi_devices().next().is_some() {
             return 12;
         }
+
         if self.update.written_start_first.is_some()
             || self.placement.is_some()
             || self.secret_references().any(secret_text::is_text)
         {
             return 11;
         }
+
         if self.container.as_ref().is_some_and(|container| container.has_mounts_of_kind_10())
             || self.declares_sigterm.is_some()
             || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_10())
@@ -283,6 +287,7 @@ impl ServiceSpec {
         {
             return 10;
         }
+
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
             || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_9())
@@ -303,6 +308,7 @@ impl ServiceSpec {
         {
             return 9;
         }
+
         if self.reserve.is_some()
             || self.restart_with.is_some()
             || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8())
@@ -322,6 +328,7 @@ impl ServiceSpec {
         {
             return 8;
         }
+
         let is_new = self.container.is_some()
             || self.env_secrets.is_some()
             || self.health.is_some()
@@ -334,8 +341,8 @@ impl ServiceSpec {
         if is_new { 7 } else { 2 }
     }
 
-    /// Whether the runner of kind 7 would start the task in another way, because it skips the
-    /// fields that it does not know.
+    /// Whether the service needs a runner newer than kind 7. A runner of kind 7 skips the fields
+    /// that it does not know, and would start the task differently.
     pub fn needs_newer_runner(&self) -> bool {
         self.networks.is_some()
             || self.before.is_some()
@@ -346,8 +353,8 @@ impl ServiceSpec {
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
 
-    /// What a node must have free for one task. Tasks that sleep take turns, so their limits are
-    /// not reserved.
+    /// Returns the resources that a node must have free for one task. Tasks that sleep take turns,
+    /// so their limits are not reserved.
     pub fn reserved(&self) -> Reservation {
         self.reserve
             .or(self.sleep_ms.map(|_| Reservation::default()))
@@ -377,12 +384,13 @@ impl ServiceSpec {
         self.container.as_mut()?.surroundings.as_deref_mut()
     }
 
-    /// Whether the service is declared with at most one copy.
+    /// Whether the service is declared with at most one replica.
     pub fn has_one_task(&self) -> bool {
         matches!(self.replicas, Replicas::Count(0 | 1))
     }
 
-    /// As with Docker, all copies of a Compose service use its volumes, and so run on one node.
+    /// Whether several replicas use the same volumes. As with Docker, all replicas of a Compose
+    /// service share its volumes, and so run on one node.
     pub fn shares_volumes_among_tasks(&self) -> bool {
         let has_volume =
             self.container.iter().any(|container| container.volumes().next().is_some());
@@ -393,7 +401,7 @@ impl ServiceSpec {
         self.container.as_ref()?.surroundings.as_deref()
     }
 
-    /// What its tasks may do with the keys of their project.
+    /// What the service's tasks may do with the keys of their project.
     pub fn key_access(&self) -> Option<KeyAccess> {
         self.surroundings()?.keys
     }
@@ -403,7 +411,8 @@ impl ServiceSpec {
         self.secret_references().flat_map(secret_text::names)
     }
 
-    /// See [`secret_text`].
+    /// Returns each reference to a secret in the spec: a secret's name, or a text with secrets (see
+    /// [`secret_text`]).
     pub fn secret_references(&self) -> impl Iterator<Item = &str> {
         let files = self.container.iter().flat_map(|container| container.files.values());
         let files = files.filter_map(|content| {
@@ -420,9 +429,9 @@ impl ServiceSpec {
             .map(String::as_str)
     }
 
-    /// Returns the volumes and the written node folders that the service uses. This data binds the
-    /// service to the node that stores it. Folders are left out if the service has several copies,
-    /// because the copies use the same path on different nodes on purpose.
+    /// Returns the volumes and the writable bind mounts that the service uses. This data binds the
+    /// service to the node that stores it. Bind mounts are left out if the service has several
+    /// replicas, because the replicas use the same path on different nodes on purpose.
     pub fn data(&self) -> impl Iterator<Item = &str> {
         let single = self.has_one_task();
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
@@ -438,16 +447,16 @@ impl ServiceSpec {
         )
     }
 
-    /// Whether two copies can run on one node at the same time.
+    /// Whether two replicas can run on one node at the same time.
     pub fn may_overlap(&self) -> bool {
         !self.has_public_port() && self.may_start_first()
     }
 
-    /// Whether an update may start a new copy before it stops an old one. This is allowed for a
-    /// container with public TCP ports, but the new copy needs a different node. The ports stay
-    /// reachable, because every node forwards them to wherever the copy runs.
+    /// Whether an update may start a new replica before it stops an old replica. This is allowed
+    /// for a container with public TCP ports, but the new replica needs a different node. The ports
+    /// stay reachable, because every node forwards them to wherever the replica runs.
     pub fn may_start_first(&self) -> bool {
-        // A container in the node's network opens its ports directly on the node, so two copies
+        // A container in the node's network opens its ports directly on the node, so two replicas
         // would conflict.
         let uses_node_network =
             self.container.as_ref().is_some_and(|container| container.host_network);
@@ -475,6 +484,7 @@ impl ServiceSpec {
             Replicas::Count(2)
         };
         let restart = RestartSpec { policy: RestartPolicy::Never, ..self.restart };
+
         // Remove the fixed ports, because the service's regular tasks already use them.
         let scope = |port: &PortSpec| port.scope.filter(|scope| *scope == PortScope::Closed);
         let ports = self
@@ -482,11 +492,14 @@ impl ServiceSpec {
             .iter()
             .map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() })
             .collect();
+
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
         let update = UpdateSpec::default();
+
         // The service's health check would fail, because this task does not run the service's
         // program.
         let health = Some(HealthSpec { check: Some(HealthCheck::Off), ..HealthSpec::default() });
+
         // Remove the public names: visitors must not reach this task, and a public name may belong
         // to only one service.
         let after = None;
@@ -497,6 +510,7 @@ impl ServiceSpec {
             .networks
             .as_ref()
             .map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
+
         let mut container = self.container.clone();
         if let Some(container) = &mut container
             && let Some(around) = &mut container.surroundings
@@ -504,6 +518,7 @@ impl ServiceSpec {
             around.post_start = None;
             around.ipv4_addresses = None;
         }
+
         ServiceSpec {
             container,
             networks,
@@ -527,7 +542,7 @@ impl ServiceSpec {
         }
     }
 
-    /// The volumes and folders of the node that a task may change.
+    /// Returns the volumes and the node's folders that a task may change.
     pub fn written(&self) -> BTreeSet<&str> {
         let mounts = self
             .container
@@ -540,7 +555,7 @@ impl ServiceSpec {
             .collect()
     }
 
-    /// Whether the service has a fixed port: then two copies cannot run on one node at the same
+    /// Whether the service has a fixed port. If so, two replicas cannot run on one node at the same
     /// time.
     pub fn has_public_port(&self) -> bool {
         self.ports.iter().any(|p| p.public.is_some())
@@ -557,8 +572,8 @@ impl ServiceSpec {
             .collect()
     }
 
-    /// The ports without `public` that not even private callers reach: by their option, or because
-    /// a route protects them.
+    /// Returns the ports without `public` that not even private callers may reach, because of
+    /// `private: false` or because a route protects the port.
     pub fn closed_ports(&self) -> BTreeSet<u16> {
         let protected = self.protected_ports();
         let is_closed = |port: &&PortSpec| {
@@ -572,7 +587,8 @@ impl ServiceSpec {
             .collect()
     }
 
-    /// Whether visitors are to reach the first port, and there is none.
+    /// Whether a public name leads to the service's first TCP port, although the service has no TCP
+    /// port.
     pub fn lacks_public_port(&self) -> bool {
         let needs_first =
             self.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
@@ -636,6 +652,8 @@ impl ServiceSpec {
             on_volunteers,
             placement,
         } = self;
+
+        // Prepare the values that are made from several fields.
         let Placement { node, on_each_node, at_most_one } =
             placement.as_deref().cloned().unwrap_or_default();
         let secret = |name: &String| TextOrSecret::Secret(name.clone()).to_string();
@@ -654,6 +672,7 @@ impl ServiceSpec {
             (false, _) => "stop-first",
         };
         let overrides = if declares_sigterm.is_some() { ", not the image's" } else { "" };
+
         let mut options = vec![
             option("command", command),
             option("cwd", cwd.clone()),
@@ -689,6 +708,8 @@ impl ServiceSpec {
             option("update.rollback", update.written_rollback.map(|is_on| is_on.to_string())),
             option("update.deadline", [units::duration(update.deadline_ms)]),
         ];
+
+        // Options with a key of their own, like `env.NAME`, and those of nested structs.
         options
             .extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
         options.extend(
@@ -721,6 +742,7 @@ impl ServiceSpec {
             option(&format!("after.{name}"), [milestone.as_str().to_owned()])
         }));
         options.extend(container.iter().flat_map(|container| container.options()));
+
         // The fields `health.grace_ms` and `grace_ms` differ in meaning but share one option name.
         // If `health.grace_ms` is set, show that.
         if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
@@ -737,7 +759,7 @@ impl ServiceSpec {
 
     /// Whether a process that was started with one spec may keep running with the other spec. It
     /// may if the specs differ only in fields that do not affect the process. `data` must be equal
-    /// too: the number of copies decides whether a folder of the node binds the service to that
+    /// too: the number of replicas decides whether a folder of the node binds the service to that
     /// node, and the state records this binding only when it creates a new task.
     pub fn runs_alike(&self, other: &ServiceSpec) -> bool {
         let process = |s: &ServiceSpec| ServiceSpec {
@@ -757,15 +779,16 @@ impl ServiceSpec {
             after: None,
             public: None,
             restart_with: None,
-            // Nobody has counted the open connections of a task that started without `sleep`.
+            // Turning `sleep` on needs a new process: nobody has counted the open connections of a
+            // task that started without `sleep`.
             sleep_ms: s.sleep_ms.map(|_| 0),
             ..s.without_image_volumes()
         };
         process(self) == process(other) && self.data().eq(other.data())
     }
 
-    /// The spec without what it knows about the `VOLUME`s of its image. All that follows from them
-    /// is in the mounts.
+    /// Returns the spec without its record of the image's `VOLUME`s. All effects of that record are
+    /// in the mounts.
     pub fn without_image_volumes(&self) -> ServiceSpec {
         let mut spec = self.clone();
         if let Some(container) = &mut spec.container {
@@ -797,13 +820,14 @@ fn signal_name(number: u32) -> String {
         .map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
 }
 
+/// Autoscaling: `replicas: { min, max, … }`.
 impl ServiceSpec {
     pub fn replica_range(&self) -> Option<ReplicaRange> {
         if let Replicas::Range(range) = self.replicas { Some(range) } else { None }
     }
 
-    /// The spec for a task's order. An older runner cannot read a range, and a node needs to know
-    /// only that there may be several tasks.
+    /// Returns the spec for a task's order, with a count in place of a range of replicas. An older
+    /// runner cannot read a range, and a node needs to know only that there may be several tasks.
     pub fn without_range(self) -> ServiceSpec {
         ServiceSpec {
             replicas: self.replica_range().map_or(self.replicas, |_| Replicas::Count(2)),
@@ -811,6 +835,8 @@ impl ServiceSpec {
         }
     }
 
+    /// Checks the options of a range of `replicas`, if the service has a range.
+    ///
     /// # Errors
     /// The range of `replicas` cannot work.
     pub fn check_replica_range(&self) -> Result<(), &'static str> {

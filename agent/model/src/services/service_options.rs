@@ -1,4 +1,4 @@
-//! The options of a service that have types of their own: copies, ports, restarts, updates and
+//! The options of a service that have types of their own: replicas, ports, restarts, updates and
 //! reservations.
 
 use crate::machines::load::ReplicaRange;
@@ -12,13 +12,13 @@ pub enum Replicas {
     Count(#[n(0)] u32),
     #[n(1)]
     EveryNode,
-    /// Kind 8.
+    /// Autoscaling: the number follows the load (kind 8).
     #[n(230)]
     Range(#[n(0)] ReplicaRange),
 }
 
 impl Replicas {
-    /// `None`: it depends on the number of nodes.
+    /// Returns the highest number of replicas. `None`: it depends on the number of nodes.
     pub fn most(self) -> Option<u32> {
         match self {
             Replicas::Count(count) => Some(count),
@@ -34,14 +34,15 @@ pub struct PortSpec {
     /// `DISCO_PORT_<declared>`.
     #[n(0)]
     pub port: u16,
-    /// A fixed port on the node. An update of a service with such a port stops the old copy before
-    /// it starts the new one.
+    /// A fixed port on the node. An update of a service with such a port stops the old replica
+    /// before it starts the new replica.
     #[n(1)]
     pub public: Option<u16>,
     #[n(2)]
     pub udp: bool,
-    /// The only IP address at which `public` is open. From kind 10 on, `0.0.0.0` means all of IPv4,
-    /// and `::` all of both families, also on a node that has a loopback address itself.
+    /// The only IP address at which `public` is open. From kind 10 on, `0.0.0.0` means all IPv4
+    /// addresses, and `::` all addresses of both families, even on a node whose own address is a
+    /// loopback address.
     #[n(3)]
     pub at: Option<String>,
     /// Kind 9.
@@ -53,10 +54,10 @@ pub struct PortSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PortScope {
-    /// `private: false`, without `public`: no other machine reaches it at the node.
+    /// `private: false`, without `public`: no other machine reaches the port at the node.
     #[n(0)]
     Closed,
-    /// `mode: "host"`, with `public`: only nodes with a task open it.
+    /// `mode: "host"`, with `public`: only nodes with a task open the port.
     #[n(1)]
     Host,
 }
@@ -80,7 +81,7 @@ impl PortSpec {
         self.address().is_some_and(|address| address.to_canonical().is_loopback())
     }
 
-    /// Whether one node cannot open both.
+    /// Whether the two public ports conflict, so that one node cannot open both.
     pub fn collides_with(&self, other: &PortSpec) -> bool {
         let single = |port: &PortSpec| port.address().filter(|address| !address.is_unspecified());
         self.public.is_some()
@@ -148,14 +149,14 @@ impl RestartPolicy {
 /// The migration that the newest version of a service still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Migration {
-    /// It has not begun, or has failed.
+    /// The migration has not begun, or has failed.
     #[n(0)]
     Due,
     #[n(1)]
     Running,
 }
 
-/// The signals that may end a task, by their names in cluster.js. The numbers are the same on
+/// The signals that may stop a task, by their names in cluster.js. The numbers are the same on
 /// x86-64 and arm64 (signal(7)).
 pub const STOP_SIGNALS: [(&str, u32); 8] = [
     ("SIGHUP", 1),
@@ -170,34 +171,34 @@ pub const STOP_SIGNALS: [(&str, u32); 8] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateSpec {
-    /// Whether the new copy starts before the old one stops.
+    /// Whether the new replica starts before the old replica stops.
     #[n(0)]
     pub start_first: bool,
-    /// Number of copies that are replaced at a time.
+    /// Number of replicas that are replaced at a time.
     #[n(1)]
     pub parallel: u32,
-    /// As the user has written it, or else whether the service declares a health check. See
-    /// `ServiceSpec::goes_back`.
+    /// The option `rollback`. If the user has not written it: whether the service declares a health
+    /// check. See `ServiceSpec::goes_back`.
     #[n(2)]
     pub rollback: bool,
     /// See `ServiceSpec::update_deadline_ms`.
     #[n(3)]
     pub deadline_ms: u64,
-    /// `Some(true)`: the user has written `order: "start-first"` for a service with data, so two
-    /// tasks may write to it (kind 9). `start_first` cannot say that, because it is true by
-    /// default.
+    /// `Some(true)`: the user has written `order: "start-first"` for a stateful service, so two
+    /// tasks may write to its data (kind 9). `start_first` cannot express that, because it is true
+    /// by default.
     #[n(4)]
     pub shares_data: Option<bool>,
     /// `rollback`, if the user has written it (kind 9).
     #[n(5)]
     pub written_rollback: Option<bool>,
-    /// Like `shares_data`, for a service without data (kind 11).
+    /// Like `shares_data`, for a stateless service (kind 11).
     #[n(6)]
     pub written_start_first: Option<bool>,
 }
 
 impl UpdateSpec {
-    /// A `start-first` that the user has written holds even if memory is short.
+    /// Whether the user has written `start-first`. That order then holds even if memory is short.
     pub fn insists_on_start_first(&self) -> bool {
         self.shares_data.or(self.written_start_first).is_some()
     }
@@ -233,7 +234,7 @@ pub struct Placement {
     /// The name of a node, or the host name of its machine.
     #[n(0)]
     pub node: Option<String>,
-    /// The names of the ties that hold on each node.
+    /// The names of the ties that every node satisfies (see `volumes::ties`).
     #[n(1)]
     pub on_each_node: Vec<String>,
     #[n(2)]

@@ -1,4 +1,5 @@
-//! What the cluster stores of a service: its versions, and how far the newest one is rolled out.
+//! What the cluster stores of a service: its versions, and how far the newest version is rolled
+//! out.
 
 use super::{
     deploy_record::DeployRecord,
@@ -25,19 +26,19 @@ pub struct ServiceRecord {
     #[n(1)]
     pub version: u64,
     /// The specs by version. The map keeps the newest version, the last version that was rolled out
-    /// completely, the version that `rollback` restores, and the versions of existing tasks. They are
-    /// boxed, because a map with one entry takes the room of eleven.
+    /// completely, the version that `rollback` restores, and the versions of existing tasks. The
+    /// specs are boxed, because a map with one entry allocates space for eleven.
     #[n(2)]
     pub specs: BTreeMap<u64, Box<ServiceSpec>>,
-    /// The number of copies that an administrator or a script has set. It overrides the declared
+    /// The number of replicas that an administrator or a script has set. It overrides the declared
     /// number until the next `disco apply`, or until the declaration in cluster.js changes.
     #[n(3)]
     pub replicas_by_hand: Option<u32>,
     /// Set if a script has chosen `replicas_by_hand` (kind 11).
     #[n(20)]
     pub is_scaled_by_script: Option<bool>,
-    /// The number within `Replicas::Range` that the load has led to (kind 8). It outlasts leaders
-    /// and versions.
+    /// The number of replicas that autoscaling has chosen within `Replicas::Range` (kind 8). It is
+    /// kept when the leader or the version changes.
     #[n(22)]
     pub replicas_for_load: Option<u32>,
     #[n(4)]
@@ -47,9 +48,9 @@ pub struct ServiceRecord {
     /// search here.
     #[n(6)]
     pub last_completed: Option<u64>,
-    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that
-    /// is still starting counts as missing only after it has failed. Each change of this flag adds
-    /// the event `service.healthy` or `service.degraded`.
+    /// Becomes true when all wanted replicas run, and false when replicas are missing. A new
+    /// replica that is still starting counts as missing only after it has failed. Each change of
+    /// this flag adds the event `service.healthy` or `service.degraded`.
     #[n(7)]
     pub healthy: bool,
     /// `None`: the service has no schedule.
@@ -65,28 +66,30 @@ pub struct ServiceRecord {
     /// If the service has one task: `TaskRecord::host` of all its tasks.
     #[n(11)]
     pub host: Option<u64>,
-    /// What its tasks have last reported as held back. It stays when these tasks are gone, because
-    /// they may fail for lack of the files.
+    /// The file changes that the service's tasks have last reported as held back. They are kept
+    /// when the tasks are gone, because the tasks may have failed for lack of these files.
     #[n(12)]
     pub held_files: Option<Vec<HeldFiles>>,
     /// See [`ServiceRecord::copies`] (kind 8).
     #[n(13)]
     pub update_copies: Option<Vec<UpdateCopy>>,
-    /// No task of the newest version starts while this is set (kind 8).
+    /// Set while the newest version needs a migration. Meanwhile, no task of that version starts
+    /// (kind 8).
     #[n(14)]
     pub migration: Option<Migration>,
-    /// The task of the migration that has stopped this update, or the one from which the service
-    /// went back.
+    /// The task of the failed migration that has stopped this update, or that has caused the
+    /// rollback to this version.
     #[n(15)]
     pub failed_migration: Option<TaskNumber>,
-    /// The fingerprints of the specs that have needed a migration since the last one succeeded.
+    /// The fingerprints of the specs that have needed a migration since the last migration
+    /// succeeded.
     #[n(16)]
     pub unmigrated: Option<Vec<u64>>,
     /// Set from `disco stop` until the service runs again (kind 8).
     #[n(31)]
     pub halt: Option<ManualStop>,
-    /// Its version when it last started after a stop. No older one starts again, because the data
-    /// may have been migrated meanwhile (kind 10).
+    /// The service's version when it last started after a stop. No older version starts again,
+    /// because the data may have been migrated meanwhile (kind 10).
     #[n(40)]
     pub resumed_version: Option<u64>,
     /// See `ServiceSpec::deploy`.
@@ -95,35 +98,39 @@ pub struct ServiceRecord {
     /// If the service mounts host paths: the node of the task that was forgotten last (kind 9).
     #[n(32)]
     pub last_node: Option<crate::base::ids::NodeId>,
-    /// Kind 9.
+    /// The service's ports that are already in use on a node, each with that node (kind 9).
     #[n(33)]
     pub ports_in_use: Option<Vec<(crate::base::ids::NodeId, crate::network::link::PortInUse)>>,
-    /// Kind 9.
+    /// What has begun the newest update (kind 9).
     #[n(34)]
     pub origin: Option<UpdateOrigin>,
-    /// Kind 9.
+    /// Set while a rollback waits, because the new image may have changed the data (kind 9).
     #[n(35)]
     pub changed_data: Option<Box<ChangedData>>,
-    /// The published TCP ports on which its tasks have last listened, each as the port in the
-    /// container and the public one. The next task must listen there too (kind 10).
+    /// The published TCP ports on which the service's tasks have last listened, each as the port in
+    /// the container and the public port. The next task must listen on these ports too (kind 10).
     #[n(36)]
     pub served_ports: Option<Vec<(u16, u16)>>,
-    /// The newest version whose tasks had no memory to start beside the old ones (kind 11).
+    /// The newest version whose tasks had too little memory to start beside the old tasks (kind
+    /// 11).
     #[n(45)]
     pub stop_first_version: Option<u64>,
-    /// The last one. It ends when the service gets that spec again (kind 11).
+    /// The last update that a hook has rolled back. It is cleared when the service gets that spec
+    /// again (kind 11).
     #[n(19)]
     pub rejection: Option<Rejection>,
-    /// The nodes on which it began (kind 11).
+    /// The nodes on which the service first ran (kind 11).
     #[n(37)]
     pub homes: Option<Vec<crate::base::ids::NodeId>>,
-    /// `None`: it is from before kind 11, so the ties that came with that kind are only a home.
+    /// `None`: the service is from before kind 11, so the ties that came with that kind are only
+    /// preferences (see `Tie::is_firm`).
     #[n(38)]
     pub has_firm_ties: Option<bool>,
-    /// When its `update.before` or its own task last finished (kind 12).
+    /// When the service's `update.before` or its own task last finished (kind 12).
     #[n(60)]
     pub finished_ms: Option<u64>,
-    /// Set while that work must be repeated, because a failover has undone it (kind 12).
+    /// Set while the work of `finished_ms` must be repeated, because a failover has undone it (kind
+    /// 12).
     #[n(61)]
     pub rerun: Option<Box<Rerun>>,
 }
@@ -173,18 +180,19 @@ impl ServiceRecord {
         self.specs.get(&self.last_completed?).map(Box::as_ref)
     }
 
-    /// Whether it has ever been ready as it is declared now.
+    /// Whether the service has ever been ready with its current spec.
     pub fn has_worked(&self) -> bool {
         self.roll == Rollout::Done || self.completed_spec() == Some(self.spec())
     }
 
-    /// The backups of its volumes that were asked for when it last got a new image.
+    /// Returns the backups of the service's volumes that were requested when it last got a new
+    /// image.
     pub fn copies(&self) -> UpdateCopies<'_> {
         UpdateCopies(self.update_copies.as_deref().unwrap_or_default())
     }
 
-    /// The version that `rollback` restores: of the versions up to `last_completed`, the newest
-    /// whose spec differs from the current one.
+    /// Returns the version that `rollback` restores: the newest version up to `last_completed`
+    /// whose spec differs from the current spec.
     pub fn rollback_target(&self) -> Option<u64> {
         let before = self.specs.range(..=self.last_completed?).rev();
         before
@@ -206,10 +214,11 @@ impl ServiceRecord {
     }
 }
 
-/// What has begun the newest update of a service, and so what is taken back if it fails.
+/// What has begun the newest update of a service. If the update fails, this is what is rolled back.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum UpdateOrigin {
-    /// The version of its project with this number. `is_new`: that version has added the service.
+    /// An apply of the project's version with this number. `is_new`: that version has added the
+    /// service.
     #[n(0)]
     Apply {
         #[n(0)]
@@ -217,13 +226,14 @@ pub enum UpdateOrigin {
         #[n(1)]
         is_new: bool,
     },
-    /// A person has set these secrets.
+    /// A user has set these secrets.
     #[n(1)]
     Secrets(#[n(0)] Vec<String>),
-    /// The cluster itself, after a failure.
+    /// The cluster has begun a rollback after a failure.
     #[n(2)]
     WentBack,
-    /// A person has set these secrets of the first project, which `cluster.deploy` passes on (kind 10).
+    /// A user has set these secrets of the first project, which `cluster.deploy` passes on (kind
+    /// 10).
     #[n(3)]
     DeploySecrets(#[n(0)] Vec<String>),
 }
@@ -231,21 +241,21 @@ pub enum UpdateOrigin {
 /// An update of a service that a hook has rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Rejection {
-    /// The fingerprint of its spec.
+    /// The fingerprint of the update's spec.
     #[n(0)]
     pub spec: u64,
-    /// The version of the project that was in force, if that has declared the spec.
+    /// The project's deployed version at that time, if that version has declared the spec.
     #[n(1)]
     pub number: Option<u32>,
 }
 
-/// Why a service stays on its new image although it should go back.
+/// Why a service stays on its new image although it should be rolled back.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ChangedData {
     /// The volumes on which the new image has run.
     #[n(0)]
     pub volumes: Vec<String>,
-    /// A person has restored one of several, so the new image must not start again either.
+    /// A user has restored one of several volumes, so the new image must not start again either.
     #[n(1)]
     pub is_being_restored: bool,
 }

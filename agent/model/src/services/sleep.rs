@@ -1,8 +1,8 @@
-//! Services that sleep while nobody uses them.
+//! Scale to zero: services that sleep while nobody uses them.
 //!
 //! All TCP connections to such a task pass `discod links` on the task's node. That process tells
-//! the daemon which tasks are idle and which are called, and the daemon stops and starts them. To
-//! the cluster, a sleeping task is a running task without a process.
+//! the daemon which tasks are idle and which have callers, and the daemon stops and starts the
+//! tasks. To the cluster, a sleeping task is a running task without a process.
 
 use super::{
     service::ServiceSpec,
@@ -16,8 +16,8 @@ use alloc::{
 };
 use minicbor::{Decode, Encode};
 
-/// The state that people see, and the `failure` of a stop for sleep. The runner records that, so
-/// the next daemon does not see a crash.
+/// The state that users see for a sleeping task, and the `failure` with which it is stopped. The
+/// runner records that `failure`, so the next daemon does not take the stop for a crash.
 pub const ASLEEP: &str = "asleep";
 
 /// A task of a service with `sleep`, in the table of its node.
@@ -25,20 +25,23 @@ pub const ASLEEP: &str = "asleep";
 pub struct SleepableTask {
     #[n(0)]
     pub service: String,
-    /// `None`: it must stay awake for now, because callers would not find it.
+    /// The idle time after which the task sleeps. `None`: the task must stay awake for now, because
+    /// callers would not find it.
     #[n(1)]
     pub after_ms: Option<u64>,
-    /// The services that wake before it and stay awake with it, each with its own `sleep`.
+    /// The services that wake before this task and stay awake with it, each with its own `sleep`.
     #[n(2)]
     pub needs: BTreeMap<String, u64>,
-    /// It has woken when it listens here: at its first declared port, else at its lowest one.
+    /// The task counts as awake once it listens on this port: its first declared port, or else its
+    /// lowest port.
     #[n(3)]
     pub port: Option<u16>,
     #[n(4)]
     pub is_container: bool,
 }
 
-/// From `discod links` to the daemon. It holds until the next one.
+/// Tells the daemon which tasks are idle and which have callers. `discod links` sends it, and it
+/// holds until the next demand.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WakeDemand {
     #[n(0)]
@@ -49,7 +52,7 @@ pub struct WakeDemand {
     pub called: BTreeSet<TaskNumber>,
 }
 
-/// From the daemon to `discod links`: how this node's tasks with `sleep` stand.
+/// Tells `discod links` the states of this node's tasks with `sleep`. The daemon sends it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SleepStatus {
     /// The number of the newest [`WakeDemand`] that the daemon has acted on.
@@ -61,13 +64,13 @@ pub struct SleepStatus {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum SleepState {
-    /// Also while it is being stopped for sleep.
+    /// The task sleeps, or is being stopped for sleep.
     #[n(0)]
     Asleep,
     #[n(1)]
     Waking,
-    /// The fields are those of [`TaskReport`]. The tables lag behind them, and stand still without
-    /// a leader.
+    /// The fields are those of [`TaskReport`]. They are repeated here because the leader's tables
+    /// lag behind the report, and do not change without a leader.
     #[n(2)]
     Awake {
         #[n(0)]
@@ -75,7 +78,7 @@ pub enum SleepState {
         #[n(1)]
         listening: Option<Vec<u16>>,
     },
-    /// No call can start it.
+    /// No connection can start the task.
     #[n(3)]
     Down,
 }
@@ -87,6 +90,8 @@ impl TaskReport {
 }
 
 impl ServiceSpec {
+    /// Checks that the option `sleep` fits the service's other options.
+    ///
     /// # Errors
     /// Why the service cannot sleep, as a message for the user.
     pub fn check_sleep(&self) -> Result<(), &'static str> {

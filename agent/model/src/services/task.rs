@@ -1,4 +1,4 @@
-//! One running copy of a service on one node.
+//! Tasks: a task is one replica of a service, on one node.
 
 use super::{container::Image, health::HealthLimits, service::ServiceSpec};
 use crate::{
@@ -59,26 +59,27 @@ pub struct TaskRecord {
     /// Set once the task's service is removed.
     #[n(11)]
     pub removed: Option<Box<RemovedTask>>,
-    /// Set until the task has run, if volumes were waiting to be merged into its own when it was
-    /// placed.
+    /// Set if volumes were waiting to be merged into the task's volumes when the task was placed.
+    /// It is cleared once the task has run.
     #[n(12)]
     pub merges: Option<bool>,
-    /// See `TaskOrder::address` (kind 8). It passes to a successor once the task is unwanted and
-    /// has ended.
+    /// See `TaskOrder::address` (kind 8). The address passes to a successor once the task is
+    /// unwanted and has ended.
     #[n(13)]
     pub address: Option<Ipv4Address>,
     /// See `TaskOrder::joins` (kind 8).
     #[n(14)]
     pub joins: Option<TaskNumber>,
-    /// The `--timeout` of the command that stops it, in place of the declared one (kind 10).
+    /// The `--timeout` of the command that stops the task. It replaces the declared timeout (kind
+    /// 10).
     #[n(17)]
     pub stop_timeout_ms: Option<u64>,
-    /// When its node first reported its latest process (kind 10).
+    /// When the task's node first reported the task's latest process (kind 10).
     #[n(18)]
     pub started_ms: Option<u64>,
 }
 
-/// What the successor of a container gets of its files.
+/// Which files of a container its successor gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum HandOver {
@@ -96,8 +97,8 @@ pub enum HandOver {
 pub struct RemovedTask {
     #[n(0)]
     pub spec: ServiceSpec,
-    /// The tasks that were removed with it and depend on it. It keeps running until they have
-    /// ended.
+    /// The tasks that were removed together with this task and depend on it. This task keeps
+    /// running until they have stopped.
     #[n(1)]
     pub outlives: Vec<TaskNumber>,
 }
@@ -115,8 +116,8 @@ impl TaskRecord {
         matches!(self.seen.state, TaskState::Running | TaskState::Exited)
     }
 
-    /// Whether the task's program has certainly started. Another exit code may be that of the
-    /// process that was building its container.
+    /// Whether the task's program has certainly started. An exit code other than 0 does not prove
+    /// that, because it may come from the process that was building the container.
     pub fn has_run(&self) -> bool {
         self.started || self.seen.pid != 0 || self.seen.exit == Some(ProcessExit::Code(0))
     }
@@ -171,7 +172,7 @@ impl TaskRecord {
         error.or(self.seen.unhealthy.as_deref())
     }
 
-    /// Whether packets reach its address. That is assumed until it has run.
+    /// Whether packets reach the task's address. Until the task has run, that is assumed.
     pub fn is_routed(&self) -> bool {
         self.address.is_some()
             && self
@@ -180,8 +181,9 @@ impl TaskRecord {
                 .map_or(!self.has_run(), |attachment| attachment == NetworkAttachment::Routed)
     }
 
-    /// Whether it can go on if its spec changes from `runs` to `next`. A task that has not reported
-    /// yet may be starting with a hosts file.
+    /// Whether the task can keep running if its spec changes from `runs` to `next`. Its links may
+    /// change only once it has reported how it is attached: until then, it may be starting with a
+    /// hosts file.
     pub fn outlasts(&self, runs: &ServiceSpec, next: &ServiceSpec) -> bool {
         if self.seen.attachment.is_some() {
             runs.runs_alike_but_for_links(next)
@@ -239,7 +241,7 @@ pub struct TaskOrder {
     #[n(19)]
     #[cbor(default)]
     pub disks: Vec<u64>,
-    /// The task must stop, but not yet: tasks that depend on it are still ending.
+    /// The task must stop, but not yet: tasks that depend on it are still stopping.
     #[n(20)]
     #[cbor(default)]
     pub lingers: bool,
@@ -259,13 +261,13 @@ pub struct TaskOrder {
     #[n(30)]
     #[cbor(default)]
     pub filled: Vec<u64>,
-    /// The numbers of the volumes whose last backup had data. The value says whether it was more
-    /// than programs clear away by themselves.
+    /// The numbers of the volumes whose last backup had data. The value says whether that was more
+    /// data than programs delete by themselves.
     #[n(31)]
     #[cbor(default)]
     pub had_data: BTreeMap<u64, bool>,
-    /// One of its volumes was renamed. A runner of kind 7 would not find the folder, and would make
-    /// an empty one.
+    /// One of the task's volumes was renamed. A runner of kind 7 would not find the folder, and
+    /// would create an empty folder.
     #[n(32)]
     #[cbor(default)]
     pub has_renamed_volume: bool,
@@ -275,30 +277,31 @@ pub struct TaskOrder {
     /// The task on this node whose network the container shares (`NetworkMode::Service`).
     #[n(34)]
     pub joins: Option<TaskNumber>,
-    /// The image of the version before the one in force. A node that has it keeps it for a
-    /// rollback.
+    /// The image of the version before the deployed version. A node that has this image keeps it
+    /// for a rollback.
     #[n(35)]
     pub earlier_image: Option<crate::base::digest::Digest>,
-    /// A start must fail without trying this port.
+    /// This port is in use, so a start must fail without trying it.
     #[n(36)]
     pub port_in_use: Option<Box<crate::network::link::PortInUse>>,
-    /// A task without a health check counts as running only once these ports accept.
+    /// A task without a health check counts as running only once these ports accept connections.
     #[n(37)]
     pub awaited_ports: Option<AwaitedPorts>,
-    /// The task of `cluster.deploy` has work, of which it may not know.
+    /// The task of `cluster.deploy` has work to do, which it may not know yet.
     #[n(38)]
     #[cbor(default)]
     pub awaits_poll: bool,
-    /// The `--timeout` of the command that stops the task. It replaces the declared one.
+    /// The `--timeout` of the command that stops the task. It replaces the declared timeout.
     #[n(41)]
     pub stop_timeout_ms: Option<u64>,
-    /// A start must fail if the same service has one of its bind mounts outside of the cluster.
+    /// A start must fail if an instance of the same service outside of the cluster has one of the
+    /// task's bind mounts.
     #[n(45)]
     #[cbor(default)]
     pub is_only_writer: bool,
 }
 
-/// Declared TCP ports.
+/// The declared TCP ports that a task must listen on: all of them, or any of them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum AwaitedPorts {
     #[n(0)]
@@ -329,8 +332,8 @@ pub struct NextImage {
     pub version: u64,
     #[n(2)]
     pub image: Image,
-    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without one,
-    /// the current task must go on.
+    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without such
+    /// a runner, the current task must keep running.
     #[n(3)]
     #[cbor(default)]
     pub needs_newer_runner: bool,
@@ -378,15 +381,16 @@ pub struct NodeOrders {
     /// stored.
     #[n(11)]
     pub lease: Option<u64>,
-    /// Never stored. `None`: not from a leader, or from one of an earlier release.
+    /// The edition of `links` and `ingress`. Never stored. `None`: the orders are not from a
+    /// leader, or from a leader of an earlier release.
     #[n(13)]
     pub tables: Option<TableEditions>,
     /// The images of services that wait for their turn or that would fail over to this node, each
     /// with the login for its registry. Never stored.
     #[n(14)]
     pub upcoming_images: Option<Vec<(Image, Option<SecretValue>)>>,
-    /// Only for managers: the next leader must place the tasks of this one if it is lost. Never
-    /// stored.
+    /// The memory that each service's next task needs. Only managers get this, because the next
+    /// leader must place the current leader's tasks if that leader is lost. Never stored.
     #[n(15)]
     pub memory_needs: Option<crate::cluster::node_memory::MemoryNeeds>,
     /// The fingerprints of all projects. They are left out together with the tables, and never
@@ -404,7 +408,7 @@ pub struct NodeOrders {
 pub struct TableEditions {
     #[n(0)]
     pub edition: u64,
-    /// The node has reported this edition.
+    /// The orders leave the tables out, because the node has reported that it has this edition.
     #[n(1)]
     pub are_left_out: bool,
 }
@@ -439,8 +443,8 @@ pub enum TaskEvent {
         #[n(0)]
         why: String,
     },
-    /// The task has failed, whatever its exit code is: the kernel or the runtime has ended it, for
-    /// this reason. Nothing of the task runs any more.
+    /// The task has failed, whatever its exit code is: the kernel or the runtime has stopped it,
+    /// for this reason. Nothing of the task runs any more.
     #[n(3)]
     Failed {
         #[n(0)]
@@ -493,12 +497,13 @@ pub enum TaskEvent {
     /// when they have changed.
     #[n(20)]
     Listening(#[n(0)] Vec<u16>),
-    /// The changes that the task has started without. The runtime reports them before `Up` or
+    /// The file changes that the task has started without. The runtime reports them before `Up` or
     /// `NotStarted`.
     #[n(21)]
     HeldFiles(#[n(0)] Vec<HeldFiles>),
-    /// In place of `Up`: the task is still taking over the files of its predecessor, or of merged
-    /// volumes. Or it was found dead, and its end follows when the runner has cleaned up.
+    /// Sent in place of `Up` while the task is still taking over the files of its predecessor or of
+    /// merged volumes. Also sent for a task that was found dead; its end is reported when the
+    /// runner has cleaned up.
     #[n(22)]
     Building,
 }

@@ -1,8 +1,9 @@
 //! Why a task does not run or is not healthy, or what has gone wrong while it runs.
 //!
-//! The replicated state has a note for each such task, so a note holds only numbers. Its sentence
-//! travels beside it (`TaskReport::error`), because earlier releases read only that. The task's
-//! node makes the sentence, so all members store the same one, whatever their build.
+//! The replicated state has a note for each such task, so a note holds only numbers. The note's
+//! sentence is sent beside it (`TaskReport::error`), because earlier releases read only the
+//! sentence. The task's node makes the sentence, so all members store the same text, whatever their
+//! build.
 
 use crate::base::{codes::coded, exit::ProcessExit};
 use alloc::{format, string::String};
@@ -15,7 +16,7 @@ coded! {
         #[n(1)] Killed = "killed" { #[n(0)] signal: i32 },
         /// The exit status is unknown.
         #[n(2)] Ended = "ended",
-        /// The kernel or the runner has ended the task, for example because it used too much
+        /// The kernel or the runner has killed the task, for example because it used too much
         /// memory.
         #[n(3)] Failed = "failed",
         #[n(4)] NotStarted = "not_started",
@@ -25,7 +26,7 @@ coded! {
         #[n(8)] LeaseLapsed = "lease_lapsed",
         #[n(9)] OutputLost = "output_lost" { #[n(0)] lines: u64, #[n(1)] bytes: u64 },
         #[n(10)] NotHealthyYet = "not_healthy_yet",
-        /// The task was ended because of its health check.
+        /// The task was stopped because its health check failed.
         #[n(11)] Unhealthy = "unhealthy",
         #[n(12)] RestartedUnhealthy = "restarted_unhealthy",
     }
@@ -40,7 +41,8 @@ impl TaskNote {
         }
     }
 
-    /// The note for people. `why`: what the runner, the registry or the health check has said.
+    /// Returns the note as a sentence for the user. `why` is what the runner, the registry or the
+    /// health check has reported.
     pub fn sentence(self, why: &str) -> String {
         use TaskNote::*;
         match self {

@@ -45,8 +45,8 @@ pub struct TaskReport {
     pub unhealthy: Option<String>,
     #[n(11)]
     pub held_files: Option<Vec<HeldFiles>>,
-    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). `None` beside a text:
-    /// an earlier release has reported it.
+    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). If there is a text but
+    /// no code, an earlier release has made the report.
     #[n(12)]
     pub note: Option<TaskNote>,
     /// How the container was connected at its last start (kind 8).
@@ -58,7 +58,7 @@ pub struct TaskReport {
 /// because they would replace or delete what a service has written there.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HeldFiles {
-    /// As written in cluster.js.
+    /// The path as written in cluster.js.
     #[n(0)]
     pub path: String,
     /// How many files would be lost.
@@ -126,7 +126,7 @@ pub enum TaskState {
     Starting,
     #[n(2)]
     Running,
-    /// The task was asked to end, perhaps because it is unhealthy.
+    /// The task was asked to stop, perhaps because it is unhealthy.
     #[n(3)]
     Stopping,
     /// The task ended as intended: it was asked to stop, or it exited with code 0 and no restart is

@@ -27,11 +27,15 @@ pub fn of_task(
             known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone(),
         );
     }
+
+    // Fill in the texts that contain secrets.
     for text in spec.secret_references().filter(|reference| secret_text::is_text(reference)) {
         let filled = secret_text::fill(text, |name| secrets.get(name)?.as_text())
             .map_err(|name| SecretError::NotTextForText(name.into()))?;
         secrets.insert(text.into(), SecretValue::new(filled.into()));
     }
+
+    // Variables and arguments can hold only text.
     for (variable, name) in spec.env_secrets.iter().flatten() {
         if secrets[name].as_text().is_none() {
             return Err(SecretError::NotTextForVariable {

@@ -1,8 +1,8 @@
-//! The time zone rules that f15b0fb3 can read.
+//! The time zone rules that release f15b0fb3 can read.
 //!
-//! That release has a parser of its own, which accepts neither all that jiff accepts nor only that.
-//! Managers of both releases must agree on which commands they refuse, and stored logs must give
-//! the same state again.
+//! That release has a parser of its own, which accepts some rules that jiff refuses, and refuses
+//! some that jiff accepts. The parser is kept here because managers of both releases must agree on
+//! which commands they refuse, and stored logs must give the same state again.
 
 use alloc::{format, string::String};
 
@@ -11,8 +11,8 @@ pub fn is_rule(rule: &str) -> bool {
     read(rule).is_some()
 }
 
-/// The same rule with other names for its two times. f15b0fb3 has stored names of any length, but
-/// POSIX asks for three letters or more.
+/// Returns the same rule with the names `STD` and `DST` for its two times. f15b0fb3 has stored
+/// names of any length, but POSIX asks for three letters or more.
 pub(super) fn with_long_names(rule: &str) -> Option<String> {
     let from_offset = name(rule)?;
     let summer = time(from_offset)?;

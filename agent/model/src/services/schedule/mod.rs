@@ -48,8 +48,8 @@ pub struct DeclaredZone {
     #[n(1)]
     pub rule: String,
     /// The clock changes that come before the rule holds, oldest first. The rule holds from the
-    /// last one on, and the first one also stands for all earlier times. `None`: the rule holds
-    /// already. Kind 8.
+    /// last change on, and the first change also stands for all earlier times. `None`: the rule
+    /// holds already (kind 8).
     #[n(2)]
     pub listed: Option<Vec<ClockChange>>,
 }
@@ -143,6 +143,8 @@ impl Times {
             if self.is_due(minute) {
                 return Some(minute.cast_unsigned() * MINUTE_MS);
             }
+
+            // Skip most of a day that cannot match, but leave a margin for a change of the clock.
             let local = minute + self.zone.minutes_ahead(minute);
             let rest_of_day = MINUTES_A_DAY - local.rem_euclid(MINUTES_A_DAY);
             let skips = !self.cron.is_on(local.div_euclid(MINUTES_A_DAY))
@@ -160,6 +162,8 @@ impl Times {
         if self.cron.is_hourly() {
             return matches(minute + ahead);
         }
+
+        // Catch up on local times that the clock has skipped, and ignore a repeated local time.
         let mut left_out = minute + before..minute + ahead;
         left_out.any(matches) || (matches(minute + ahead) && !self.zone.came_before(minute))
     }
@@ -212,6 +216,7 @@ pub struct RunEnd {
 }
 
 impl ScheduledRuns {
+    /// Returns the number of runs that are in progress.
     pub fn going(&self) -> usize {
         self.newest.iter().filter(|run| run.ended.is_none()).count()
     }

@@ -33,7 +33,8 @@ pub struct ZoneRules {
 impl ZoneRules {
     pub const UTC: ZoneRules = ZoneRules { rule: None, listed: Vec::new() };
 
-    /// An empty rule means UTC. So a node in UTC never has the parser in memory.
+    /// Reads a POSIX `TZ` rule. An empty rule means UTC and is not parsed, so a node in UTC never
+    /// has the parser in memory.
     ///
     /// # Errors
     /// The rule is malformed.
