@@ -11,12 +11,13 @@ pub use crate::services::{image::Architectures, runner::CacheCleanup};
 
 /// The full name of the builder image that `disco` pushes.
 pub const BUILDER: &str = "disco-builder:latest";
-/// Where a build has its node's cache.
+/// The path at which a build finds its node's cache.
 pub const CACHE: &str = "/cache";
 /// What [`super::permissions::Permission::Builds`] is needed for.
 pub const BUILD_RISK: &str =
     "without a user namespace, a Dockerfile can take control of the node that builds it";
-/// With less memory, the builder could not even say that it has too little.
+/// The minimum memory of a build without a limit. With less, the builder could not even report that
+/// it has too little.
 const BUILDER_BYTES: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -28,7 +29,7 @@ pub enum CacheCleanupResult {
     /// One part of the cache was deleted, or is being deleted. More may follow.
     #[n(1)]
     Progress,
-    /// A running build uses all that could be deleted.
+    /// A running build uses everything that could be deleted.
     #[n(2)]
     InUse,
 }
@@ -48,14 +49,15 @@ pub struct BuildOptions {
     pub deadline_ms: u64,
     #[n(4)]
     pub cache_bytes: u64,
-    /// Whether root of a build is an ordinary user of its node (kind 11). `None`: where the kernel
-    /// allows it, unless the cluster is older than this option.
+    /// Whether a build runs in a user namespace, so that its root is an ordinary user of the node
+    /// (kind 11). `None`: it does where the kernel allows it, unless the cluster is older than this
+    /// option.
     #[n(5)]
     pub user_namespace: Option<bool>,
 }
 
 impl BuildOptions {
-    /// The oldest kind of command that can carry them.
+    /// Returns the oldest kind of command that can carry these options.
     pub fn kind(&self) -> u32 {
         if self.user_namespace.is_some() { 11 } else { 8 }
     }
@@ -93,11 +95,11 @@ pub struct BuildOrder {
     pub project: ProjectName,
     #[n(1)]
     pub architecture: String,
-    /// Secrets of the project. The build finds each at its [`secret_path`].
+    /// The names of secrets of the project. The build finds each secret at its [`secret_path`].
     #[n(2)]
     pub secrets: Vec<String>,
-    /// An apply builds before its declaration is in force, so an administrator brings the options
-    /// along. `None`: those in force.
+    /// The options for this build. `None`: the deployed options. An administrator sends the options
+    /// along, because an apply builds before its declaration takes effect.
     #[n(3)]
     pub options: Option<BuildOptions>,
 }
@@ -105,21 +107,22 @@ pub struct BuildOrder {
 /// What a plan says about builds on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PlannedBuilds {
-    /// Those in force after the change. `None`: the first project does not call `cluster.builds()`.
+    /// The options after the change. `None`: the first project does not call `cluster.builds()`.
     #[n(0)]
     pub options: Option<BuildOptions>,
-    /// For each of `Declaration::local_images`: the architectures of the nodes that may run it.
+    /// For each image of `Declaration::local_images`: the architectures of the nodes that may run
+    /// the image.
     #[n(1)]
     pub wanted: BTreeMap<String, Architectures>,
     #[n(2)]
     pub of_nodes: Architectures,
-    /// Those for which the cluster has [`BUILDER`].
+    /// The architectures for which the cluster has [`BUILDER`].
     #[n(3)]
     pub of_builder: Architectures,
     /// Whether the client may build on nodes.
     #[n(4)]
     pub may_build: bool,
-    /// Whether it may push [`BUILDER`].
+    /// Whether the client may push [`BUILDER`].
     #[n(5)]
     pub is_admin: bool,
     /// A declared service runs in [`BUILDER`].
@@ -127,24 +130,26 @@ pub struct PlannedBuilds {
     pub runs_builder: bool,
 }
 
-/// The memory and the swap that a build without a limit gets at its start. `share`: the node's
-/// setting `memory`, under which nothing swaps.
+/// Returns the memory and the swap that a build without a limit gets at its start. `share` is the
+/// node's setting `memory`; with that setting, nothing swaps.
 pub fn free_memory(machine: MachineMemory, share: Option<u64>) -> (u64, u64) {
     let memory = machine.room().max(BUILDER_BYTES);
     share.map_or((memory, machine.swap_free), |share| (memory.min(share), 0))
 }
 
-/// The name of a build's service. `index`: that of the log entry which has started it.
+/// Returns the name of a build's service. `index` is the index of the log entry that has started
+/// the build.
 pub fn service_name(project: &ProjectName, index: u64) -> String {
     single_name(&project.full_name("build"), index)
 }
 
-/// `number`: the place in `BuildOrder::secrets`.
+/// Returns the path at which a build finds a secret. `number` is the secret's index in
+/// `BuildOrder::secrets`.
 pub fn secret_path(number: usize) -> String {
     format!("/secrets/{number}")
 }
 
-/// A file in the form in which `disco-build` reads it before the sources.
+/// Encodes a file in the form in which `disco-build` reads it before the sources.
 pub fn given_file(name: &str, content: &[u8]) -> Vec<u8> {
     [format!("{name} {}\n", content.len()).as_bytes(), content].concat()
 }

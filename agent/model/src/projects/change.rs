@@ -68,11 +68,11 @@ pub enum ProjectChange {
         #[n(1)]
         links: BTreeMap<String, Option<LinkTarget>>,
     },
-    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this
+    /// Stores a version, and makes the leader run that version's script. The leader makes this
     /// change from `WriteOp::Apply`.
     #[n(12)]
     Apply(#[n(0)] Box<ProjectVersion>),
-    /// Makes the stored version with this number the one whose script the leader runs.
+    /// Makes the leader run the script of the stored version with this number.
     #[n(13)]
     ReturnTo(#[n(0)] u32),
     /// A rollback by a deploy certificate with these permissions. The leader makes this change from
@@ -95,13 +95,13 @@ pub enum ProjectChange {
         #[n(2)]
         permissions: Option<Permissions>,
     },
-    /// A hook rolls this service back, which makes its update a failed one.
+    /// A hook rolls this service back, so its update counts as failed.
     #[n(16)]
     ServiceReject(#[n(0)] String),
-    /// New records by the names of their hooks; `None` removes one.
+    /// New records by the names of their hooks. `None` removes a hook's record.
     #[n(17)]
     Hooks(#[n(0)] BTreeMap<String, Option<HookRecord>>),
-    /// These three follow the order of `after` among the services.
+    /// This change and the next two follow the order of `after` among the services.
     #[n(260)]
     ServicesStop(#[n(0)] Vec<String>),
     #[n(261)]
@@ -114,7 +114,7 @@ pub enum ProjectChange {
     DeployWish(#[n(0)] DeployRequest),
     #[n(22)]
     DeployPass(#[n(0)] DeployCertificate),
-    /// The nodes try the project's ports again that they have found in use.
+    /// The nodes retry the project's ports that they have found in use.
     #[n(23)]
     PortsRetry,
     /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from
@@ -130,7 +130,8 @@ pub enum ProjectChange {
     /// These services get new containers.
     #[n(27)]
     ServicesRecreate(#[n(0)] Vec<String>),
-    /// Encrypted values from the leader. Only a secret that has no value yet takes one.
+    /// Encrypted values that the leader has generated. Only a secret that has no value yet takes
+    /// such a value.
     #[n(30)]
     SecretsGenerated(#[n(0)] BTreeMap<String, ByteVec>),
     /// Brings the previews of all projects in line with their options and the time.
@@ -159,7 +160,8 @@ pub struct RunRequest {
     pub service: String,
     #[n(1)]
     pub spec: ServiceSpec,
-    /// Encrypted. They have names that no other secret has, and end with the run.
+    /// The run's secrets, encrypted. They have names that no other secret has, and are deleted with
+    /// the run.
     #[n(2)]
     pub secrets: BTreeMap<String, ByteVec>,
     /// The task opens the public ports of the service.

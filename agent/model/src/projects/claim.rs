@@ -1,5 +1,6 @@
-//! What a service takes from the cluster or its nodes by a name that is the same in every project.
-//! Staging and production come from one file, so they would both take it.
+//! Claims: what a service takes from the cluster or its nodes by a name that is the same in every
+//! project, like a bind mount or a public host. Staging and production come from one file, so both
+//! would take the same thing.
 
 use super::project::ProjectName;
 use crate::services::{container::MountSource, service::ServiceSpec};
@@ -7,7 +8,8 @@ use alloc::{collections::BTreeSet, string::String};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// They hold no data of an app, and many files mount them without `:ro`.
+/// Paths that are never claimed. They hold no data of an app, and many files mount them without
+/// `:ro`.
 const SYSTEM_PATHS: [&str; 9] = [
     "/dev",
     "/etc/localtime",
@@ -39,6 +41,7 @@ pub enum Claim {
 }
 
 impl Claim {
+    /// Returns the claims of a service in `project`.
     pub fn all_of(project: &ProjectName, spec: &ServiceSpec) -> BTreeSet<Claim> {
         let mut claims: BTreeSet<_> =
             spec.public_hosts().map(|host| Claim::Host(host.into())).collect();
@@ -74,7 +77,8 @@ impl Claim {
         }
     }
 
-    /// Whether a project that has this claim gains nothing by `new`.
+    /// Whether this claim includes `new`, so that a project which has this claim gains nothing by
+    /// `new`.
     pub fn covers(&self, new: &Claim) -> bool {
         match (self, new) {
             (Claim::Path { path, is_written }, Claim::Path { path: inner, is_written: writes }) => {
@@ -84,7 +88,7 @@ impl Claim {
         }
     }
 
-    /// Whether a person who writes `typed` means this.
+    /// Whether a user who writes `typed` means this claim.
     pub fn is_called(&self, typed: &str) -> bool {
         match self {
             Claim::Volume(name) => {
@@ -106,7 +110,8 @@ impl fmt::Display for Claim {
     }
 }
 
-/// Whether two volumes have one name in their projects. Docker calls `blog-data` `blog_data`.
+/// Whether two volumes have the same name within their projects. `-` and `_` count as equal,
+/// because Docker calls `blog-data` `blog_data`.
 pub fn are_namesakes(one: &str, other: &str) -> bool {
     let key = |name: &str| ProjectName::of(name).short_name(name).replace('_', "-");
     key(one) == key(other)

@@ -1,7 +1,8 @@
 //! `cluster.deploy`: keeps a project at the newest commit of a git repository.
 //!
-//! It declares a service of the first project. The task of that service asks the git server, runs
-//! `disco apply`, and reports both. The state decides which commit is next.
+//! `cluster.deploy` declares a service of the first project. The task of that service polls the git
+//! server, runs `disco apply`, and reports the results of both. The state decides which commit is
+//! next.
 
 use super::{permissions::Permissions, project::ProjectName, secret::SecretValue};
 use crate::{
@@ -17,16 +18,16 @@ pub use crate::services::deploy_record::{
     PinnedCommit, PreviewOptions, PreviewSite,
 };
 
-/// The name of the service is this and the name of the project.
+/// The prefix of the service's name. The project's name follows.
 pub const SERVICE_PREFIX: &str = "deploy-";
 pub const WEBHOOKS: &str = "/.disco/deploy/";
 /// The task's variable with its [`DeployOrder`], in hexadecimal.
 pub const BRIEFING_VARIABLE: &str = "DEPLOY_BRIEFING";
 pub const LOGIN_VARIABLE: &str = "DEPLOY_LOGIN";
 pub const WEBHOOK_VARIABLE: &str = "DEPLOY_WEBHOOK";
-/// `disco apply` gets the task's variables that begin with this, without it.
+/// `disco apply` gets the task's variables that have this prefix, with the prefix removed.
 pub const APPLY_PREFIX: &str = "APPLY_";
-/// In previews, the variables that begin with this take the place of those with [`APPLY_PREFIX`].
+/// In previews, the variables with this prefix replace the variables with [`APPLY_PREFIX`].
 pub const PREVIEW_PREFIX: &str = "PREVIEW_";
 /// SIGWINCH, which tells the waiting task to poll. The tasks of earlier releases ignore it.
 pub const POLL_SIGNAL: u8 = 28;
@@ -44,7 +45,8 @@ pub fn is_commit(text: &str) -> bool {
 }
 
 impl PublicName {
-    /// The ingress serves it on every host. The task checks the secret that follows in the path.
+    /// Returns the public name of a project's webhook. The ingress serves it on every host. The
+    /// task checks the secret that follows in the path.
     pub fn webhook(project: &ProjectName) -> PublicName {
         PublicName { host: String::new(), path: format!("{WEBHOOKS}{}", project.name()) }
     }
@@ -88,7 +90,7 @@ pub enum DeployReport {
     /// All branches that match `previews.branches`, with their commits (kind 9).
     #[n(4)]
     Branches(#[n(0)] BTreeMap<String, String>),
-    /// The same, and [`BranchRecord::committed_ms`] of some of them (kind 10).
+    /// Like `Branches`, with [`BranchRecord::committed_ms`] of some of the branches (kind 10).
     #[n(5)]
     DatedBranches(#[n(0)] BTreeMap<String, String>, #[n(1)] BTreeMap<String, u64>),
 }
@@ -111,14 +113,14 @@ pub struct DeployOrder {
     pub source: DeploySource,
     #[n(1)]
     pub cluster: (ClusterId, String),
-    /// With their addresses.
+    /// The managers, each with its address.
     #[n(2)]
     pub managers: Vec<(NodeId, String)>,
     #[n(3)]
     pub authorities: Vec<CaCertificate>,
     #[n(4)]
     pub certificate: CaCertificate,
-    /// PKCS#8 DER.
+    /// The certificate's private key, as PKCS#8 DER.
     #[n(5)]
     pub key: SecretValue,
     /// Whether each node sends [`POLL_SIGNAL`].
@@ -135,7 +137,7 @@ pub struct DeployView {
     /// Whether a task runs with the newest options.
     pub is_watched: bool,
     pub tag: Option<String>,
-    /// If the project is a preview: the project whose `previews` has made it.
+    /// If the project is a preview: the project whose option `previews` has created it.
     pub preview_of: Option<String>,
     /// The project of each branch that has a preview.
     pub previews: BTreeMap<String, String>,

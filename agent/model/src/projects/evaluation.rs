@@ -1,12 +1,12 @@
 //! How a version stores the result of a run of `configure()`.
 //!
-//! A script may declare something else at each run: it can ask an API, or read the clock. So a
-//! version stores the result that its plan has shown, and later runs only find the hooks again.
+//! A script may declare something different at each run: it can ask an API, or read the clock. So a
+//! version stores the result that its plan has shown, and later runs only register the hooks again.
 
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
-/// An `Evaluation` in a plan, the log and the state. It is encrypted, because a response may have
-/// credentials, and so that no client can make one up.
+/// An `Evaluation` in a plan, the log and the state. It is encrypted, because a response may
+/// contain credentials, and so that no client can forge an evaluation.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SealedEvaluation {
     #[n(0)]

@@ -1,4 +1,5 @@
-//! How far the hooks of a script have got, so that a new leader goes on from there (kind 11).
+//! The progress of a script's hooks, which is stored so that a new leader can continue from there
+//! (kind 11).
 
 use alloc::{collections::BTreeMap, string::String};
 use minicbor::{Decode, Encode};
@@ -10,14 +11,14 @@ pub fn is_script_log(full_name: &str) -> bool {
     full_name.rsplit('/').next() == Some(SCRIPT_LOG)
 }
 
-/// By the names of the hooks, like `every(7 d)`; a second one of a kind is `every(7 d)#2`. Timers
-/// that are due more often than `TIMER_STORED_MS_MIN` have no record.
+/// The records by the names of the hooks, like `every(7 d)`; a second hook of the same kind is
+/// `every(7 d)#2`. Timers that are due more often than `TIMER_STORED_MS_MIN` have no record.
 pub type HookRecords = BTreeMap<String, HookRecord>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HookRecord {
-    /// What its last call was for: the time of a timer's turn, the id of an event, or the version of
-    /// a key (0: there is none).
+    /// What the hook's last call was for: the time at which a timer was due, the id of an event, or
+    /// the version of a key (0: the key does not exist).
     #[n(0)]
     pub position: u64,
     #[n(1)]
@@ -51,7 +52,7 @@ pub enum HookResult {
     /// The first line of the error.
     #[n(2)]
     Failed(#[n(0)] String),
-    /// Other modules or another leader came before it had ended.
+    /// The call was interrupted, because the modules or the leader changed.
     #[n(3)]
     CutOff,
 }
@@ -68,7 +69,7 @@ pub struct HookView {
     pub last_run: Option<HookRun>,
     #[n(3)]
     pub next_ms: Option<u64>,
-    /// How many of its calls wait.
+    /// How many calls of the hook are waiting.
     #[n(4)]
     pub waiting: u32,
 }

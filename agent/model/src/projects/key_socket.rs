@@ -2,9 +2,10 @@
 
 pub use crate::services::container_options::KeyAccess;
 
-/// In the daemon's data dir. It has a folder for each task, named by its number. The container
-/// mounts that folder and not the socket in it, because each daemon makes a new socket.
+/// The folder of the sockets, in the daemon's data dir. It has a subfolder for each task, named by
+/// the task's number. The container mounts that subfolder and not the socket in it, because each
+/// daemon makes a new socket.
 pub const FOLDER: &str = "key-sockets";
-/// Where the container has its folder.
+/// The path at which the container mounts its subfolder.
 pub const INSIDE: &str = "/run/disco";
 pub const NAME: &str = "keys.sock";

@@ -1,9 +1,9 @@
 //! What the modules of a deploy certificate may do.
 //!
-//! Without a permission, they declare ordinary containers within their project. The permissions are
-//! stored with the modules, so they also hold for hooks that run months later. Where an
-//! `Option<Rights>` is `None`, there is no limit: an administrator has applied the modules, or a
-//! deploy certificate of an earlier release.
+//! Without a permission, the modules may declare only ordinary containers within their project. The
+//! permissions are stored with the modules, so they also hold for hooks that run months later.
+//! Where an `Option<Permissions>` is `None`, there is no limit: an administrator has applied the
+//! modules, or a deploy certificate of an earlier release.
 
 use super::project::ProjectName;
 use crate::services::{image, privileges::NodePrivilege, service::ServiceSpec};
@@ -28,18 +28,21 @@ pub fn only_deploys(project: &ProjectName) -> String {
     )
 }
 
-/// Many Compose files mount these for the time zone. They hold no secret.
+/// Files that a service may mount read-only without a permission. Many Compose files mount them for
+/// the time zone, and they hold no secret.
 const HARMLESS_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 
 impl Permissions {
-    /// A negative `oom_score_adj` has the kernel kill the tasks of other projects instead. It is not
-    /// refused, because Compose files with it have always been accepted.
+    /// Whether the service's `oom_score_adj` is ignored for lack of a permission. A negative value
+    /// makes the kernel kill the tasks of other projects first. It is ignored and not refused,
+    /// because Compose files with it have always been accepted.
     pub fn ignores_oom_score(self, spec: &ServiceSpec) -> bool {
         !self.has(Permission::Node) && spec.oom_score_adj().is_some_and(i16::is_negative)
     }
 
-    /// The first thing that the service gets of its node without a permission, and that permission.
-    /// Leaves out `external`: whether an address is allowed depends on the state.
+    /// Returns the first privilege of the service that these permissions do not allow, and the
+    /// permission that it needs. Leaves out `external`: whether an address is allowed depends on
+    /// the state.
     pub fn lacks(self, spec: &ServiceSpec) -> Option<(Permission, NodePrivilege)> {
         let needed = |right: &NodePrivilege| match right {
             NodePrivilege::NoContainer { .. } => Some(Permission::Processes),
@@ -56,8 +59,8 @@ impl Permissions {
             .find_map(|right| Some((needed(&right).filter(|needed| !self.has(*needed))?, right)))
     }
 
-    /// Checks a service whose spec has full names. `address`: the `external` that the service has
-    /// now, which may stay.
+    /// Checks that these permissions allow a service. The spec must have full names. `address` is
+    /// the `external` that the service has now, which it may keep.
     ///
     /// # Errors
     /// See [`Permission::missing`].
@@ -69,15 +72,19 @@ impl Permissions {
     ) -> Result<(), PermissionError> {
         let project = ProjectName::of(full_name);
         let name = project.short_name(full_name);
+
         if spec.deploy.is_some() {
             self.need(Permission::Cluster, || {
                 "cluster.deploy() gives out a deploy certificate".into()
             })?;
         }
+
         if let Some((permission, right)) = self.lacks(spec) {
             return Err(PermissionError { permission, what: format!("service `{name}` {right}") });
         }
-        // A host name can lead to any address later.
+
+        // An `external` address may be the node itself. A host name counts too, because it can lead
+        // to any address later.
         let may_be_node =
             |new: &str| !new.parse::<SocketAddr>().is_ok_and(|new| !is_of_node(new.ip()));
         if let Some(new) =
@@ -90,6 +97,8 @@ impl Permissions {
                 )
             })?;
         }
+
+        // The services, networks and volumes of other projects.
         if let Some(other) = spec.linked().find(|other| !project.owns(other)) {
             let other = project.short_name(other);
             self.need(Permission::Projects, || {
@@ -118,7 +127,8 @@ impl Permissions {
                 format!("service `{name}` uses the volume `{other}` of another project")
             })?;
         }
-        // The node asks these servers for the container.
+
+        // The node queries these name servers on behalf of the container.
         if let Some(server) = spec
             .network_options()
             .iter()
@@ -131,6 +141,7 @@ impl Permissions {
                 )
             })?;
         }
+
         let image = spec.container.as_ref().map(|container| &container.image.name);
         if let Some(image) = image.filter(|name| {
             image::owner(&image::full_name(name)).is_some_and(|owner| owner != project)
@@ -143,9 +154,9 @@ impl Permissions {
     }
 }
 
-/// Whether a node reaches something at this address that its containers do not: its own loopback,
-/// the containers of all projects (169.254.0.0/16), and the credentials that a cloud gives to its
-/// machines.
+/// Whether this address leads a node to something that its containers cannot reach: the node's own
+/// loopback, the containers of all projects (169.254.0.0/16), or the credentials that a cloud gives
+/// to its machines.
 pub fn is_of_node(address: IpAddr) -> bool {
     match address.to_canonical() {
         // Linux takes 0.0.0.0 for its loopback address.

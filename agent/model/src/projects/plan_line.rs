@@ -24,28 +24,30 @@ coded! {
         ServiceRemoved = "service_removed" { service: String, tasks: usize, lost: Option<String> },
         /// The tasks will run as another Unix user after a step other than `disco apply`.
         UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },
-        /// The secrets that come from one Compose file. `by_hand`: those of `changed` that
+        /// The secrets that come from one Compose file. `by_hand`: the secrets in `changed` that
         /// `disco secret set` has set.
         SecretsChanged = "secrets_changed" {
             stack: String, added: Vec<String>, changed: Vec<String>, by_hand: Vec<String>, removed: Vec<String>, restarts: Vec<String>
         },
         /// Variables whose values come from the shell of `disco`.
         ShellRead = "shell_read" { variables: Vec<String> },
-        /// Variables that keep their values in the cluster. The folder lacks `missing`, and
-        /// `disco secret set` overrides its values of `by_hand`.
+        /// Variables that keep their values in the cluster. `missing`: the variables that the
+        /// folder lacks. `by_hand`: the variables for which `disco secret set` overrides the
+        /// folder's values.
         VariablesKept = "variables_kept" { missing: Vec<String>, by_hand: Vec<String> },
         /// The folder has not edited these lines, and the cluster has newer values.
         VariablesHeldBack = "variables_held_back" { variables: Vec<String> },
-        /// The folder's values that differ from the stored ones, or are new.
+        /// The folder's values that differ from the stored values, or are new.
         VariablesGiven = "variables_given" { replaced: Vec<String>, added: Vec<String> },
         /// A file outside of the project folder.
         FileRead = "file_read" { path: String },
         FilesHeld = "files_held" { path: String, files: String },
         /// A local run has written these files in `path`.
         FilesUnsent = "files_unsent" { path: String, files: String },
-        /// A move from Docker has left the services on the node's own files, in place of `path`.
+        /// After a move from Docker, the services still use the node's own files in place of
+        /// `path`.
         PathKept = "path_kept" { path: String, on_node: String, is_written: bool },
-        /// What `disco apply` makes this image from has changed since it was sent.
+        /// The source from which `disco apply` makes this image has changed since it was sent.
         SourceChanged = "source_changed" { image: String },
         KeyAdded = "key_added" { key: String, value: String },
         KeyChanged = "key_changed" { key: String, from: String, to: String },
@@ -53,13 +55,13 @@ coded! {
         /// Where the backups of projects without a place of their own go. `None`: to another node.
         DefaultPlaceChanged = "default_place_changed" { projects: Vec<String>, place: Option<String> },
         VolumeCopiesChanged = "volume_copies_changed" { volume: String, options: String },
-        /// The service has data in `volume`, and would begin on `new`. Each is a volume, a part of
-        /// one, a share or a path of the node. `is_rename`: both are volumes, and `new` does not
-        /// exist yet. Earlier releases leave it out.
+        /// The service has data in `volume`, and would start on `new`. Each of the two is a volume,
+        /// a part of a volume, a share or a path of the node. `is_rename`: both are volumes, and
+        /// `new` does not exist yet. Earlier releases leave `is_rename` out.
         VolumeLeft = "volume_left" { volume: String, service: String, new: String, is_rename: Option<bool> },
         /// The service would begin to write to `volume` beside `orphan`, which is no longer declared.
         VolumeShared = "volume_shared" { volume: String, service: String, orphan: String },
-        /// `other`, which is not of the cluster, writes to a bind mount of the service.
+        /// `other`, which does not belong to the cluster, writes to a bind mount of the service.
         FolderShared = "folder_shared" { path: String, service: String, node: String, other: String },
         VolumeMerged = "volume_merged" { volume: String, into: String, below: String },
         VolumeResized = "volume_resized" { volume: String, from: Option<u64>, to: Option<u64>, restarts: bool },
@@ -90,7 +92,7 @@ pub struct PlanSummary {
 
 use PlannedChange::*;
 
-/// Like `new: a, b; restarts web`, without the empty lists.
+/// Joins lists with their labels, like `new: a, b; restarts web`. Leaves out empty lists.
 fn labelled(lists: &[(&str, &Vec<String>)]) -> String {
     let lists = lists.iter().filter(|(_, names)| !names.is_empty());
     let parts = lists.map(|(words, names)| format!("{words} {}", names.join(", ")));
@@ -126,7 +128,7 @@ impl PlannedChange {
         }
     }
 
-    /// What changes, for people: `service web`.
+    /// Returns what changes, as text for the user: `service web`.
     pub fn subject(&self) -> String {
         match self {
             ClusterChanged { .. } => "cluster".into(),
@@ -168,11 +170,12 @@ impl PlannedChange {
         }
     }
 
-    /// How it changes, for people: `replicas 2 -> 3`.
+    /// Returns how the subject changes, as text for the user: `replicas 2 -> 3`.
     pub fn detail(&self) -> String {
         let with = |first: String, notes: &[String]| {
             notes.iter().fold(first, |text, note| text + "; " + note)
         };
+
         match self {
             ClusterChanged { changes, .. } => changes.join(", "),
             ServiceAdded { replicas, program, notes, .. } => {

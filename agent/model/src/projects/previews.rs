@@ -1,7 +1,8 @@
 //! Previews: the branches of a repository, each as a project of its own.
 //!
-//! A branch has production's cluster.js. So the cluster changes what it declares, until it takes
-//! nothing from production and costs next to nothing while nobody visits it.
+//! A branch has the same cluster.js as production. So the cluster rewrites the branch's
+//! declaration, so that the preview takes nothing from production and costs next to nothing while
+//! nobody visits it.
 
 use super::{
     deploy::{DeploySource, PREVIEW_PREFIX, PreviewSite, service_of},
@@ -27,11 +28,12 @@ use alloc::{
     vec::Vec,
 };
 
-/// How many branches may match `previews.branches`. The state has them all.
+/// How many branches may match `previews.branches`. The state stores all of them.
 pub const BRANCHES_MAX: usize = 1000;
-/// Git has it as the name of a file.
+/// Git stores a branch's name as the name of a file.
 const BRANCH_BYTES_MAX: usize = 255;
-/// It leaves room in the name of a service for `deploy-`, and for a label with its hash.
+/// The maximum length of the name of a project with previews. It leaves space in a service's name
+/// for `deploy-`, and for a label with its hash.
 pub const PROJECT_BYTES_MAX: usize = 40;
 const LABEL_BYTES_MAX: usize = 40;
 /// RFC 1035, 2.3.4.
@@ -53,7 +55,8 @@ pub fn matches(pattern: &str, name: &str) -> bool {
         .is_some()
 }
 
-/// The labels that a branch of a project may get, the better one first.
+/// Returns the two labels that a branch of a project may get: the preferred label, and a fallback
+/// with a hash.
 pub fn labels(project: &ProjectName, branch: &str) -> [String; 2] {
     let most = NAME_BYTES_MAX.saturating_sub(service_of(project).len() + 1).min(LABEL_BYTES_MAX);
     [dns_label(branch, most), with_hash(branch, &format!("{project} {branch}"), most)]
@@ -75,7 +78,8 @@ fn with_hash(text: &str, hashed: &str, most: usize) -> String {
 }
 
 impl ServiceSpec {
-    /// Whether both give production the same options and variables, whatever previews get.
+    /// Whether two `cluster.deploy` services give production the same options and variables.
+    /// Ignores what previews get.
     pub fn deploys_alike(&self, other: &ServiceSpec) -> bool {
         let of_production = |spec: &ServiceSpec| {
             let own = |variables: &BTreeMap<String, String>| {
@@ -96,22 +100,30 @@ impl PreviewSite {
         self.public.replacen('*', &dns_label(&label, DNS_LABEL_BYTES_MAX), 1)
     }
 
-    /// Changes a declaration that has full names. See `VersionScope::knows_address`.
+    /// Rewrites a declaration for this preview. The declaration must have full names. For
+    /// `knows_address`, see `VersionScope::knows_address`.
     pub fn confine(&self, declaration: &mut Declaration, knows_address: bool) {
         let services = &mut declaration.services;
         services.retain(|_, spec| spec.schedule.is_none());
+
+        // If nothing is public, serve the published ports under the preview's names.
         if services.values().all(|spec| spec.public.is_none()) {
-            // One that others call may be a database, whose port only a firewall keeps private.
+            // Leave out services that others call. Such a service may be a database, whose port
+            // only a firewall keeps private.
             let called = services.values().flat_map(|spec| spec.awaited().chain(spec.linked()));
             let called: BTreeSet<String> = called.map(String::from).collect();
             let fronts = services.iter_mut().filter(|(name, _)| !called.contains(*name));
             fronts.for_each(|(_, spec)| publish_port(spec));
         }
+
+        // Map production's hosts to the preview's hosts.
         let mut hosts = self.hosts(services);
         if knows_address {
             let told = self.host_of(SITE_SERVICE);
             hosts.extend(main_host(services, &told).map(|main| (main, told)));
         }
+
+        // Give each service at most one replica and no public port, and let it sleep if it can.
         let stay_awake: BTreeSet<String> = services.values().flat_map(kept_awake_by).collect();
         for (name, spec) in services.iter_mut() {
             spec.public = spec.public.take().and_then(|public| self.renamed(&public, &hosts));
@@ -130,6 +142,8 @@ impl PreviewSite {
                 spec.sleep_ms = None;
             }
         }
+
+        // Turn off all backups.
         let never = |volume: &str| {
             let usual = VolumeBackupOptions::usual(volume).clone();
             (volume.into(), VolumeBackupOptions { every_ms: None, ..usual })
@@ -140,8 +154,8 @@ impl PreviewSite {
             .then(|| Box::new(BackupOptions { volumes, ..BackupOptions::default() }));
     }
 
-    /// The preview's host for each of production's. Services that share a host go on sharing it,
-    /// and it is named after the one that has its root.
+    /// Maps each of production's hosts to a host of the preview. Services that share a host still
+    /// share it, and the host is named after the service that serves its root path.
     fn hosts(&self, services: &BTreeMap<String, ServiceSpec>) -> BTreeMap<String, String> {
         let mut names = Vec::new();
         for (service, spec) in services {
@@ -161,6 +175,7 @@ impl PreviewSite {
         hosts
     }
 
+    /// Returns the routes that answer requests, with the preview's hosts. Redirects are dropped.
     fn renamed(
         &self,
         public: &PublicSpec,
@@ -175,7 +190,8 @@ impl PreviewSite {
     }
 }
 
-/// A project without public names is reached at its ports, and a preview gets none.
+/// Gives the service a route to its first published TCP port. A project without public names is
+/// reached at its ports, but a preview gets no public ports.
 fn publish_port(spec: &mut ServiceSpec) {
     let is_open = |port: &&PortSpec| {
         port.public.is_some() && !port.udp && port.at.is_none() && port.scope.is_none()
@@ -188,7 +204,8 @@ fn publish_port(spec: &mut ServiceSpec) {
     });
 }
 
-/// The jobs that a service waits for, and the service whose network it shares.
+/// Returns the services that must not sleep because of this service: the jobs that it waits for,
+/// and the service whose network it shares.
 fn kept_awake_by(spec: &ServiceSpec) -> impl Iterator<Item = String> {
     let jobs = spec.after.iter().flatten().filter(|(_, milestone)| {
         matches!(milestone, WaitCondition::Done | WaitCondition::DoneOrFailed)

@@ -22,6 +22,7 @@ impl ProjectName {
                 *owner = self.full_name(owner);
             }
         }
+
         spec.rename_networks(|network| self.full_name(network));
         for name in spec.avoid.iter_mut().chain(spec.restart_with.iter_mut().flatten()) {
             *name = self.full_name(name);
@@ -41,6 +42,7 @@ impl ProjectName {
                     .collect(),
             );
         }
+
         for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
             match &mut mount.source {
                 MountSource::Volume(name) => *name = self.full_name(name),

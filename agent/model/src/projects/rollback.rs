@@ -1,5 +1,5 @@
-//! What the cluster stores so that it can take back an update that fails, and which services it
-//! does that for.
+//! What the cluster stores so that it can roll back a failed update, and which services it rolls
+//! back.
 
 use crate::{
     base::codec::fingerprint_of,
@@ -17,7 +17,7 @@ pub use crate::{
     volumes::volume::VolumeWriter,
 };
 
-/// A version that has failed, so that the cluster has returned to an earlier one.
+/// A version that has failed, so that the cluster has returned to an earlier version.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FailedVersion {
     /// See `ModuleSet::version`.
@@ -25,7 +25,8 @@ pub struct FailedVersion {
     pub version: u64,
     #[n(1)]
     pub number: u32,
-    /// The full name of the service that has failed. Empty: its commit has failed in another way.
+    /// The full name of the service that has failed. Empty: the version's commit has failed in
+    /// another way.
     #[n(2)]
     pub service: String,
     #[n(3)]
@@ -40,60 +41,61 @@ pub struct FailedVersion {
 /// What a version did when it first took effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VersionEffect {
-    /// The services that it has added, changed or removed.
+    /// The services that the version has added, changed or removed.
     #[n(0)]
     pub changed: PriorServices,
-    /// A fingerprint of each service's spec and Compose secrets. A service that the version does not
-    /// concern keeps that of the version before.
+    /// A fingerprint of each service's spec and Compose secrets. A service that the version does
+    /// not concern keeps the fingerprint from the previous version.
     #[n(1)]
     pub services: BTreeMap<String, u64>,
-    /// A fingerprint of all else that it has declared.
+    /// A fingerprint of everything else that the version has declared.
     #[n(2)]
     pub rest: u64,
-    /// It names some services, and declares them as the version before did. So it has only started
-    /// them, as `disco run` does.
+    /// The version names some services, and declares them as the previous version did. So it has
+    /// only started these services, as `disco run` does.
     #[n(3)]
     pub only_starts: bool,
-    /// It was applied again after its updates had ended. That apply has only undone changes by hand,
-    /// so its failure is no reason to leave the version.
+    /// The version was applied again after its updates had finished. That apply has only undone
+    /// manual changes, so its failure is no reason to roll the version back.
     #[n(4)]
     pub is_applied_again: bool,
 }
 
-/// By the services' full names.
+/// The earlier state of services, by their full names.
 pub type PriorServices = BTreeMap<String, PriorService>;
 
 /// What an undo must know about a service, beyond what the earlier version declares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PriorService {
-    /// The `ServiceRecord::version` to go back to.
+    /// The `ServiceRecord::version` to roll back to.
     #[n(0)]
     pub version: Option<u64>,
     #[n(1)]
     pub replicas_by_hand: Option<u32>,
     #[n(2)]
     pub was_stopped: bool,
-    /// The apply has removed it.
+    /// The apply has removed the service.
     #[n(3)]
     pub is_removed: bool,
 }
 
 impl ServiceSpec {
-    /// Whether a new task that fails takes its service back. By default it does if a check, a port
-    /// or a migration shows the failure.
+    /// Whether the service is rolled back if a new task fails. By default, it is rolled back if it
+    /// has a health check, a public name or a migration, which show a failure.
     pub fn goes_back(&self) -> bool {
         let by_default = self.update.rollback || self.public.is_some() || self.before.is_some();
         !self.refuses_rollback() && by_default
     }
 
-    /// Whether a new task that fails takes back the apply or the secret that it came with. A
-    /// container of Compose often ends a few times until its database is ready, so that alone is no
-    /// failure.
+    /// Whether a failing new task rolls back the apply or the secret change that it came with. A
+    /// container of Compose often exits a few times until its database is ready, so that alone does
+    /// not count as a failure.
     pub fn takes_change_back(&self) -> bool {
         self.goes_back() || !(self.refuses_rollback() || self.is_of_compose())
     }
 
-    /// In the spec of an earlier release, `rollback: false` shows only beside a check.
+    /// Whether the user has written `rollback: false`. In the spec of an earlier release, that
+    /// shows only if the service has a health check.
     fn refuses_rollback(&self) -> bool {
         let has_check = self
             .health
@@ -103,14 +105,15 @@ impl ServiceSpec {
         !self.update.rollback && (has_check || self.update.written_rollback.is_some())
     }
 
-    /// An update that takes longer has failed. A task that may take long to start gets that time.
+    /// Returns the time after which an update has failed. It is at least `health.grace`, so that a
+    /// task which may take long to start gets that time.
     pub fn update_deadline_ms(&self) -> u64 {
         self.update
             .deadline_ms
             .max(self.health.as_ref().and_then(|health| health.grace_ms).unwrap_or(0))
     }
 
-    /// Equal for specs that run the same image.
+    /// Returns a fingerprint that is equal for specs that run the same image.
     pub fn image_fingerprint(&self) -> Option<u64> {
         let image = &self.container.as_ref()?.image;
         Some(
@@ -120,8 +123,8 @@ impl ServiceSpec {
         )
     }
 
-    /// A writable `./folder` whose content differs from that in `other`. The tasks of both specs
-    /// share its volume.
+    /// Returns a writable `./folder` whose content differs between this spec and `other`. The tasks
+    /// of both specs share the folder's volume.
     pub fn edited_folder(&self, other: &ServiceSpec) -> Option<&str> {
         let is_edited = |own: &&LocalFiles| {
             other

@@ -14,33 +14,37 @@ use alloc::{
 };
 use minicbor::{Decode, Encode};
 
-/// The names of users' modules never begin with a dot.
+/// The name of the module. It cannot collide with a user's module, because those names never begin
+/// with a dot.
 pub const MODULE: &str = ".scope";
 
 pub const ALL_IMAGES: &str = "*";
 
-/// When an apply asks a registry for a tag. Without a policy, it always asks, and keeps the image
-/// if there is no answer.
+/// When an apply asks a registry for a tag. Without a policy, the apply always asks, and keeps the
+/// current image if there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PullPolicy {
-    /// It needs an answer.
+    /// The apply always asks, and needs an answer.
     Always,
-    /// Only if the project has no image of this name yet.
+    /// The apply asks only if the project has no image of this name yet.
     Missing,
     Never,
 }
 
-/// All names are as written in the project.
+/// The scope of one version. All names are as written in the project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionScope {
-    /// Unless this is empty, all other services stay as they are, or stay absent.
+    /// The services that the version concerns. Unless this is empty, all other services stay as
+    /// they are, or stay absent.
     pub only: BTreeSet<String>,
-    /// These stay as they are if the script does not declare them.
+    /// Services that stay as they are if the script does not declare them.
     pub stay: BTreeSet<String>,
-    /// These are removed if the script does not declare them, although `only` lacks them.
+    /// Services that are removed if the script does not declare them, although they are not in
+    /// `only`.
     pub removed: BTreeSet<String>,
-    /// The version also concerns the services that those of `only` need. Only plans have this: a
-    /// stored version names them all, so that each release reads it alike.
+    /// The version also concerns the dependencies of the services in `only`. Only plans have this
+    /// flag: a stored version names all its services, so that each release reads it in the same
+    /// way.
     pub adds_dependencies: bool,
     /// The services of `only` wait for no other service.
     pub ignores_order: bool,
@@ -49,7 +53,7 @@ pub struct VersionScope {
     /// The version comes from `disco restart`: a container keeps its own files if only the content
     /// of its uploads changes (kind 12).
     pub keeps_containers: bool,
-    /// By the name of an image, or for all with [`ALL_IMAGES`].
+    /// The pull policies by the name of an image, or for all images under [`ALL_IMAGES`].
     pub pull_policies: BTreeMap<String, PullPolicy>,
     /// The image that a service runs in place of its `build`, if a registry has it.
     pub published: BTreeMap<String, String>,
@@ -61,7 +65,8 @@ pub struct VersionScope {
     pub production: Option<String>,
     /// `--share`: the claims that the project may have in common with its other environments.
     pub shared: BTreeSet<String>,
-    /// The files use `DEPLOY_URL` or `DEPLOY_DOMAIN`, so the site of a preview must have that name.
+    /// The files use `DEPLOY_URL` or `DEPLOY_DOMAIN`, so the site of a preview must have the name
+    /// that these variables give.
     pub knows_address: bool,
     /// What Docker's API says about a service beyond its declaration: a line of JSON with `name`,
     /// `labels`, `expose`, `env` and `start_period_ms`.
@@ -79,7 +84,7 @@ pub struct UntouchedServices {
 }
 
 impl VersionScope {
-    /// Unknown lines are skipped.
+    /// Reads the text of [`MODULE`]. Unknown lines are skipped.
     pub fn parse(text: &str) -> VersionScope {
         let mut scope = VersionScope::default();
         for line in text.lines() {
@@ -157,6 +162,8 @@ impl VersionScope {
     /// files are not needed. Returns their names.
     pub fn narrow(&self, services: &mut BTreeMap<String, ServiceSpec>) -> BTreeSet<String> {
         let mut chosen = self.only.clone();
+
+        // Add the dependencies, and their dependencies in turn.
         let mut open = Vec::from_iter(self.only.iter().map(String::as_str));
         while self.adds_dependencies
             && let Some(name) = open.pop()
@@ -166,10 +173,12 @@ impl VersionScope {
                 spec.awaited().chain(spec.restart_with.iter().flatten().map(String::as_str));
             open.extend(needed.filter(|other| chosen.insert((*other).to_owned())));
         }
+
         let left_out = services
             .extract_if(.., |name, _| !chosen.is_empty() && !chosen.contains(name))
             .map(|(name, _)| name)
             .collect();
+
         if self.ignores_order {
             for spec in services.values_mut() {
                 let is_concerned = |name: &String, _: &mut WaitCondition| self.only.contains(name);

@@ -42,71 +42,73 @@ pub struct ModuleSet {
     /// The source of each module, by its path inside the folder. The entry point is `cluster.js`.
     #[n(2)]
     pub files: BTreeMap<String, String>,
-    /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See
+    /// The number that users see: 1, 2, 3. It stays if the same version is applied again. See
     /// [`ScriptRecord::numbered`].
     #[n(3)]
     pub number: Option<u32>,
-    /// The number of the version that was in force when this one came; if none was, of one that had
-    /// not failed yet.
+    /// The number of the version that was deployed when this version was applied. If no version was
+    /// deployed: the number of a version that had not failed yet.
     #[n(4)]
     pub previous: Option<u32>,
-    /// Set when its declaration first takes effect.
+    /// Set when the version's declaration first takes effect.
     #[n(5)]
     pub was_in_force: Option<bool>,
-    /// `None`: an earlier release has applied it, and has set the secrets one by one.
+    /// `None`: an earlier release has applied the version, and has set the secrets one by one.
     #[n(6)]
     pub secrets: Option<SealedSecrets>,
-    /// The images of its services, by their names in the cluster. A name that is missing here is
-    /// looked up anew.
+    /// The images of the version's services, by their names in the cluster. A name that is missing
+    /// here is looked up again.
     #[n(7)]
     pub images: Option<BTreeMap<String, Digest>>,
-    /// `None`: whoever applied it may do everything.
+    /// `None`: whoever applied the version may do everything.
     #[n(8)]
     pub permissions: Option<Permissions>,
-    /// The newest commit from which `cluster.deploy` has made it.
+    /// The newest commit from which `cluster.deploy` has made this version.
     #[n(9)]
     pub commit: Option<String>,
-    /// The newest kind of command that was allowed when it was applied, from kind 9 on. Its script
-    /// keeps the rules of that time.
+    /// The newest kind of command that was allowed when the version was applied, from kind 9 on.
+    /// The version's script keeps the rules of that time.
     #[n(10)]
     pub kind: Option<u32>,
-    /// The name of the certificate that has applied it, or the author of its commit.
+    /// The name of the certificate that has applied the version, or the author of its commit.
     #[n(11)]
     pub author: Option<String>,
-    /// The first line of its commit's message.
+    /// The first line of the commit's message.
     #[n(12)]
     pub subject: Option<String>,
-    /// Why the update of one of its services has failed.
+    /// Why the update of one of the version's services has failed.
     #[n(13)]
     pub failure: Option<String>,
-    /// By service: the newer images that `disco service update` had chosen when another version
-    /// came.
+    /// The newer images that `disco service update` had chosen by the time that another version was
+    /// applied, by service.
     #[n(14)]
     pub updated_images: Option<BTreeMap<String, Digest>>,
-    /// Set when it first takes effect, if its `VersionScope` leaves services as they are.
+    /// Set when the version first takes effect, if its `VersionScope` leaves services as they are.
     #[n(15)]
     pub untouched: Option<Box<UntouchedServices>>,
-    /// The Compose files from which its modules were made, in a form that only `disco` reads (kind
+    /// The Compose files from which the modules were made, in a form that only `disco` reads (kind
     /// 9). They are encrypted, because a default or a label in them may be the value of a secret.
     #[n(16)]
     pub sources: Option<minicbor::bytes::ByteVec>,
-    /// What its script has declared (kind 11). `None`: the next run of the script decides.
+    /// What the version's script has declared (kind 11). `None`: the next run of the script
+    /// decides.
     #[n(17)]
     pub evaluation: Option<Box<SealedEvaluation>>,
-    /// Kind 10.
+    /// What the version did when it first took effect (kind 10).
     #[n(20)]
     pub effect: Option<Box<VersionEffect>>,
-    /// Which variables its Compose files have read, in a form that only `disco` reads (kind 10). It
-    /// has no values.
+    /// Which variables the version's Compose files have read, in a form that only `disco` reads
+    /// (kind 10). It has no values.
     #[n(25)]
     pub variables: Option<String>,
-    /// What the services had claimed when they were removed, or when another version came (kind 10).
+    /// What the services had claimed when they were removed, or when another version was applied
+    /// (kind 10).
     #[n(30)]
     pub claims: Option<BTreeSet<Claim>>,
 }
 
 impl ModuleSet {
-    /// A version from before kind 9 has none.
+    /// Returns the version's scope. A version from before kind 9 has the default scope.
     pub fn scope(&self) -> VersionScope {
         match self.files.get(scope::MODULE) {
             Some(text) if self.kind.is_some() => VersionScope::parse(text),
@@ -152,8 +154,8 @@ pub struct ScriptRecord {
     /// Set if a rollback has chosen `version` (kind 8).
     #[n(10)]
     pub is_return: Option<bool>,
-    /// The volumes of each stack that has secrets (kind 8). Its secrets stay as long as one of them
-    /// has data.
+    /// The volumes of each stack that has secrets (kind 8). A stack's secrets are kept as long as
+    /// one of its volumes has data.
     #[n(11)]
     pub stack_volumes: Option<BTreeMap<String, BTreeSet<String>>>,
     /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
@@ -165,27 +167,27 @@ pub struct ScriptRecord {
     /// See [`Declaration::builds`].
     #[n(15)]
     pub builds: Option<Box<BuildOptions>>,
-    /// Set if the cluster itself has chosen `version` (kind 9).
+    /// Set if the cluster itself has chosen `version`, because another version has failed (kind 9).
     #[n(16)]
     pub failed: Option<Box<FailedVersion>>,
     /// See [`Declaration::generated_secrets`].
     #[n(17)]
     pub generated_secrets: Option<GeneratedSecrets>,
-    /// The services that the return to `version` concerns; after an undo, those that it has left
-    /// out. `None`: all (kind 10).
+    /// The services that the rollback to `version` concerns; after an undo, the services that the
+    /// undo has left out. `None`: all services (kind 10).
     #[n(20)]
     pub return_scope: Option<PriorServices>,
-    /// Set once the cluster's place of backups is the default of this project (kind 10).
+    /// Set once this project's backups go to the cluster's bucket or folder by default (kind 10).
     #[n(21)]
     pub takes_default_place: Option<bool>,
     /// Whether an administrator has named the place in `backups`. `None`: before kind 10.
     #[n(22)]
     pub is_place_of_admin: Option<bool>,
-    /// What tags stand for where the services do not tell: after `disco pull`, or after their
-    /// services are gone. Oldest first (kind 10).
+    /// The digests of tags that no service shows: after `disco pull`, or after the services with
+    /// these tags were removed. Oldest first (kind 10).
     #[n(24)]
     pub kept_tags: Option<Vec<(String, Digest)>>,
-    /// Kind 11.
+    /// The progress of the script's hooks (kind 11).
     #[n(18)]
     pub hooks: Option<HookRecords>,
 }
@@ -200,7 +202,7 @@ impl ScriptRecord {
         Permissions::common(self.current()?.permissions, self.return_permissions)
     }
 
-    /// The version whose declaration the services follow.
+    /// Returns the deployed version, whose declaration the services follow.
     pub fn in_force(&self) -> Option<&ModuleSet> {
         self.sets.iter().find(|set| {
             if set.number.is_some() {
@@ -211,13 +213,13 @@ impl ScriptRecord {
         })
     }
 
-    /// The versions with their numbers. Those of earlier releases are counted from 1, and get these
-    /// numbers with the next apply.
+    /// Returns the versions with their numbers. Versions from earlier releases are counted from 1,
+    /// and get these numbers with the next apply.
     pub fn numbered(&self) -> impl Iterator<Item = (u32, &ModuleSet)> {
         (1..).zip(&self.sets).map(|(place, set)| (set.number.unwrap_or(place), set))
     }
 
-    /// The number of [`ScriptRecord::in_force`] that people see.
+    /// Returns the number of [`ScriptRecord::in_force`] that users see.
     pub fn shown_number(&self) -> Option<u32> {
         let in_force = self.in_force()?.version;
         self.numbered().find(|(_, set)| set.version == in_force).map(|(number, _)| number)
@@ -227,7 +229,7 @@ impl ScriptRecord {
         self.numbered().find(|(known, _)| *known == number).map(|(_, set)| set)
     }
 
-    /// `set`, and the stored versions that were in force before it, newest first.
+    /// Returns `set`, and the stored versions that were deployed before it, newest first.
     pub fn lineage<'a>(&'a self, set: &'a ModuleSet) -> impl Iterator<Item = &'a ModuleSet> {
         core::iter::successors(Some(set), |set| {
             let mut stored = self.sets.iter().rev().filter(|older| older.number.is_some());
@@ -238,14 +240,16 @@ impl ScriptRecord {
         })
     }
 
-    /// The number of the version before `set`. A rollback begins its search there.
+    /// Returns the number of the version before `set`. A rollback begins its search there.
     pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
-        // `disco apply || disco apply --rollback` must not go back twice.
+        // If the cluster has rolled back by itself, stay on this version: `disco apply || disco
+        // apply --rollback` must not roll back twice.
         if set.version == self.version
             && self.failed.as_ref().is_some_and(|failed| !failed.is_of_commit)
         {
             return set.number;
         }
+
         let earlier = || {
             self.numbered()
                 .take_while(|(_, other)| other.version != set.version)
@@ -264,7 +268,7 @@ impl ScriptRecord {
         }
     }
 
-    /// The version before the current one.
+    /// Returns the version before the current version.
     pub fn before(&self) -> Option<&ModuleSet> {
         self.with_number(self.previous_of(self.current()?)?)
     }
@@ -282,20 +286,22 @@ pub struct Declaration {
     #[n(2)]
     #[cbor(default)]
     pub settings: SettingsChange,
-    /// The sizes of volumes, and how they are copied. `None`: the script says nothing about this.
+    /// The sizes of volumes, and how they are backed up. `None`: the script says nothing about
+    /// this.
     #[n(3)]
     pub backups: Option<Box<BackupOptions>>,
     /// `cluster.builds()`, in the first project (kind 8).
     #[n(5)]
     pub builds: Option<Box<BuildOptions>>,
-    /// Those of `services` that do not come from the script, but stay as they are (`VersionScope`,
-    /// kind 9).
+    /// The names in `services` that do not come from the script, but stay as they are
+    /// (`VersionScope`, kind 9).
     #[n(6)]
     pub untouched: Option<BTreeSet<String>>,
     /// `secret(NAME, { generate })` (kind 9).
     #[n(7)]
     pub generated_secrets: Option<GeneratedSecrets>,
-    /// The run that this comes from, if the version does not have it from a plan (kind 11).
+    /// The run that this declaration comes from, if the version has no evaluation from a plan (kind
+    /// 11).
     #[n(8)]
     pub evaluation: Option<Box<SealedEvaluation>>,
 }
@@ -321,6 +327,7 @@ impl Declaration {
         let of_builds = self.builds.as_deref().map(BuildOptions::kind);
         let of_rest =
             [of_builds, self.untouched.as_ref().map(|_| 9), of_storage].into_iter().flatten();
+
         self.services
             .values()
             .map(ServiceSpec::kind)
@@ -394,6 +401,7 @@ impl Declaration {
             (project.full_name(&name), spec)
         });
         let services = services.collect();
+
         let mut backups = self.backups;
         if let Some(backups) = &mut backups {
             backups.volumes = core::mem::take(&mut backups.volumes)
@@ -416,16 +424,16 @@ impl Declaration {
 /// The result of one run of `configure`. A version stores it as a [`SealedEvaluation`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Evaluation {
-    /// As the script wrote it. Images, files and volumes are resolved each time it takes effect, so
-    /// that a rollback finds the data where it is by then.
+    /// The declaration as the script wrote it. Images, files and volumes are resolved each time it
+    /// takes effect, so that a rollback finds the data where it is by then.
     pub declaration: Declaration,
-    /// For the plan of a rollback.
+    /// The script's warnings, kept for the plan of a rollback.
     pub warnings: Vec<String>,
     /// Equal for runs that declare the same, and register the same hooks.
     pub fingerprint: u64,
     pub has_hooks: bool,
     /// What `fetch` and `run` have returned, in a form that only the script's host reads. With
-    /// these, the hooks load while an API is down.
+    /// these responses, the hooks can be loaded while an API is down.
     pub responses: Option<SecretValue>,
 }
 
@@ -450,7 +458,7 @@ pub enum RegistrationKind {
     Key { name: String },
 }
 
-/// About as the script's author wrote it. The state knows hooks by these names.
+/// Formats the hook about as the script's author wrote it. The state knows hooks by these names.
 impl fmt::Display for RegistrationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -480,13 +488,14 @@ pub struct ScriptCall {
     pub hook: ScriptHook,
     /// What the script's log calls the hook.
     pub name: String,
-    /// A person waits for the result, and gets `ScriptReport::output`.
+    /// A user waits for the result, and gets `ScriptReport::output`.
     pub is_awaited: bool,
     /// The modules were applied before kind 11. They keep declaring what they declared then, even
     /// `[object Object]` for a secret.
     pub converts_values: bool,
     pub images: KnownImages,
-    /// For `Configure`: what it must report as declared, whatever the script says now.
+    /// For `Configure`: the evaluation that the call must report as declared, whatever the script
+    /// declares now.
     pub evaluation: Option<Box<Evaluation>>,
 }
 
@@ -503,7 +512,7 @@ pub struct KnownImages {
     pub pinned: BTreeMap<String, Digest>,
     /// The images that users have pushed, by their full names. No registry is asked for them.
     pub pushed: BTreeMap<String, Digest>,
-    /// The same for those that a restore has not brought back.
+    /// The full names of the pushed images that a restore has not brought back.
     pub missing: BTreeSet<String>,
     /// The `VOLUME`s of the images that the project's services run, by the images' names.
     pub volumes: BTreeMap<String, (Digest, Vec<String>)>,
@@ -514,7 +523,7 @@ pub struct KnownImages {
 }
 
 impl KnownImages {
-    /// What the project has last pulled or run under this name.
+    /// Returns the image that the project has last pulled or run under this name.
     pub fn last(&self, name: &str) -> Option<Digest> {
         self.kept.get(name).or(self.by_name.get(name)).copied()
     }
@@ -543,9 +552,11 @@ pub struct ScriptReport {
     pub declared: Option<Declaration>,
     /// The run that `declared` comes from, unless that is `ScriptCall::evaluation`.
     pub evaluation: Option<Box<Evaluation>>,
-    /// Whether the last run of `configure()` has declared something else than the one that counts.
+    /// Whether the last run of `configure()` has declared something different from the evaluation
+    /// that counts.
     pub has_drifted: bool,
-    /// Why the hooks could not be loaded. `declared` is a stored one, and holds nevertheless.
+    /// Why the hooks could not be loaded. `declared` is then a stored declaration, which holds
+    /// nevertheless.
     pub hooks_error: Option<String>,
     /// The first call that was refused for lack of a permission, if the script caught the error.
     pub refusal: Option<String>,
@@ -562,7 +573,7 @@ pub struct ScriptReport {
     pub stopped: Vec<u32>,
     /// What looks like a mistake in the script, for `disco plan`.
     pub warnings: Vec<String>,
-    /// A plan has failed at an image of a registry for which the project has no login: the
+    /// Set if a plan has failed at an image of a registry for which the project has no login: the
     /// registry, and the error.
     pub unresolved: Option<(String, String)>,
     /// What the script has printed, if `ScriptCall::is_awaited`.

@@ -24,8 +24,8 @@ pub use crate::{
 pub const REGISTRY: &str = "registry/";
 
 impl ServiceSpec {
-    /// The secrets with the password and the certificate of its public names. Its tasks do not get
-    /// them.
+    /// Returns the secrets with the passwords and certificates of the service's public names. The
+    /// service's tasks do not get these secrets.
     pub fn secrets_for_visitors(&self) -> impl Iterator<Item = &str> {
         let previews = self.deploy.iter().flat_map(|source| &source.previews);
         let of_previews = previews.flat_map(|one| one.password.iter().chain(&one.certificate));
@@ -37,12 +37,15 @@ impl ServiceSpec {
     }
 }
 
-/// The secrets that the cluster makes if they have no value: the length of each, by its name.
+/// The secrets that the cluster generates if they have no value: the length of each secret, by its
+/// name.
 pub type GeneratedSecrets = BTreeMap<String, u32>;
 
 /// The user whose password is a generated secret in a route's `password`.
 pub const GENERATED_USER: &str = "admin";
 
+/// Checks the name and the length of a secret that the cluster is to generate.
+///
 /// # Errors
 /// Why the cluster generates no secret with this name and length.
 pub fn check_generated(name: &str, length: u32) -> Result<(), String> {
@@ -71,7 +74,7 @@ pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     command
 }
 
-/// The name of a program for an error message, which ends up in the cluster's state. A whole
+/// Shortens a program's name for an error message, which ends up in the cluster's state. A whole
 /// command line in place of the name is a common mistake, and may contain a password. So the name
 /// is cut at the first character that is unusual in a path.
 pub fn shown_program(name: &str) -> String {
@@ -81,12 +84,13 @@ pub fn shown_program(name: &str) -> String {
     }
 }
 
-/// A command without its arguments, which may contain the values of variables.
+/// Returns a command without its arguments, because they may contain the values of variables.
 pub fn without_arguments(command: &[String]) -> Vec<String> {
     if command.is_empty() { Vec::new() } else { [shown_program(&command.join(" "))].into() }
 }
 
-/// If a task's program comes from a secret, names it as declared in the error of a failed start.
+/// Hides a secret in the error of a failed start: if the task's program comes from a secret,
+/// replaces the program with its declaration, like `secret("name")`.
 pub fn with_declared_program(error: String, spec: &ServiceSpec, secrets: &TaskSecrets) -> String {
     let Some(reference) = spec.command_secrets.as_ref().and_then(|all| all.get(&0)) else {
         return error;

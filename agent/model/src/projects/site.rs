@@ -10,7 +10,8 @@ use alloc::{boxed::Box, collections::BTreeMap, format, string::String, vec::Vec}
 /// The usual name of the service that has the site.
 pub const SITE_SERVICE: &str = "web";
 
-/// Gives the main host the name `site`. Another one, like `api.example.org`, keeps its first label.
+/// Renames the main host to `site`. Any other host, like `api.example.org`, keeps its first label
+/// and moves below `site`.
 pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName) {
     let Some(main) = main_host(services, &site.host) else { return };
     for spec in services.values_mut() {
@@ -24,6 +25,7 @@ pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName
         if main == site.host {
             continue;
         }
+
         let mut routes = answering(public);
         for name in routes.iter_mut().flat_map(|route| &mut route.names) {
             if name.host == main {
@@ -40,7 +42,8 @@ pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName
     }
 }
 
-/// `wanted` if a service has it, or else the host of `web`, or else the one with the fewest labels.
+/// Returns the main host of a site: `wanted` if a service has it, or else the host of `web`, or
+/// else the host with the fewest labels.
 pub(super) fn main_host(services: &BTreeMap<String, ServiceSpec>, wanted: &str) -> Option<String> {
     let mut ranked = Vec::new();
     for (service, spec) in services {
@@ -53,13 +56,15 @@ pub(super) fn main_host(services: &BTreeMap<String, ServiceSpec>, wanted: &str) 
     ranked.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, host)| host)
 }
 
-/// `web` for `shop/web` and for `shop/shop-web`: the services of a stack begin with its name.
+/// Returns a service's name without project and stack: `web` for `shop/web` and for
+/// `shop/shop-web`. The services of a stack begin with the stack's name.
 pub(super) fn name_in_file(service: &str) -> String {
     let project = ProjectName::of(service);
     let short = project.short_name(service);
     short.strip_prefix(&format!("{project}-")).unwrap_or(&short).into()
 }
 
+/// Returns the routes that answer requests, without the redirects.
 pub(super) fn answering(public: &PublicSpec) -> Vec<PublicRoute> {
     public.all_routes().iter().filter(|route| route.redirect.is_none()).cloned().collect()
 }

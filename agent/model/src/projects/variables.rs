@@ -1,7 +1,7 @@
 //! Where the variables of a Compose file are inside its secrets.
 //!
-//! With that, the leader can keep a value that a folder lacks, and `disco secret set NAME` reaches
-//! `${NAME}` inside a longer text. No value leaves the cluster for either.
+//! With these positions, the leader can keep a value that a folder lacks, and `disco secret set
+//! NAME` reaches `${NAME}` inside a longer text. In both cases, no value leaves the cluster.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -14,10 +14,10 @@ use minicbor::{Decode, Encode};
 /// How a secret is made of text and variables.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Composition {
-    /// In the order of the text. They do not overlap.
+    /// The uses of variables, in the order of the text. They do not overlap.
     #[n(0)]
     pub uses: Vec<VariableUse>,
-    /// The leader's fingerprint of the text around them.
+    /// The leader's fingerprint of the text around the variables.
     #[n(1)]
     pub frame: u64,
 }
@@ -28,17 +28,18 @@ pub struct VariableUse {
     pub name: String,
     #[n(1)]
     pub bytes: Range<usize>,
-    /// It stands between the single quotes of a shell.
+    /// The variable stands between the single quotes of a shell.
     #[n(2)]
     pub is_quoted: bool,
     /// A folder's value has replaced what `disco secret set` had set up to this time.
     #[n(3)]
     pub replaced_ms: u64,
-    /// The secret of the first project from which `cluster.deploy` has the value. The leader sets it.
+    /// The secret of the first project from which `cluster.deploy` has the value. The leader sets
+    /// this field.
     #[n(4)]
     pub deploy_secret: Option<String>,
-    /// The leader's fingerprint of the value, encrypted as `deploy_secret`, or else as the secret
-    /// `name`. So the state can compare it with that secret, without a key.
+    /// The leader's fingerprint of the value, encrypted as the secret `deploy_secret`, or else as
+    /// the secret `name`. So the state can compare the value with that secret, without a key.
     #[n(5)]
     pub fingerprint: u64,
     /// Only in a request: the folder lacks the value, and `bytes` has a placeholder.
@@ -49,10 +50,10 @@ pub struct VariableUse {
 /// Where the cluster has the value of a variable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeptValue {
-    /// `None`: in no secret of a stack.
+    /// The secret that has the value. `None`: no secret of a stack has it.
     #[n(0)]
     pub secret: Option<String>,
-    /// That secret has nothing else.
+    /// That secret consists of the value alone.
     #[n(1)]
     pub is_whole: bool,
 }
@@ -60,7 +61,7 @@ pub struct KeptValue {
 /// What `disco` needs to know before it reads a project's Compose files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct StoredVariables {
-    /// `ModuleSet::variables` of the version in force.
+    /// `ModuleSet::variables` of the deployed version.
     #[n(0)]
     pub manifest: Option<String>,
     #[n(1)]
@@ -76,17 +77,18 @@ pub struct StoredVariables {
     pub comparison: Option<Comparison>,
 }
 
-/// Lets a folder tell whether a stored value differs from its own, and which is newer.
+/// Lets a folder tell whether a stored value differs from its own value, and which of the two is
+/// newer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Comparison {
-    /// For the digests of values. It is derived from the managers' key, so that a copy of the state
-    /// allows no guessing. Only those get it who may apply the project.
+    /// The salt for the digests of values. It is derived from the managers' key, so that a copy of
+    /// the state does not help to guess values. Only clients that may apply the project get it.
     #[n(0)]
     pub salt: [u8; 32],
     /// The cluster's time at its newest log entry.
     #[n(1)]
     pub now_ms: u64,
-    /// When the version in force was applied.
+    /// When the deployed version was applied.
     #[n(2)]
     pub applied_ms: u64,
 }

@@ -2,8 +2,8 @@
 //! and the digests of its images. The digests of its files are in the modules
 //! (`local_files::LIST`).
 //!
-//! Storing a version changes no service and no secret. All of it takes effect with one later log
-//! entry, the declaration of its script.
+//! Storing a version changes no service and no secret. The whole version takes effect with one
+//! later log entry, the declaration of its script.
 
 use super::{
     evaluation::SealedEvaluation, permissions::Permissions, secret::SecretValue,
@@ -20,7 +20,7 @@ pub struct StackSecret<Value> {
     pub stack: String,
     #[n(1)]
     pub value: Value,
-    /// Kind 10.
+    /// Where the Compose file's variables are in the value (kind 10).
     #[n(2)]
     pub composition: Option<Composition>,
 }
@@ -44,7 +44,7 @@ pub struct VersionDraft {
     pub commit_subject: Option<String>,
     /// The key of the client's certificate.
     pub sender: Option<PublicKey>,
-    /// These two come from its `ApplyPlan`.
+    /// This field and the next come from the version's `ApplyPlan`.
     pub base: Option<u64>,
     pub evaluation: Option<Box<SealedEvaluation>>,
 }
@@ -93,8 +93,8 @@ impl ProjectVersion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanSubject {
     Draft(Box<VersionDraft>),
-    /// The stored version with this number. `None`: the one that was in force before the present
-    /// one.
+    /// The stored version with this number. `None`: the version that was deployed before the
+    /// current version.
     Rollback(Option<u32>),
 }
 
@@ -111,7 +111,7 @@ pub struct VersionFiles {
     pub modules: BTreeMap<String, String>,
     /// `ModuleSet::sources`, decrypted.
     pub sources: Option<SecretValue>,
-    /// The names of its images in the cluster.
+    /// The names of the version's images in the cluster.
     pub images: Vec<String>,
 }
 
@@ -121,10 +121,11 @@ pub struct VersionView {
     pub number: u32,
     pub applied_ms: u64,
     pub standing: VersionStatus,
-    /// The last apply or rollback has chosen it.
+    /// The last apply or rollback has chosen this version.
     pub is_current: bool,
-    /// The version that was in force when this one was applied; for the current one, that to which
-    /// a rollback leads. The next three fields name what differs from it.
+    /// The version that was deployed when this version was applied. For the current version: the
+    /// version to which a rollback leads. The next three fields name what differs from that
+    /// version.
     pub previous: Option<u32>,
     /// The modules, and the files and folders that containers mount.
     pub files: Vec<String>,
@@ -133,16 +134,17 @@ pub struct VersionView {
     pub commit: Option<String>,
     pub author: Option<String>,
     pub subject: Option<String>,
-    /// Why its script or one of its services has failed.
+    /// Why the version's script or one of its services has failed.
     pub failure: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionStatus {
     InForce,
-    /// The leader has yet to run its script.
+    /// The leader has yet to run the version's script.
     Waiting,
-    /// Its script or one of its services has failed, or another version came before it ran.
+    /// The version's script or one of its services has failed, or another version was applied
+    /// before the script ran.
     Failed,
     Earlier,
 }

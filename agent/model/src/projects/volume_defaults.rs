@@ -15,7 +15,8 @@ impl Declaration {
         }
         let waiting = options.waiting.take().unwrap_or_default();
         let mut waiting: BTreeSet<_> = waiting.iter().map(|name| project.full_name(name)).collect();
-        // What a volume has already takes precedence, so the general pattern comes last.
+
+        // The options that a volume already has take precedence, so apply the general pattern last.
         for is_general in [false, true] {
             for (service, spec) in &self.services {
                 let pattern =
@@ -28,6 +29,8 @@ impl Declaration {
                 }
             }
         }
+
+        // Remove the patterns, and update the leases, which depend on the inherited options.
         options.volumes.retain(|name, _| is_ordinary(name));
         options.sizes.retain(|name, _| is_ordinary(name));
         for container in self.services.values_mut().filter_map(|spec| spec.container.as_mut()) {
