@@ -16,8 +16,8 @@ use minicbor::{Decode, Encode};
 
 pub use crate::cluster::acme_authority::{AuthorityError, CertificateAuthority};
 
-/// The secret of the first project that has `KEY_ID:HMAC_KEY`, for an authority that serves only
-/// its customers (RFC 8555, 7.3.4).
+/// The name of the first project's secret that holds `KEY_ID:HMAC_KEY`, for an authority that
+/// serves only its customers (RFC 8555, 7.3.4).
 pub const BINDING: &str = "acme-binding";
 
 /// All certificates, in the replicated state.
@@ -44,7 +44,7 @@ pub struct AcmeAccount {
     pub key: Vec<u8>,
 }
 
-/// The certificate for one host name, and the order for the next one.
+/// The certificate for one host name, and the order for the next certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateRecord {
     #[n(0)]
@@ -79,7 +79,7 @@ pub struct IssuedCertificate {
     pub until_ms: u64,
 }
 
-/// An order that has not ended.
+/// An order that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateOrder {
     /// The URL of the authority.

@@ -18,7 +18,8 @@ use crate::{
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// Tokens that begin like this are the leader's test whether a name leads to the cluster.
+/// The prefix of the challenge tokens with which the leader tests whether a name leads to the
+/// cluster.
 pub const TEST_TOKEN: &str = "disco-test-";
 
 /// If any node has this label, only the nodes with the label serve public names.
@@ -42,16 +43,16 @@ pub struct IngressTable {
     /// The cluster's `network_range`.
     #[n(4)]
     pub network: Option<AddressRange>,
-    /// The hosts for which the cluster has ordered a certificate. The challenges of other hosts are
-    /// those of their services. `None`: the leader does not say.
+    /// The hosts for which the cluster has ordered a certificate. ACME challenges for other hosts
+    /// belong to the hosts' services. `None`: the leader does not say.
     #[n(5)]
     pub ordered: Option<Vec<String>>,
-    /// By service: where its requests are logged. Only the daemon reads this.
+    /// Where each service's requests are logged, by service. Only the daemon reads this.
     #[n(6)]
     #[cbor(default)]
     pub request_logs: BTreeMap<String, (LogDrain, TaskSecrets)>,
-    /// The services and ports that have no task, because an update or a restart replaces it. Their
-    /// requests wait.
+    /// The services and ports that have no task, because an update or a restart is replacing the
+    /// task. Their requests wait.
     #[n(7)]
     #[cbor(default)]
     pub held: Vec<(String, u16)>,
@@ -85,20 +86,21 @@ pub struct IngressRoute {
     pub tasks: Vec<TaskNumber>,
     #[n(7)]
     pub options: Option<Box<RouteOptions>>,
-    /// As `tasks`, for the service that `options.auth` names.
+    /// Like `tasks`, for the service that `options.auth` names.
     #[n(8)]
     pub auth_tasks: Option<Vec<TaskNumber>>,
-    /// `timeout_ms` is not declared.
+    /// `timeout_ms` is the default, because the declaration sets no timeout.
     #[n(9)]
     #[cbor(default)]
     pub has_default_timeout: bool,
-    /// The version of each of `tasks`, while they have more than one.
+    /// The version of each task in `tasks`. Set only while the tasks have different versions.
     #[n(10)]
     pub versions: Option<BTreeMap<TaskNumber, u64>>,
 }
 
 impl IngressRoute {
-    /// The tasks that may have a file which `task` lacks: those of the newest other version.
+    /// Returns the tasks of the newest version other than that of `task`. During an update, these
+    /// tasks may have a file that `task` lacks.
     pub fn tasks_of_other_version(&self, task: TaskNumber) -> Vec<TaskNumber> {
         let Some(versions) = &self.versions else { return Vec::new() };
         let own = versions.get(&task);

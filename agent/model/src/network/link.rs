@@ -51,8 +51,8 @@ pub struct LinkTable {
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
-    /// `None`: the cluster has no addresses yet, or this node neither runs a task with an address
-    /// nor passes visitors to one.
+    /// The node's part of the cluster's network. `None`: the cluster has no addresses yet, or this
+    /// node neither runs a task with an address nor passes visitors to such a task.
     #[n(8)]
     pub network: Option<NetworkTable>,
     /// Like `published`, for the ports that a `discod links` of kind 7 would open in the wrong way:
@@ -78,17 +78,18 @@ pub struct LinkTable {
     #[n(16)]
     #[cbor(default)]
     pub published_6: Vec<PublishedPort>,
-    /// If a task of this node fails to start, its public ports. The node looks whether another
-    /// program holds one of them, so that the status can name that program.
+    /// The public ports of this node's tasks that fail to start. The node checks whether another
+    /// program holds one of these ports, so that the status can name that program.
     #[n(17)]
     #[cbor(default)]
     pub awaited: Vec<PublishedPort>,
-    /// For each container of this node with ports that are not public: see
+    /// The closed ports of each container on this node that has ports which are not public. See
     /// `ServiceSpec::closed_ports`.
     #[n(18)]
     #[cbor(default)]
     pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
-    /// The hosts of the other nodes that may call such ports, and are not private callers anyway.
+    /// The hosts of the other nodes that may call ports which are not public. Nodes that count as
+    /// private callers anyway are left out.
     #[n(19)]
     #[cbor(default)]
     pub node_hosts: Vec<String>,
@@ -172,7 +173,7 @@ pub struct Link {
 /// Where a link leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LinkDestination {
-    /// The tasks that take connections now: the healthy ones, else the running ones.
+    /// The tasks that take connections now: the healthy tasks, or else the running tasks.
     #[n(0)]
     pub endpoints: Vec<TaskEndpoint>,
     /// An address outside the cluster, like `10.0.0.9:5432`. If it is set, there are no endpoints.
@@ -185,7 +186,7 @@ pub struct LinkDestination {
     #[n(3)]
     #[cbor(default)]
     pub is_starting: bool,
-    /// The only endpoint is this container of Docker.
+    /// If set, the only endpoint is this container of Docker.
     #[n(6)]
     pub container: Option<String>,
 }
@@ -207,7 +208,7 @@ pub struct TaskEndpoint {
     /// Whether the task has a network of its own. Otherwise it listens at the node's address.
     #[n(4)]
     pub own_network: bool,
-    /// Its address, if it is `Attachment::Routed` and never sleeps.
+    /// The task's address, if the task is `NetworkAttachment::Routed` and never sleeps.
     #[n(5)]
     pub routed: Option<Ipv4Address>,
 }

@@ -11,19 +11,20 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkOptions {
-    /// `None`: a network of its own, or that of the node (`ContainerSpec::host_network`).
+    /// `None`: the container has a network of its own, or uses the node's network
+    /// (`ContainerSpec::host_network`).
     #[n(0)]
     pub mode: Option<NetworkMode>,
-    /// The IP addresses of the name servers for outside names. Empty: those of the node.
+    /// The IP addresses of the name servers for outside names. Empty: the node's name servers.
     #[n(1)]
     pub dns: Vec<String>,
-    /// `search` in resolv.conf. Empty: that of the node. `.` stands for none.
+    /// `search` in resolv.conf. Empty: the node's search domains. `.` stands for no search domain.
     #[n(2)]
     pub dns_search: Vec<String>,
     /// `options` in resolv.conf, in addition to those of the node.
     #[n(3)]
     pub dns_options: Vec<String>,
-    /// Completes the host name.
+    /// The domain name that completes the host name.
     #[n(4)]
     pub domain: Option<String>,
     #[n(5)]
@@ -35,16 +36,17 @@ pub struct NetworkOptions {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum NetworkMode {
-    /// Only loopback.
+    /// The container has only loopback.
     #[n(0)]
     Off,
-    /// The network of a task of this service.
+    /// The container shares the network of a task of this service.
     #[n(1)]
     Service(#[n(0)] String),
 }
 
 impl NetworkOptions {
-    /// See `ServiceSpec::options`. The container shows `mode` together with `host_network`.
+    /// See `ServiceSpec::options`. `mode` is left out, because `ContainerSpec::options` shows it
+    /// together with `host_network`.
     pub(crate) fn options(&self) -> Vec<(String, Vec<String>)> {
         let NetworkOptions { mode: _, dns, dns_search, dns_options, domain, mtu, internal } = self;
         vec![

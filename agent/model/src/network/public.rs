@@ -39,8 +39,8 @@ pub struct PublicSpec {
     /// `timeout_ms`.
     #[n(4)]
     pub routes: Option<Vec<PublicRoute>>,
-    /// If the service has no port and its image names none, that is no error. The leader clears
-    /// it when it looks up the image.
+    /// If true, it is not an error that the service has no port and its image exposes none. The
+    /// leader clears this flag when it looks up the image.
     #[cbor(skip)]
     pub if_exposed: bool,
 }
@@ -64,7 +64,7 @@ pub struct PublicRoute {
 }
 
 impl PublicRoute {
-    /// Whether it passes requests on, but only those of some visitors.
+    /// Whether the route passes requests on, but only the requests of some visitors.
     pub fn is_protected(&self) -> bool {
         self.redirect.is_none()
             && (self.password.is_some()
@@ -84,7 +84,8 @@ impl PublicRoute {
 }
 
 impl PublicSpec {
-    /// The names that answer come first, because the first name is shown as the service's address.
+    /// Builds the option from its routes. Names that answer come before names that redirect,
+    /// because the first name is shown as the service's address.
     pub fn of_routes(mut routes: Vec<PublicRoute>) -> PublicSpec {
         routes.sort_by_key(|route| route.redirect.is_some());
         PublicSpec {
@@ -94,7 +95,8 @@ impl PublicSpec {
         }
     }
 
-    /// The routes, also of a declaration that has only names.
+    /// Returns the routes. A declaration that has only names gets a route for its first name, and a
+    /// redirect for the other names.
     pub fn all_routes(&self) -> Cow<'_, [PublicRoute]> {
         let (None, Some((first, others))) = (&self.routes, self.names.split_first()) else {
             return self.routes.as_deref().unwrap_or_default().into();
@@ -189,6 +191,8 @@ impl PublicName {
         if text.contains("://") {
             return Err(PublicNameError::Protocol);
         }
+
+        // Check the host.
         let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
         let host = host.to_ascii_lowercase();
         let fixed = host.strip_prefix("*.").unwrap_or(&host);
@@ -215,6 +219,8 @@ impl PublicName {
         if host.len() > PUBLIC_HOST_BYTES_MAX || !fixed.split('.').all(is_label) {
             return Err(PublicNameError::Host);
         }
+
+        // Check the path.
         let path = path.trim_end_matches('/');
         // Refuse empty segments, `.` and `..`. Browsers normalize paths, so no request would match
         // a path with such segments.

@@ -22,16 +22,17 @@ pub struct PublishedPort {
     pub at: Option<String>,
 }
 
-/// A public port that another program has on a node. The node leaves it alone until a person asks
-/// for another attempt, because a server like sshd would lose its port at its next restart.
+/// A public port that another program holds on a node. The node leaves the port alone until a user
+/// asks for another attempt, because a server like sshd would otherwise lose its port at its next
+/// restart.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PortInUse {
     #[n(0)]
     pub port: PublishedPort,
-    /// Only `LinkTable::published_6` has failed.
+    /// The port is in use only for IPv6 (`LinkTable::published_6`).
     #[n(1)]
     pub only_ipv6: bool,
-    /// Like `sshd (process 12)`.
+    /// The program that holds the port, like `sshd (process 12)`.
     #[n(2)]
     pub holder: String,
 }
@@ -47,7 +48,7 @@ impl PublishedPort {
         })
     }
 
-    /// `ports`: those of its service.
+    /// Whether the service still declares this port. `ports` are the service's ports.
     pub fn is_among(&self, ports: &[PortSpec]) -> bool {
         ports.iter().any(|own| PublishedPort::of(&self.target, own).as_ref() == Some(self))
     }

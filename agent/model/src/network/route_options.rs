@@ -23,8 +23,8 @@ pub struct RouteOptions {
     /// Text is compressed with gzip, unless the task has compressed it.
     #[n(3)]
     pub compress: bool,
-    /// Names in lower case. Each replaces the headers of its name; an empty value only removes
-    /// them.
+    /// Headers to set, with names in lower case. Each header replaces the headers of its name; an
+    /// empty value only removes them.
     #[n(4)]
     pub request_headers: Vec<(String, String)>,
     #[n(5)]
@@ -111,20 +111,21 @@ pub enum TaskProtocol {
     Https,
 }
 
-/// Another service decides about each request: a status from 200 to 299 lets it in, and any other
-/// answer goes to the visitor.
+/// Forward authentication: another service decides about each request. A status from 200 to 299
+/// lets the request in, and any other answer goes to the visitor.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ForwardAuth {
-    /// In a node's table, this is the full name.
+    /// The service that decides. In a node's table, this is the full name.
     #[n(0)]
     pub service: String,
     /// In a declaration, 0 stands for the service's first port.
     #[n(1)]
     pub port: u16,
-    /// With its query.
+    /// The path to request, including its query.
     #[n(2)]
     pub path: String,
-    /// The headers of its answer that the task gets, in lower case. A visitor cannot send them.
+    /// The headers of the service's answer that the task gets, in lower case. A visitor cannot send
+    /// these headers.
     #[n(3)]
     pub headers: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! What follows from a service's spec for its place in the cluster's network.
+//! What a service's spec means for the service's place in the cluster's network.
 
 use super::{
     link::{is_link_name, link_variable},
@@ -15,9 +15,9 @@ use crate::{
 use alloc::{format, string::String};
 use core::fmt;
 
-/// The kernel's limit.
+/// The kernel's limit for a host name.
 pub const HOST_NAME_BYTES_MAX: usize = 64;
-/// Without the project.
+/// The maximum length of a network's name, without the project.
 const NETWORK_NAME_BYTES_MAX: usize = 253;
 
 /// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`. For `number`, see
@@ -49,7 +49,7 @@ impl ServiceSpec {
         }
     }
 
-    /// Whether each task has a network namespace, if only with loopback.
+    /// Whether each task has a network namespace of its own, even if that has only loopback.
     pub fn has_own_network(&self) -> bool {
         self.container.as_ref().is_some_and(|container| !container.host_network)
             && self.network_owner().is_none()
@@ -62,7 +62,7 @@ impl ServiceSpec {
             .is_some_and(|container| !container.host_network && container.network_mode().is_none())
     }
 
-    /// The targets of its links.
+    /// Returns the targets of the service's links.
     pub fn linked(&self) -> impl Iterator<Item = &str> {
         self.links.iter().flatten().map(|(_, target)| target.as_str())
     }
@@ -91,13 +91,13 @@ impl ServiceSpec {
         }
     }
 
-    /// The services that must start before it.
+    /// Returns the services that must start before this service.
     pub fn awaited(&self) -> impl Iterator<Item = &str> {
         self.after.iter().flatten().map(|(name, _)| name.as_str()).chain(self.network_owner())
     }
 
-    /// Like `runs_alike`, for a task that finds services by DNS. It can keep the variables of a
-    /// lost link, but cannot get new ones.
+    /// Like `runs_alike`, for a task that finds services by DNS, so that its links may change. The
+    /// task can keep the environment variables of a removed link, but cannot get new variables.
     pub fn runs_alike_but_for_links(&self, next: &ServiceSpec) -> bool {
         let mut relinked = ServiceSpec {
             links: next.links.clone(),
@@ -113,6 +113,7 @@ impl ServiceSpec {
             .map(|(name, _)| link_variable(name, "PORT"));
         lost.filter(|port| !next.env.contains_key(port))
             .for_each(|port| drop(relinked.env.remove(&port)));
+
         let sets_variable = |(name, target): (&String, &String)| {
             let before = self.links.as_ref().and_then(|links| links.get(name));
             let is_left_to_link = |ending| !next.env.contains_key(&link_variable(name, ending));
@@ -129,6 +130,8 @@ impl ServiceSpec {
     /// The first option that is wrong.
     pub fn check_network(&self, name: &str) -> Result<(), ServiceNetworkError> {
         let project = ProjectName::of(name);
+
+        // A service that shares a network, or has no network, can have no links.
         if self.network_owner().is_some_and(|owner| {
             owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))
         }) {
@@ -144,6 +147,8 @@ impl ServiceSpec {
                 None => ServiceNetworkError::LinksWithoutNetwork,
             });
         }
+
+        // Check the networks, and the service's names in them.
         if self.networks.is_some() && !self.has_address() {
             return Err(ServiceNetworkError::NoOwnNetwork);
         }
@@ -163,6 +168,7 @@ impl ServiceSpec {
                 return Err(ServiceNetworkError::Aliases { network: short.into() });
             }
         }
+
         match self.ports.iter().find(|port| port.at.is_some() && port.address().is_none()) {
             Some(port) => Err(ServiceNetworkError::PortAddress { port: port.port }),
             None => Ok(()),

@@ -9,16 +9,16 @@ use crate::base::{
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// What the switch must do from now on. Connections to and from addresses that have no seat in it
-/// are ended.
+/// What the switch must do from now on. The switch closes connections to and from addresses that
+/// have no seat in the order.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SwitchOrder {
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
     pub table: NetworkTable,
-    /// By the full name of a member: the TCP ports at which the proxy takes its connections, or
-    /// [`EVERY_PORT`].
+    /// The TCP ports at which the proxy takes a member's connections, or [`EVERY_PORT`], by the
+    /// member's full name.
     #[n(2)]
     pub proxied: BTreeMap<String, Vec<u16>>,
     #[n(3)]
@@ -35,12 +35,12 @@ pub struct SwitchOrder {
 }
 
 pub const EVERY_PORT: u16 = 0;
-/// Connections of the ingress have the highest TTL. No packet has it that a node has only passed
-/// on, so a visitor cannot forge it (as in RFC 5082).
+/// The TTL of the ingress's connections, which is the highest possible. A packet that a node has
+/// only forwarded never has this TTL, so a visitor cannot forge it (as in RFC 5082).
 pub const INGRESS_HOPS: u8 = 255;
 
-/// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no
-/// other program loses its visitors.
+/// A public port of this node that leads to tasks on other nodes. The sender of the order has bound
+/// the port, so the forwarding takes no visitors away from another program.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ForwardedPort {
     /// 0.0.0.0: all addresses of the machine.

@@ -1,9 +1,9 @@
 //! The cluster's network: the addresses of nodes, services and tasks, and what one node must know
 //! about them.
 //!
-//! All addresses lie in one /16, the range. Its first 1,024 addresses are for nodes, and its last
-//! 1,024 for the connection between a switch and its machine. Services get the rest in blocks
-//! of 16.
+//! All addresses lie in one /16, the *range*. Its first 1,024 addresses are for nodes, and its last
+//! 1,024 for the connection between a switch and its machine. Services get the rest in *blocks*
+//! of 16. The address of one task is its *seat*.
 
 use crate::base::ids::{NodeId, TaskNumber};
 pub use crate::base::ipv4_address::Ipv4Address;
@@ -17,8 +17,8 @@ pub const NODES_MASK: u32 = 0xffff_fc00;
 pub const BLOCK_MASK: u32 = 0xffff_fff0;
 /// The offsets in the range that belong to blocks.
 pub const BLOCKS: Range<u32> = 0x0400..0xfc00;
-/// Where a container finds its name server. Images and their configurations name this address,
-/// because it is Docker's.
+/// The address of a container's name server. It is the address that Docker uses, because images and
+/// their configurations name it.
 pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 pub const RANGE_RULE: &str =
@@ -57,20 +57,20 @@ impl Ipv4Address {
         (!is_special).then(|| ip.into())
     }
 
-    /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598,
-    /// RFC 2544).
+    /// Whether a range may begin at this address. A range must not hide any host of the internet
+    /// (RFC 1918, RFC 6598, RFC 2544).
     pub fn is_range(self) -> bool {
         self == self.range()
             && (self.ip().is_private()
                 || matches!(self.ip().octets(), [100, 64..128, ..] | [198, 18 | 19, ..]))
     }
 
-    /// The first address of its block.
+    /// Returns the first address of this address's block.
     pub const fn block(self) -> Ipv4Address {
         Ipv4Address(self.0 & BLOCK_MASK)
     }
 
-    /// The first address of its range.
+    /// Returns the first address of this address's range.
     pub const fn range(self) -> Ipv4Address {
         Ipv4Address(self.0 & RANGE_MASK)
     }
@@ -81,11 +81,11 @@ impl Ipv4Address {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum NetworkAttachment {
-    /// Packets from all nodes reach its address.
+    /// Packets from all nodes reach the container's address.
     #[n(0)]
     Routed,
-    /// It is not in a switch with a TUN device. The proxy carries its TCP connections, in both
-    /// directions.
+    /// The container is not in a switch with a TUN device. The proxy carries its TCP connections,
+    /// in both directions.
     #[n(1)]
     Proxied,
 }
@@ -120,7 +120,7 @@ pub enum NetworkLimit {
         #[n(0)]
         why: String,
     },
-    /// The machine lacks this one of `LinkTable::port_addresses`.
+    /// The machine lacks this address of `LinkTable::port_addresses`.
     #[n(4)]
     NoAddress {
         #[n(0)]
@@ -141,14 +141,14 @@ pub enum NetworkLimit {
 /// The part of the network that concerns one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkTable {
-    /// This node's address. Visitors that it passes on come from there.
+    /// This node's address. Visitors that the node passes on appear to come from this address.
     #[n(0)]
     pub own: Ipv4Address,
-    /// The other nodes that this one may exchange packets with.
+    /// The other nodes that this node may exchange packets with.
     #[n(1)]
     pub peers: BTreeMap<NodeId, NetworkPeer>,
-    /// By full name: the services with tasks here, those that may call them or be called by them,
-    /// and those that this node passes visitors to.
+    /// The services that concern this node, by full name: services with tasks here, services that
+    /// may call those or be called by them, and services that this node passes visitors to.
     #[n(2)]
     pub members: BTreeMap<String, NetworkService>,
 }
@@ -157,10 +157,10 @@ pub struct NetworkTable {
 pub struct NetworkPeer {
     #[n(0)]
     pub address: Ipv4Address,
-    /// `host:port` of its daemon.
+    /// `host:port` of the peer's daemon.
     #[n(1)]
     pub at: String,
-    /// The leader does not hear from its daemon. Its tasks may still run.
+    /// The leader does not hear from the peer's daemon. The peer's tasks may still run.
     #[n(2)]
     pub is_lost: bool,
 }
@@ -168,40 +168,42 @@ pub struct NetworkPeer {
 /// A service in the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NetworkService {
-    /// Every address in these blocks leads to the service, unless it is that of a direct seat. So
-    /// an address that a caller remembers stays good when its task is replaced.
+    /// Every address in these blocks leads to the service, unless it is the address of a direct
+    /// seat. So an address that a caller remembers stays valid when its task is replaced.
     #[n(0)]
     pub blocks: Vec<Ipv4Address>,
     #[n(1)]
     pub seats: Vec<TaskAddress>,
-    /// The routed tasks that get the service's new connections: the healthy ones, else the running
-    /// ones.
+    /// The routed tasks that get the service's new connections: the healthy tasks, or else the
+    /// running tasks.
     #[n(2)]
     pub takers: Vec<Ipv4Address>,
-    /// What DNS answers for its names. Empty: [`NetworkService::address`].
+    /// What DNS answers for the service's names. Empty: [`NetworkService::address`].
     #[n(3)]
     pub answers: Vec<Ipv4Address>,
-    /// Its TCP connections go through the proxy, because it is external or has tasks that are not
-    /// routed or may sleep.
+    /// The service's TCP connections go through the proxy, because the service is external, or has
+    /// tasks that are not routed or may sleep.
     #[n(4)]
     pub is_proxied: bool,
-    /// Maps a host name to the full name of a service that this one may call.
+    /// Maps a host name to the full name of a service that this service may call.
     #[n(5)]
     pub links: BTreeMap<String, String>,
     /// See `ServiceSpec::networks`.
     #[n(6)]
     pub networks: BTreeMap<String, Vec<String>>,
-    /// The ports of its tasks that any node may pass visitors to.
+    /// The ports of the service's tasks that any node may pass visitors to.
     #[n(7)]
     pub public_ports: Vec<ServicePort>,
-    /// The servers that answer its questions for outside names. Empty: those of the node.
+    /// The servers that answer the service's DNS queries for outside names. Empty: the node's name
+    /// servers.
     #[n(8)]
     pub name_servers: Vec<String>,
-    /// It has no way out of the cluster, so its questions for outside names are not passed on.
+    /// The service has no route out of the cluster, so its DNS queries for outside names are not
+    /// forwarded.
     #[n(9)]
     pub is_internal: bool,
-    /// Its task gets its own address for its own names, also beside a predecessor, so that it can
-    /// bind to them.
+    /// The service's names resolve to the task's own address for the task itself, even while a
+    /// predecessor runs. So the task can bind to these names.
     #[n(10)]
     pub has_one_task: bool,
     /// See `ContainerOptions::ipv4_addresses`.
@@ -211,7 +213,8 @@ pub struct NetworkService {
 }
 
 impl NetworkService {
-    /// Whether tasks that packets could reach go through the proxy, as those do that sleep.
+    /// Whether the service is proxied although it has routed tasks. That is the case for tasks that
+    /// may sleep.
     pub fn may_sleep(&self) -> bool {
         self.is_proxied && !self.takers.is_empty()
     }
@@ -231,14 +234,14 @@ pub struct TaskAddress {
     pub node: NodeId,
     #[n(2)]
     pub address: Ipv4Address,
-    /// New connections to the address go to this task. False if it is not routed, or if it is lost
-    /// or leaving and others take over.
+    /// New connections to the address go to this task. False if the task is not routed, or if it is
+    /// lost or leaving and other tasks take over.
     #[n(3)]
     pub is_direct: bool,
-    /// Whether `tasks.NAME` lists it.
+    /// Whether `tasks.NAME` lists the task.
     #[n(4)]
     pub runs: bool,
-    /// The names of this task alone. The first is its host name.
+    /// The names of this task alone. The first name is the task's host name.
     #[n(5)]
     pub names: Vec<String>,
 }
@@ -252,7 +255,8 @@ pub struct ServicePort {
 }
 
 impl NetworkTable {
-    /// A service may call itself, the targets of its links, and the members of its networks.
+    /// Whether `caller` may connect to `target`. A service may call itself, the targets of its
+    /// links, and the members of its networks.
     pub fn allows(&self, caller: &str, target: &str) -> bool {
         let (Some(from), Some(to)) = (self.members.get(caller), self.members.get(target)) else {
             return false;

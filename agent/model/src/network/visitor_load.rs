@@ -1,4 +1,4 @@
-//! What a node says about its visitors: how many it has, and why it loses some.
+//! What a node reports about its visitors: how many it has, and why it loses some.
 
 use crate::problem::Problem;
 use alloc::{string::String, vec::Vec};
@@ -13,10 +13,11 @@ pub enum VisitorLimit {
     /// The process may open no more sockets.
     #[n(1)]
     Files,
-    /// What is left is kept for the other services. The name is the full one.
+    /// The service with this full name has used its share. The remaining memory is kept for the
+    /// other services.
     #[n(2)]
     Share(#[n(0)] String),
-    /// This address, which is no trusted proxy, has taken its part.
+    /// This address, which is not a trusted proxy, has used its share.
     #[n(3)]
     Address(#[n(0)] String),
 }
@@ -35,12 +36,12 @@ impl VisitorLimit {
     }
 }
 
-/// What has cost a node visitors within the last minute.
+/// Why a node has lost visitors within the last minute.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum VisitorProblem {
     #[n(0)]
     Limit(#[n(0)] VisitorLimit),
-    /// `discod ingress` has died, and was started again.
+    /// `discod ingress` has crashed, and was restarted.
     #[n(1)]
     Restart,
 }
@@ -50,7 +51,8 @@ pub enum VisitorProblem {
 pub struct VisitorLoad {
     #[n(0)]
     pub connections: u64,
-    /// The price of the connections and requests that are open, and how high it may get.
+    /// The memory that is charged for the open connections and requests. The next field is its
+    /// limit.
     #[n(1)]
     pub bytes: u64,
     #[n(2)]
