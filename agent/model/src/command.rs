@@ -1,7 +1,7 @@
 //! The commands in the log. Only `logic/state/apply.rs` applies them.
 //!
-//! A kind is a generation of commands. Everything that one release adds, whether a new command or a
-//! new field of an old one, gets the same new kind, and that release raises `KINDS_KNOWN`. A
+//! A *kind* is a generation of commands. Everything that one release adds, whether a new command or
+//! a new field of an old command, gets the same new kind, and that release raises `KINDS_KNOWN`. A
 //! command may enter the log only once the replicated limit (`State::kinds_allowed`) permits its
 //! kind. `tests/commands` records the bytes and the kind of every command.
 
@@ -188,7 +188,7 @@ pub enum Command {
     /// A new version of the script's modules, which is active from this entry on.
     #[n(30)]
     ModulesPut(#[n(0)] BTreeMap<String, String>),
-    /// Rolls the modules back to the version before the active one.
+    /// Rolls the modules back to the version before the active version.
     #[n(31)]
     ModulesRollback,
     /// What the script's `configure` hook declared in this version of the modules (fenced, see
@@ -258,7 +258,7 @@ pub enum Command {
         #[n(1)]
         tasks: Vec<TaskReport>,
     },
-    /// The roll-out of this version ended.
+    /// The rollout of this version has finished or stopped.
     #[n(45)]
     RolloutEnded {
         #[n(0)]
@@ -270,7 +270,7 @@ pub enum Command {
     },
     // ---- membership by hand (kind 3)
     /// An administrator promotes or demotes this node. The plan carries this out as soon as it
-    /// finds another node that can swap roles with this one.
+    /// finds another node that can swap roles with this node.
     #[n(46)]
     NodePrefer {
         #[n(0)]
@@ -350,14 +350,14 @@ pub enum Command {
         digest: Digest,
         #[n(2)]
         bytes: u64,
-        /// The processors that can run it (kind 8). `None`: any, or not known.
+        /// The processor architectures that can run the image (kind 8). `None`: any, or not known.
         #[n(3)]
         architectures: Option<Architectures>,
     },
     /// Adds the service of a build (kind 8).
     #[n(190)]
     BuildStart(#[n(0)] Box<BuildOrder>),
-    /// Kind 8.
+    /// Records a node's processor architecture (kind 8).
     #[n(191)]
     NodeArchitecture {
         #[n(0)]
@@ -365,7 +365,7 @@ pub enum Command {
         #[n(1)]
         architecture: String,
     },
-    /// Kind 11.
+    /// Records the host name of a node's machine (kind 11).
     #[n(192)]
     NodeHostname {
         #[n(0)]
@@ -385,7 +385,7 @@ pub enum Command {
     /// Repeats the migration or the job of this service after a failover (kind 12).
     #[n(271)]
     ServiceRerun(#[n(0)] String),
-    /// What a node has at the paths that services mount (kind 11).
+    /// Records what a node has at the paths that services mount (kind 11).
     #[n(193)]
     NodePaths {
         #[n(0)]
@@ -393,7 +393,8 @@ pub enum Command {
         #[n(1)]
         paths: BTreeMap<String, crate::volumes::host_paths::PathContent>,
     },
-    /// A person gives up the files at this path, to remove the node in the same batch (kind 11).
+    /// A user gives up the files at this path, so that the same batch can remove the node (kind
+    /// 11).
     #[n(194)]
     PathAbandon {
         #[n(0)]
@@ -401,7 +402,7 @@ pub enum Command {
         #[n(1)]
         path: String,
     },
-    /// How much the nodes have of a read-only folder (kind 11).
+    /// Records the size of a read-only folder on each node (kind 11).
     #[n(195)]
     FolderSizes {
         #[n(0)]
@@ -409,7 +410,7 @@ pub enum Command {
         #[n(1)]
         sizes: BTreeMap<NodeId, crate::volumes::host_paths::FolderCopy>,
     },
-    /// Kind 8.
+    /// Records how much of its machine a node gives to the cluster (kind 8).
     #[n(210)]
     NodeOffer {
         #[n(0)]
@@ -475,11 +476,11 @@ pub enum Command {
     #[n(99)]
     ServiceRun(#[n(0)] String),
     /// A part of the encoding of a command that is too large for one log entry (kind 8). The parts
-    /// follow each other in the log, and the command takes effect with the last one. If the leader
-    /// is lost before that, the next entry discards them.
+    /// follow each other in the log, and the command takes effect with the last part. If the leader
+    /// is lost before that, the next entry discards the parts.
     #[n(120)]
     Piece {
-        /// The number of bytes in the parts before this one.
+        /// The number of bytes in the earlier parts.
         #[n(0)]
         at: u64,
         #[cbor(n(1), with = "minicbor::bytes")]
@@ -490,10 +491,10 @@ pub enum Command {
     /// Begins the `update.before` of this service (kind 8).
     #[n(140)]
     ServiceMigrate(#[n(0)] String),
-    /// Tasks or nodes follow the load (kind 8).
+    /// The autoscaler changes the number of tasks or nodes (kind 8).
     #[n(230)]
     Load(#[n(0)] super::machines::load::LoadChange),
-    /// What a node sees of its Docker (kind 8).
+    /// Records what a node sees of its Docker (kind 8).
     #[n(220)]
     NodeDocker {
         #[n(0)]
@@ -501,7 +502,7 @@ pub enum Command {
         #[n(1)]
         docker: Option<Box<DockerObservation>>,
     },
-    /// Only adds an event (kind 8).
+    /// A node has lost visitors. This command only adds an event (kind 8).
     #[n(136)]
     NodeVisitors {
         #[n(0)]
@@ -515,7 +516,7 @@ pub enum Command {
     NodeDiffered {
         #[n(0)]
         node: NodeId,
-        /// Its log has committed entries that the cluster lacks.
+        /// The manager's log has committed entries that the cluster lacks.
         #[n(1)]
         had_writes: bool,
     },
@@ -529,7 +530,7 @@ pub enum Command {
     },
     // ---- administrators (kind 6)
     /// A certificate for this key will be signed. The first such command adds the key to the list;
-    /// later ones record a renewed certificate.
+    /// later commands record a renewed certificate.
     #[n(70)]
     AdminIssue {
         /// The name of a new administrator; if empty, the name comes from the key.
@@ -539,7 +540,7 @@ pub enum Command {
         key: PublicKey,
         #[n(2)]
         by: CertificateRequester,
-        /// Kind 8.
+        /// What the certificate allows (kind 8).
         #[n(3)]
         scope: Option<super::cluster::admin::AdminScope>,
     },
@@ -553,7 +554,7 @@ pub enum Command {
         #[n(1)]
         last: bool,
     },
-    /// Makes room on the disk of this node.
+    /// Frees space on the disk of this node.
     #[n(240)]
     NodeRoom {
         #[n(0)]
@@ -568,7 +569,7 @@ pub enum Command {
         #[n(1)]
         found: super::network::link::PortInUse,
     },
-    /// Makes an event of each of these kills that has none yet.
+    /// Adds an event for each of these out-of-memory kills that has no event yet.
     #[n(242)]
     NodeMemoryKills {
         #[n(0)]
@@ -576,7 +577,8 @@ pub enum Command {
         #[n(1)]
         kills: Vec<super::cluster::memory::MemoryKill>,
     },
-    /// The update to this version stops each old task first, because there is no memory for both.
+    /// The update to this version stops each old task first, because there is not enough memory for
+    /// both the old and the new task.
     #[n(243)]
     ServiceStopFirst {
         #[n(0)]
@@ -752,8 +754,8 @@ impl Command {
         }
     }
 
-    /// The kind that a build must know to apply the command. There is no catch-all, so a command
-    /// without a kind does not compile.
+    /// Returns the kind that a build must know to apply the command. The `match` has no catch-all
+    /// arm, so a command without a kind does not compile.
     pub fn kind(&self) -> u32 {
         use self::Command::*;
         match self {

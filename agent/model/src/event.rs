@@ -39,14 +39,14 @@ pub struct Event {
     pub importance: Option<Importance>,
 }
 
-/// Decides how long an event is kept.
+/// The importance of an event, which decides how long the event is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Importance {
-    /// It is part of a job's run, and reports no failure.
+    /// The event is part of a job's run, and reports no failure.
     #[n(0)]
     Routine,
-    /// A task has ended that should not have.
+    /// A task has exited unexpectedly.
     #[n(1)]
     Failure,
 }
@@ -65,7 +65,7 @@ impl Event {
 }
 
 /// Whether the first project also gets the events with this name that are about another project. It
-/// declares the deploys.
+/// gets the events of deploys and previews, because it declares them.
 pub fn is_also_for_first(name: &str) -> bool {
     matches!(name.split('.').next(), Some("commit" | "deploy" | "preview"))
 }

@@ -68,7 +68,7 @@ pub struct ClockReadings {
     pub disk_slowest_ms: u64,
     /// Identifies the sending process, as in `NodeReport`.
     pub boot: u64,
-    /// See `NodeReport::departs`. This way, a new leader knows it at once.
+    /// See `NodeReport::departs`. It is repeated here so that a new leader knows it at once.
     pub departs: bool,
     pub state: Option<StateFacts>,
 }
@@ -76,11 +76,11 @@ pub struct ClockReadings {
 /// Why other nodes cannot connect to a node that is able to connect to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnreachableCause {
-    /// No connection to its address can be made.
+    /// No connection to the node's address can be made.
     NoConnection,
-    /// Another node, or another program, answers at its address.
+    /// Another node, or another program, answers at the node's address.
     OtherNode,
-    /// Small requests get through, but large ones do not.
+    /// Small requests get through, but large requests do not.
     LargePackets,
 }
 
@@ -166,9 +166,9 @@ pub enum Input {
         number: u64,
         ok: bool,
     },
-    /// News of an `Effect::CopyVolume` that is under way.
+    /// The progress of a running `Effect::CopyVolume`.
     CopyAdvanced {
-        /// The volume's number; in a move, that of the new volume.
+        /// The volume's number; in a move, the number of the new volume.
         volume: u64,
         progress: CopyProgress,
     },
@@ -210,7 +210,7 @@ pub enum Input {
         id: u64,
         answer: Result<MirrorAnswer, String>,
     },
-    /// Sent soon after the start, and after each change.
+    /// Whether this node can mirror volumes. Sent soon after the start, and after each change.
     MirrorSupport(MirrorSupport),
     /// Answer to `Effect::UploadBackup`. The error is a message for the user.
     BackupUploaded {
@@ -276,15 +276,15 @@ pub enum Input {
     },
     /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
-    /// The processes of this node that run another program than this one. Sent soon after the
+    /// The processes of this node that run a different program than the daemon. Sent soon after the
     /// start, and after each change.
     OldProcesses(Vec<OldProcess>),
     /// All limits at which this node refuses connections now. Sent after each change.
     NetworkLimits(Vec<NetworkLimit>),
     ShareTrouble(crate::cluster::share::ShareProblem),
-    /// The same from `discod ingress`.
+    /// Why `discod ingress` loses visitors now. Sent after each change.
     VisitorTroubles(Vec<VisitorProblem>),
-    /// Replaces the earlier list for this service.
+    /// Why the logs of this service are not delivered. Replaces the earlier list for this service.
     DrainTroubles {
         service: String,
         troubles: Vec<DrainProblem>,
@@ -301,8 +301,8 @@ pub enum Input {
         number: TaskNumber,
         event: TaskEvent,
     },
-    /// The runtime has reported all tasks on disk. `orders` are those that the tasks were started
-    /// with.
+    /// The runtime has reported all tasks on disk. `orders` are the orders that the tasks were
+    /// started with.
     TasksFound {
         orders: Vec<TaskOrder>,
     },
@@ -326,7 +326,7 @@ pub enum Input {
     /// SIGHUP: run the script's `configure` again.
     ReloadScript,
     /// Whether other managers still need pushed images that only this node has. A departing node
-    /// stays for them.
+    /// stays until they have the images.
     ImagesAwaited(bool),
     /// SIGTERM: transfer leadership, then `Effect::Stop`.
     Shutdown,
@@ -436,8 +436,8 @@ pub enum Effect {
     CopyVolume(Box<CopyOrder>),
     /// Delete old backups from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
-    /// Move a repository; answered by `Transferred`. It takes turns with `Prune`, and what stops
-    /// one stops the other.
+    /// Move a repository; answered by `Transferred`. It takes turns with `Prune`, and whatever
+    /// stops a `Prune` stops a `Transfer` too.
     Transfer(Box<TransferOrder>),
     /// Interrupt `Prune`, which then has no answer.
     StopPruning,
@@ -457,8 +457,8 @@ pub enum Effect {
     },
     /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
-    /// Encrypt the cluster's own backup, and store it in this folder of a place; answered by
-    /// `BackupUploaded { id }`.
+    /// Encrypt the cluster's own backup, and store it in this folder of a bucket or node; answered
+    /// by `BackupUploaded { id }`.
     UploadBackup {
         id: u64,
         backup: Box<(RepositoryAccess, PlainBackup)>,
@@ -519,18 +519,18 @@ pub enum Effect {
     Task(TaskCall),
     /// The connections that this node must forward for its tasks. Replaces the previous table.
     Links(LinkTable),
-    /// How this node's tasks with `sleep` stand. Sent after each change.
+    /// The states of this node's tasks with `sleep`. Sent after each change.
     Supply(SleepStatus),
     /// The logs that this node must send under its name `node`. Replaces the previous orders.
     Drains {
         node: String,
         orders: DrainOrders,
     },
-    /// The tasks of `cluster.deploy` that must be told to poll. Replaces the previous ones.
+    /// The tasks of `cluster.deploy` that must be told to poll. Replaces the previous list.
     AskForPolls(Vec<TaskNumber>),
     /// The public names that this node must serve. Replaces the previous table.
     Ingress(IngressTable),
-    /// The pushed images that this node must have. The driver gets missing ones from other nodes.
+    /// The pushed images that this node must have. The driver gets missing images from other nodes.
     Images(Vec<Image>),
     /// Fetch these images, with these logins. There is no answer: a task tries again by itself.
     Prefetch(Vec<(Image, Option<SecretValue>)>),
@@ -548,9 +548,9 @@ pub enum Effect {
         id: u64,
         call: ScriptCall,
     },
-    /// End the executors of running script calls, because their answers are no longer needed. If
-    /// `project` is set, only that project's calls end, because its modules changed. If it is
-    /// `None`, all calls end, because this node no longer leads.
+    /// Stop the executors of running script calls, because their answers are no longer needed. If
+    /// `project` is set, only that project's calls stop, because its modules changed. If it is
+    /// `None`, all calls stop, because this node no longer leads.
     ScriptEnd {
         project: Option<ProjectName>,
     },
@@ -559,7 +559,7 @@ pub enum Effect {
         level: LogLevel,
         text: String,
     },
-    /// End the process for the reason in `why`. If `failed` is set, the exit code is 2.
+    /// Exit the process for the reason in `why`. If `failed` is set, the exit code is 2.
     Stop {
         failed: bool,
         why: String,

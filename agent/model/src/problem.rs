@@ -19,8 +19,8 @@ coded! {
         NoLeader = "no_leader" { why: String } =>
             "{why}",
 
-        /// `copied_volume` is on the node, and has a backup elsewhere. `kept_because`: why its
-        /// machine is not replaced.
+        /// `copied_volume` is on the node, and has a backup elsewhere. `kept_because`: why the
+        /// node's machine is not replaced.
         NodeLost = "node_lost" {
             node: String, why: String, copied_volume: Option<String>, copy_age_ms: Option<u64>,
             kept_because: Option<String>
@@ -97,7 +97,7 @@ coded! {
             )
         },
 
-        /// `disk`: a folder on it, or a volume. An earlier release does not say.
+        /// `disk`: a folder on the disk, or a volume. An earlier release does not report it.
         NodeDiskFull = "node_disk_full" { node: String, free: u64, disk: Option<String> } => {
             let free = size(*free);
             if let Some(volume) = disk.as_ref().filter(|disk| !disk.starts_with('/')) {
@@ -118,9 +118,9 @@ coded! {
             "the disk of node {node} with {disk} has almost no inodes left: `disco node df {node}` \
              shows what has many files",
 
-        /// `killed`: the tasks that have lately lost processes. `largest`: tasks with their sizes.
-        /// `is_share`: the tasks have used up what the node lends them. `by_others`: programs
-        /// outside of the cluster have most of the memory.
+        /// `killed`: the tasks whose processes were killed recently. `largest`: tasks with their
+        /// sizes. `is_share`: the tasks have used up the node's share of memory. `by_others`:
+        /// programs outside of the cluster have most of the memory.
         NodeOutOfMemory = "node_out_of_memory" {
             node: String, available: u64, is_stalling: bool, is_share: bool, by_others: bool,
             killed: Vec<String>, largest: Vec<String>
@@ -410,8 +410,8 @@ coded! {
             text
         },
 
-        /// `snapshots`: the backup from before the update for each of `volumes`, if all have one.
-        /// `version`: the one to return to.
+        /// `snapshots`: the backup from before the update for each of `volumes`, if all volumes
+        /// have such a backup. `version`: the version to roll back to.
         RollbackWaits = "rollback_waits" {
             service: String, volumes: Vec<String>, snapshots: Vec<String>, version: Option<u32>
         } => {
@@ -456,7 +456,7 @@ coded! {
             format!("service {service}: {up} of {desired} tasks run{}{stays}", because(why))
         },
 
-        /// `reason`: that of its condition.
+        /// `reason`: the reason of the service's condition.
         ServiceNotReady = "service_not_ready" { service: String, reason: String, why: String } =>
             "service {service} is not ready: {why}",
 
@@ -604,7 +604,7 @@ coded! {
             text + "; `disco volume accept --failover` says that you have seen this"
         },
 
-        /// A volume with `mirrors` is whole on one node only.
+        /// A volume with `mirrors` is complete on one node only.
         VolumeAlone = "volume_alone" { volume: String, why: String } =>
             "volume {volume} is on one node only: {why}",
 
@@ -630,7 +630,7 @@ coded! {
         } =>
             "cannot store the cluster's backup in {folder} on {node}: {why}",
 
-        /// `needs_file`: no place gets the cluster backup.
+        /// `needs_file`: the cluster's backup goes to no bucket or folder.
         BackupKeysNotSaved = "backup_keys_not_saved" { volumes: String, needs_file: bool } => {
             format!(
                 "only this cluster has the keys to the backups of {volumes}: `disco backup{}` \
@@ -654,7 +654,7 @@ coded! {
             "the cluster sets no DNS records for node {node}: other nodes know it by a name, and a \
              DNS record needs an IP address",
 
-        /// `project` is `/` for the first one.
+        /// `project` is `/` for the first project.
         ScriptFailed = "script_failed" { project: String, why: String } => {
             format!("the script{} failed: {why}", of_project(project))
         },
@@ -682,7 +682,8 @@ coded! {
             "cannot send the heartbeat to {url}: {why}; the URL is set by `heartbeat` in \
              cluster.js",
 
-        /// An item that a restored cluster lacks. `reason`: that of the `services` that wait for it.
+        /// An item that a restored cluster lacks. `reason`: the reason in the condition of the
+        /// `services` that wait for the item.
         Restoring = "restoring" {
             reason: String, name: String, services: Vec<String>, why: String
         } => {
@@ -699,7 +700,7 @@ use Problem::*;
 
 const MOVE_AWAY: &str = "`disco node drain NODE --volumes` moves a node's volumes and backups away";
 
-/// The way out for a node whose store or keys are damaged.
+/// The hint for a node whose store or keys are damaged.
 pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. \
                               Then remove this node with `disco node rm`, and let it join again \
                               with an empty data dir. If it was the only manager, the cluster \
@@ -715,7 +716,8 @@ impl Problem {
         }
     }
 
-    /// The volume whose disk cannot be used. A given-up or arriving volume is `NAME.NUMBER`.
+    /// Returns the volume whose disk cannot be used, if that is the problem. A given-up or arriving
+    /// volume is `NAME.NUMBER`.
     pub fn volume_of_disk(&self) -> Option<&str> {
         match self {
             DiskOnLostNode { volume, .. }
@@ -729,8 +731,9 @@ impl Problem {
         }
     }
 
-    /// The subject, like `node n2 lost`. It stays the same until the problem ends. The replicated
-    /// state remembers posted problems by it, so it must not change.
+    /// Returns the problem's subject, like `node n2 lost`. The subject stays the same while the
+    /// problem lasts. The replicated state remembers posted problems by their subjects, so these
+    /// texts must not change.
     pub fn about(&self) -> String {
         match self {
             NoLeader { .. } => "leader".into(),

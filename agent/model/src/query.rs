@@ -67,7 +67,7 @@ pub enum Principal {
     Deploy(ProjectName, Option<Permissions>),
     /// A client whose certificate allows it only to watch the cluster.
     Reader,
-    /// A node that asks for one of its tasks (`model::projects::key_socket`).
+    /// A node that asks on behalf of one of its tasks (`model::projects::key_socket`).
     Task(NodeId, TaskNumber),
     /// A project's script on the leader of this term: the script's writes take effect only in that
     /// term.
@@ -117,10 +117,10 @@ pub enum Request {
         project: ProjectName,
         expression: String,
     },
-    /// What a project's script has registered.
+    /// Lists the hooks that a project's script has registered.
     Hooks(ProjectName),
-    /// Calls one of these now. A hook of an event gets one with this `subject`. The answer is
-    /// `Evaluated`, when the call has ended.
+    /// Calls a hook now. A hook for an event gets an event with this `subject`. The answer is
+    /// `Evaluated`, when the call has finished.
     RunHook {
         project: ProjectName,
         name: String,
@@ -163,7 +163,7 @@ pub enum Request {
     /// The nodes from which this node can fetch the image with this digest. Only the daemon itself
     /// may ask.
     ImageSources(Digest),
-    /// The stacks that have come from the Docker of this node. Only the daemon itself may ask.
+    /// The stacks that were moved here from this node's Docker. Only the daemon itself may ask.
     MovedStacks,
     /// The fingerprints of the cluster's projects. Only the daemon itself may ask.
     ProjectFingerprints,
@@ -185,16 +185,16 @@ pub enum WriteOp {
     },
     /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
-    /// All of these writes, or none. Only some writes can be part of a batch.
+    /// Carries out all of these writes, or none. Only some writes can be part of a batch.
     Batch(Vec<WriteOp>),
     /// Changes nothing, but is refused if the state would refuse this batch.
     DryRun(Vec<WriteOp>),
-    /// Node id or name.
+    /// Drains the node with this id or name, or lets it take tasks again.
     NodeDrain {
         node: String,
         drain: bool,
     },
-    /// Node id or name: promotes the node to a manager, or demotes it.
+    /// Promotes the node with this id or name to a manager, or demotes it.
     NodePrefer {
         node: String,
         role: Role,
@@ -220,7 +220,8 @@ pub enum WriteOp {
         project: ProjectName,
         draft: Box<VersionDraft>,
     },
-    /// The leader encrypts `secrets` into `run`.
+    /// Starts a `disco run` with a declaration of its own. The leader encrypts `secrets` into
+    /// `run`.
     Run {
         project: ProjectName,
         run: Box<super::projects::change::RunRequest>,
@@ -293,9 +294,10 @@ pub enum Query {
     /// The declaration of the service with this full name.
     ServiceSpec(String),
     Deploy(ProjectName),
-    /// For Docker's API.
+    /// The tasks with images, for Docker's API.
     Containers,
-    /// What the loss of this node would cost, or that of each node. Only the leader knows.
+    /// The forecast for the loss of this node, or for the loss of each node. Only the leader can
+    /// answer.
     Losses(Option<NodeId>),
 }
 
@@ -357,7 +359,7 @@ pub enum Answer {
     Allowed,
     TaskSecrets(TaskSecrets),
     RegistryLogin(Option<SecretValue>),
-    /// `None`: it is not set.
+    /// `None`: the secret is not set.
     ScriptSecret(Option<SecretValue>),
     /// `None`: there is no such repository.
     CopiesSecret(Option<SecretValue>),
@@ -394,7 +396,8 @@ impl From<RefusalReason> for Answer {
     }
 }
 
-/// An existing volume that a new service will mount, as after `disco down`. The names are full ones.
+/// An existing volume that a new service will mount, as after `disco down`. Both names are full
+/// names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReusedVolume {
     pub volume: String,
@@ -409,12 +412,12 @@ pub struct ApplyPlan {
     pub changes: Vec<PlannedChange>,
     pub summary: PlanSummary,
     pub users: Vec<UserChange>,
-    /// A fingerprint of the project as the plan has found it. A write that names it is refused if
-    /// the project has changed.
+    /// A fingerprint of the project as the plan has found it. A write that names this fingerprint
+    /// is refused if the project has changed since.
     pub base: Option<u64>,
     /// What the script has declared for this plan.
     pub evaluation: Option<Box<SealedEvaluation>>,
-    /// The version in force, if an apply would do nothing but load it again.
+    /// The deployed version, if an apply would do nothing but load that version again.
     pub same_as_version: Option<u64>,
     /// Why the script has failed, or why the cluster would refuse what it declares.
     pub error: String,
@@ -423,7 +426,7 @@ pub struct ApplyPlan {
     pub output: String,
     /// See `ScriptReport::unresolved`.
     pub registry_without_login: String,
-    /// The services with data whose tags have moved without a `disco pull`, and those tags.
+    /// The stateful services whose tags have moved without a `disco pull`, each with its tag.
     pub moved_tags: BTreeMap<String, String>,
     pub reused_volumes: Vec<ReusedVolume>,
     /// See `Declaration::local_images`.
@@ -434,7 +437,7 @@ pub struct ApplyPlan {
     pub node_builds: Option<super::projects::builds::PlannedBuilds>,
     /// See `Declaration::missing_files`.
     pub local_files: Vec<WantedFiles>,
-    /// Those of the services that the version concerns.
+    /// The writable bind mounts of the services that the version concerns.
     pub written_folders: Vec<crate::volumes::neighbours::WrittenFolder>,
     /// The ports that the services of all projects need open after the change. A deploy
     /// certificate gets only the ports of its own project, as in its status.
@@ -447,8 +450,8 @@ pub struct ApplyPlan {
     /// The images for `VersionDraft::images`. `None`: the upgrade is not finished, so the cluster
     /// takes no `WriteOp::Apply`.
     pub images: Option<BTreeMap<String, Digest>>,
-    /// The services of `Scope::only`, by their full names. `None`: the upgrade is not finished, so
-    /// a `Scope` has no effect.
+    /// The services of `VersionScope::only`, by their full names. `None`: the upgrade is not
+    /// finished, so a `VersionScope` has no effect.
     pub chosen: Option<BTreeMap<String, super::services::service::ServiceSpec>>,
 }
 
@@ -573,18 +576,18 @@ pub struct StatusView {
     /// There is a bucket for backups, and the leader has not stored all pushed images in it.
     pub bucket_lacks_images: bool,
     pub cluster_backup: crate::volumes::backup_options::UploadState,
-    /// The public ports that the end of this upgrade opens for IPv6, like `port 22/tcp of git`.
+    /// The public ports that finishing this upgrade opens for IPv6, like `port 22/tcp of git`.
     pub finishing_opens: Vec<String>,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub services: Vec<ServiceView>,
-    /// The service of each task that has not ended yet, although that service is removed.
+    /// The service of each task that has not stopped yet, although that service is removed.
     pub ending_tasks: Vec<String>,
     /// The longest `stop.timeout` of any task.
     pub stop_timeout_ms: u64,
     pub kinds_allowed: u32,
-    /// With the full name of each volume.
+    /// The progress of running backups, restores and moves, each with the volume's full name.
     pub copying: Vec<(String, CopyProgress)>,
     /// The first project comes first.
     pub projects: Vec<ProjectView>,
@@ -641,10 +644,10 @@ pub struct ProjectView {
     /// Why the script's newest run failed; empty if it did not.
     pub error: String,
     pub keys: usize,
-    /// The version in force, as `disco history` counts.
+    /// The number of the deployed version in `disco history`.
     pub number: Option<u32>,
     pub failed: Option<Box<super::projects::rollback::FailedVersion>>,
-    /// After a return to an earlier version: the services that are not as it declares them.
+    /// After a rollback: the services that are not as the earlier version declares them.
     pub not_restored: Vec<String>,
     pub preview: Option<super::projects::deploy::PreviewView>,
 }
@@ -653,13 +656,13 @@ pub struct ProjectView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceView {
     pub record: ServiceRecord,
-    /// The version of its project that it follows, as `disco history` counts.
+    /// The number in `disco history` of the project version that the service follows.
     pub project_version: Option<u32>,
-    /// The number of copies wanted now. A number set by hand overrides the one in the spec. For
-    /// `every-node`, this is the number of eligible nodes.
+    /// The number of replicas wanted now. A number set by hand overrides the number in the spec.
+    /// For `every-node`, this is the number of eligible nodes.
     pub desired: u32,
     pub tasks: Vec<TaskRecord>,
-    /// Why copies are missing, one sentence each.
+    /// Why replicas are missing, with one sentence for each reason.
     pub unplaced: Vec<String>,
     pub condition: crate::services::condition::Condition,
     pub ties: Vec<crate::volumes::ties::Tie>,
@@ -669,7 +672,7 @@ pub struct ServiceView {
 /// or the replacement of a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserChange {
-    /// Without the project.
+    /// The service's name without the project.
     pub service: String,
     /// What changes, and after which step, as text for the user.
     pub detail: String,

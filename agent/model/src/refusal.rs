@@ -7,7 +7,7 @@ use super::base::codes::coded;
 use alloc::string::String;
 use core::fmt;
 
-/// The codes of refusals (`disco-code` on the wire). Released ones must not change.
+/// The codes of refusals (`disco-code` on the wire). Released codes must not change.
 pub const CODES: [&str; 30] = [
     "busy",
     "busy_upgrading",

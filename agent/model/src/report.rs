@@ -40,9 +40,9 @@ pub struct NodeReport {
     pub task_users: TaskUsers,
     /// The rule of the machine's time zone (see `ZoneRules::parse`). An empty string means UTC.
     pub time_zone: String,
-    /// Empty: an earlier release does not say.
+    /// The node's processor architecture. Empty: an earlier release does not report it.
     pub architecture: String,
-    /// Of the machine. Empty: an earlier release does not say.
+    /// The machine's host name. Empty: an earlier release does not report it.
     pub hostname: String,
     /// The name in the node's configuration. Older builds do not send this field, in which case it
     /// is empty.
@@ -65,13 +65,13 @@ pub struct NodeReport {
     pub doubled: bool,
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
     pub lacks_memory_controller: bool,
-    /// The edition of the tables that the node has (`Tables`).
+    /// The edition of the tables that the node has (`TableEditions`).
     pub tables: Option<u64>,
     pub offer: Box<ShareOffer>,
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
     pub conditions: Vec<NodeCondition>,
-    /// `None`: it is not measured yet, or the node has an earlier release.
+    /// `None`: the memory is not measured yet, or the node has an earlier release.
     pub memory_use: Option<Box<NodeMemory>>,
     /// `None`: the node does not know yet.
     pub docker: Option<Box<DockerObservation>>,
@@ -101,8 +101,8 @@ pub struct LogFacts {
     /// node must set its data aside.
     #[n(5)]
     pub forked_seat: Option<MemberId>,
-    /// The member has stepped down because most voters have another state, so a leader need not
-    /// have its entries.
+    /// The member has stepped down because most voters have a different state. So a leader need not
+    /// have this member's entries.
     #[n(6)]
     #[cbor(default)]
     pub is_outvoted: bool,

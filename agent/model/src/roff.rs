@@ -21,14 +21,14 @@ impl ManualPage {
         self.0 += &format!(".SS {}\n", escaped(title));
     }
 
-    /// An empty line begins a new paragraph.
+    /// Adds paragraphs of text. An empty line begins a new paragraph.
     pub fn text(&mut self, text: &str) {
         for paragraph in text.split("\n\n").filter(|paragraph| !paragraph.is_empty()) {
             self.0 += &format!(".PP\n{}\n", escaped(paragraph.trim()));
         }
     }
 
-    /// An entry of a list.
+    /// Adds an entry of a list.
     pub fn item(&mut self, term: &str, text: &str) {
         self.0 += &format!(".TP\n\\fB{}\\fR\n{}\n", escaped(term), escaped(text));
     }
@@ -38,7 +38,7 @@ impl ManualPage {
     }
 }
 
-/// What stands between backticks becomes bold.
+/// Escapes a text for roff. Text between backticks becomes bold.
 fn escaped(text: &str) -> String {
     let mut roff = String::new();
     let mut is_bold = false;

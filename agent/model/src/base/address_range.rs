@@ -8,9 +8,9 @@ use minicbor::{Decode, Encode};
 
 /// The bits before an IPv4 address that is mapped to IPv6.
 const MAPPED_BITS: u8 = 96;
-/// RFC 1918, RFC 4193, and loopback.
+/// The private ranges: RFC 1918, RFC 4193, and loopback.
 pub const PRIVATE: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 127.0.0.0/8 fc00::/7 ::1";
-/// RFC 6598. Overlay networks like Tailscale use it.
+/// The shared address space of RFC 6598. Overlay networks like Tailscale use it.
 const SHARED: &str = "100.64.0.0/10";
 /// Where containers have their IPv6 addresses.
 const CONTAINERS_6: AddressRange =
@@ -47,14 +47,15 @@ impl AddressRange {
         Some(AddressRange { first: prefix(address, bits), bits })
     }
 
-    /// No IPv6 range contains an IPv4 address, not even `::/0`.
+    /// Whether the range contains an address. No IPv6 range contains an IPv4 address, not even
+    /// `::/0`.
     pub fn contains(&self, address: IpAddr) -> bool {
         prefix(address, self.bits) == self.first
             && address.to_canonical().is_ipv4() == self.first().is_ipv4()
     }
 
-    /// Like `contains`, but a range like 10.0.0.0/8 does not cover the cluster's containers by
-    /// accident. `network`: the cluster's range.
+    /// Like `contains`, but a wide range like 10.0.0.0/8 does not cover the cluster's containers by
+    /// accident. `network` is the cluster's range.
     pub fn means(&self, address: IpAddr, network: Option<AddressRange>) -> bool {
         let is_everybody = || self.first().is_unspecified();
         let is_accident = |own: &AddressRange| own.contains(address) && self.bits < own.bits;
@@ -67,7 +68,7 @@ impl AddressRange {
         AddressRange { first: prefix(address, bits), bits }
     }
 
-    /// As IPv6. The last four bytes are the mask of an IPv4 range.
+    /// Returns the range's mask in IPv6 form. For an IPv4 range, the last four bytes are the mask.
     pub fn mask(&self) -> [u8; 16] {
         prefix(Ipv6Addr::from_bits(u128::MAX).into(), self.bits)
     }

@@ -60,7 +60,8 @@ pub fn encoded_len<T: minicbor::Encode<()>>(value: &T) -> usize {
     tally.bytes
 }
 
-/// FNV-1a: equal bytes have equal fingerprints. It gives no protection against an adversary.
+/// Hashes bytes with FNV-1a. Equal bytes have equal fingerprints. The hash gives no protection
+/// against an adversary.
 pub fn fingerprint(bytes: &[u8]) -> u64 {
     continue_fingerprint(0xcbf2_9ce4_8422_2325, bytes)
 }
@@ -71,7 +72,7 @@ fn continue_fingerprint(hash: u64, bytes: &[u8]) -> u64 {
         .fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
-/// The fingerprint of `encode(value)`, without the memory for these bytes.
+/// Returns the fingerprint of `encode(value)`, without allocating the encoded bytes.
 pub fn fingerprint_of<T: minicbor::Encode<()>>(value: &T) -> u64 {
     let mut tally = Tally { bytes: 0, hash: Some(fingerprint(&[VERSION])) };
     minicbor::encode(value, &mut tally).expect("hashing cannot fail");

@@ -33,7 +33,7 @@ impl CodeWithFields {
         self
     }
 
-    /// A missing field counts as [`FieldValue::Unknown`].
+    /// Returns the value of a field. A missing field counts as [`FieldValue::Unknown`].
     pub fn field(&self, name: &str) -> &FieldValue {
         self.fields
             .iter()
@@ -60,7 +60,7 @@ pub enum FieldValue {
 pub trait Field {
     fn value(&self) -> FieldValue;
 
-    /// `None`: the value has another type.
+    /// Converts a value to this type. `None`: the value has another type.
     fn read(value: &FieldValue) -> Option<Self>
     where
         Self: Sized;
@@ -132,7 +132,8 @@ macro_rules! coded {
                 }
             }
 
-            /// `None`: this build does not know the code, or a field is missing.
+            /// The reverse of `coded`. `None`: this build does not know the code, or a field is
+            /// missing.
             pub fn read(coded: &$crate::base::codes::CodeWithFields) -> Option<$name> {
                 Some(match coded.code.as_str() {
                     $($code => $name::$variant $({ $($field: $crate::base::codes::Field::read(coded.field(stringify!($field)))?),* })?,)*
@@ -198,7 +199,7 @@ macro_rules! worded {
                 }
             }
 
-            /// `None`: this build does not know the word.
+            /// The reverse of `as_str`. `None`: this build does not know the word.
             pub fn parse(word: &str) -> Option<$name> {
                 $name::ALL.iter().copied().find(|known| known.as_str() == word)
             }

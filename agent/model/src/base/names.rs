@@ -23,8 +23,8 @@ pub struct ProjectName(#[n(0)] String);
 impl ProjectName {
     pub const FIRST: ProjectName = ProjectName(String::new());
 
-    /// `/` and the empty string mean the first project. Returns `None` if `text` is not a valid
-    /// project name.
+    /// Reads a project's name. `/` and the empty string mean the first project. Returns `None` if
+    /// `text` is not a valid project name.
     pub fn parse(text: &str) -> Option<ProjectName> {
         match text {
             "" | "/" => Some(ProjectName::FIRST),
@@ -55,14 +55,15 @@ impl ProjectName {
         crate::base::codec::fingerprint(self.0.as_bytes())
     }
 
-    /// The names of which this may be an environment: `my` and `my-shop` for `my-shop-staging`.
+    /// Returns the names of the projects of which this project may be an environment: `my` and
+    /// `my-shop` for `my-shop-staging`.
     pub fn stems(&self) -> impl Iterator<Item = &str> {
         self.0.match_indices('-').map(|(at, _)| &self.0[..at])
     }
 
-    /// The full name of a service. `written` is the name in this project's files: `web` for a
-    /// service of this project, `shop/web` for one of another project, or `/web` for one of the
-    /// first project.
+    /// Returns the full name of a service. `written` is the name in this project's files: `web` for
+    /// a service of this project, `shop/web` for a service of another project, or `/web` for a
+    /// service of the first project.
     pub fn full_name(&self, written: &str) -> String {
         match written.strip_prefix('/') {
             Some(of_first) => of_first.into(),
@@ -71,7 +72,7 @@ impl ProjectName {
         }
     }
 
-    /// The full name of a volume. That of a node's folder is its path.
+    /// Returns the full name of a volume. The full name of a bind mount is its path.
     pub fn volume_name(&self, written: &str) -> String {
         if written.starts_with('/') { written.into() } else { self.full_name(written) }
     }

@@ -11,7 +11,7 @@ use minicbor::{Decode, Encode};
 pub const BACKUP_KEY: &str = "disco backup";
 
 /// The name of the secret with the script of a `ScriptProvider` and the cloud's token; it belongs
-/// to the first project. The token can end every machine, so this name has a space too.
+/// to the first project. The token can terminate every machine, so this name has a space too.
 pub const PROVIDER: &str = "disco provider";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -71,7 +71,8 @@ impl SecretValue {
         &self.0
     }
 
-    /// `None` if the value cannot be an environment variable: it is not UTF-8, or has a NUL.
+    /// Returns the value as text. `None` if the value cannot be an environment variable: it is not
+    /// UTF-8, or has a NUL.
     pub fn as_text(&self) -> Option<&str> {
         core::str::from_utf8(&self.0).ok().filter(|text| !text.contains('\0'))
     }

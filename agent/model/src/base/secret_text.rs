@@ -1,8 +1,9 @@
 //! Texts with secrets in them, like `postgres://app:${secret("db")}@db`.
 //!
-//! Wherever `env` and `files` refer to a secret, the *reference* is its name or such a text (kind
-//! 11). In a text, a NUL stands before and after each name; no name and no declared text has one.
-//! A node makes the value of each reference, so whatever starts a task only looks references up.
+//! Wherever `env` and `files` refer to a secret, the *reference* is the secret's name or such a
+//! text (kind 11). In a text, a NUL stands before and after each name; no name and no declared text
+//! contains a NUL. A node computes the value of each reference, so the code that starts a task only
+//! looks references up.
 
 use alloc::{format, string::String};
 
@@ -16,6 +17,7 @@ pub enum Part<'a> {
     Secret { name: &'a str, json_depth: usize },
 }
 
+/// Whether a reference is a text with secrets, and not just a secret's name.
 pub fn is_text(reference: &str) -> bool {
     reference.contains(SEPARATOR)
 }
@@ -43,7 +45,7 @@ pub fn parts(reference: &str) -> impl Iterator<Item = Part<'_>> {
     })
 }
 
-/// The names of the secrets.
+/// Returns the names of the secrets in a reference.
 pub fn names(reference: &str) -> impl Iterator<Item = &str> {
     parts(reference).filter_map(|part| match part {
         Part::Secret { name, .. } => Some(name),
@@ -51,6 +53,8 @@ pub fn names(reference: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Returns the value of a reference, with the secrets from `value_of` filled in.
+///
 /// # Errors
 /// The name of a secret for which `value_of` has no text.
 pub fn fill<'a, 'v>(
@@ -64,7 +68,7 @@ pub fn fill<'a, 'v>(
     parts(reference).map(filled).collect()
 }
 
-/// As in cluster.js: `secret("db")`, or `user:${secret("db")}`.
+/// Formats a reference as in cluster.js: `secret("db")`, or `user:${secret("db")}`.
 pub fn shown(reference: &str) -> String {
     let shown = |part| match part {
         Part::Text(text) => String::from(text),
@@ -74,7 +78,7 @@ pub fn shown(reference: &str) -> String {
     parts(reference).map(shown).collect()
 }
 
-/// The reference with each name replaced for which `new_name` has another.
+/// Renames the secrets in a reference. A secret keeps its name if `new_name` returns `None`.
 pub fn renamed(reference: &str, mut new_name: impl FnMut(&str) -> Option<String>) -> String {
     if !is_text(reference) {
         return new_name(reference).unwrap_or_else(|| reference.into());

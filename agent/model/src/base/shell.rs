@@ -2,15 +2,15 @@
 
 use alloc::{format, string::String};
 
-/// A single quote between single quotes, where no other character is special.
+/// How to write a single quote between single quotes, where no other character is special.
 pub const QUOTE: &str = r"'\''";
 
-/// One word, which the shell takes as it is.
+/// Quotes a word, so that the shell takes it literally.
 pub fn quoted(word: &str) -> String {
     format!("'{}'", escaped(word))
 }
 
-/// A part of a word that stands between single quotes.
+/// Escapes a text for use between single quotes.
 pub fn escaped(text: &str) -> String {
     text.replace('\'', QUOTE)
 }

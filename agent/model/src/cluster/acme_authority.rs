@@ -29,7 +29,7 @@ impl CertificateAuthority {
         CertificateAuthority::new(NAMED[0].0, None)
     }
 
-    /// `text`: a name from `NAMED`, or a URL.
+    /// Returns the authority that `text` selects: a name from `NAMED`, or a URL.
     pub fn new(text: &str, root: Option<String>) -> CertificateAuthority {
         let url = NAMED.iter().find(|(name, _)| *name == text).map_or(text, |(_, url)| url);
         CertificateAuthority { url: url.into(), root }

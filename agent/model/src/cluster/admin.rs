@@ -52,14 +52,15 @@ pub struct AdminRecord {
     /// The CA that signed the newest certificate (`token::ca_mark`).
     #[n(6)]
     pub ca: u64,
-    /// What the newest certificate allows (kind 8). `None`: an earlier release has issued it. That
-    /// release did not record this, and all its certificates can do everything in the end.
+    /// What the newest certificate allows (kind 8). `None`: an earlier release has issued the
+    /// certificate. That release did not record a scope, and each of its certificates can gain full
+    /// control.
     #[n(7)]
     pub scope: Option<AdminScope>,
 }
 
 impl AdminRecord {
-    /// Whether this may be somebody who can issue certificates.
+    /// Whether this administrator may be able to issue certificates.
     pub fn may_administer(&self) -> bool {
         matches!(self.scope, None | Some(AdminScope::Admin))
     }
@@ -72,7 +73,7 @@ pub enum AdminScope {
     Admin,
     #[n(1)]
     Deploy(#[n(0)] ProjectName, #[n(1)] Permissions),
-    /// Monitoring.
+    /// Only reading, for monitoring.
     #[n(2)]
     Read,
 }

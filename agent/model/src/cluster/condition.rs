@@ -1,5 +1,5 @@
-//! What a node finds when it tests itself. The leader keeps these in memory only, because a node
-//! with a full disk must be able to say so.
+//! What a node finds when it tests itself. The leader keeps these conditions in memory only,
+//! because a node with a full disk must be able to report it.
 
 use crate::{
     base::{digest::Digest, ids::NodeId},
@@ -42,14 +42,15 @@ pub enum NodeCondition {
     /// The daemon runs without its Raft data.
     #[n(4)]
     StoreDamaged(#[n(0)] String),
-    /// The node has deleted what it may delete by itself, and needs more room. The number counts
-    /// its attempts, so that the leader can tell a new measurement from an old one.
+    /// The node has deleted what it may delete by itself, and needs more disk space. The number
+    /// counts the node's attempts, so that the leader can tell a new measurement from an old
+    /// measurement.
     #[n(5)]
     RoomWanted(#[n(0)] u64),
     /// The node has just deleted this many bytes of unused images, layers and build caches.
     #[n(6)]
     RoomFreed(#[n(0)] u64),
-    /// The machine keeps containers from the network. The text has the command that mends it.
+    /// The machine keeps containers from the network. The text has the command that fixes this.
     #[n(7)]
     NetworkBlocked(#[n(0)] String),
     /// See `SharedFolder`.
@@ -76,10 +77,10 @@ pub enum NodeCondition {
 /// A file system that the node or its tasks write to.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeDisk {
-    /// A folder on it, or the full name of the volume that it holds.
+    /// A folder on the file system, or the full name of the volume that the file system holds.
     #[n(0)]
     pub name: String,
-    /// It holds the data dir or the files of tasks.
+    /// The file system holds the data dir or the files of tasks.
     #[n(1)]
     pub is_system: bool,
 }
@@ -98,15 +99,15 @@ pub struct DiskState {
     /// As in `df`, for bytes or for inodes.
     #[n(3)]
     pub used_percent: u8,
-    /// Why it takes no writes.
+    /// Why the file system cannot be written to.
     #[n(4)]
     pub failure: Option<String>,
-    /// A greater part of its inodes is used than of its bytes.
+    /// The file system has used a greater part of its inodes than of its bytes.
     #[n(5)]
     pub lacks_inodes: bool,
 }
 
-/// How the cluster makes room on a node's disk, in this order.
+/// The steps by which the cluster frees space on a node's disk, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DiskCleanupStep {
     /// Only an event: see [`NodeCondition::RoomFreed`].
@@ -135,7 +136,7 @@ impl NodeCondition {
         matches!(self, NodeCondition::DiskFull { disk: NodeDisk { is_system: true, .. }, .. })
     }
 
-    /// The texts in it, which a leader must bound.
+    /// Returns the condition's texts, so that a leader can limit their lengths.
     pub fn texts(&mut self) -> impl Iterator<Item = &mut String> {
         let texts = match self {
             NodeCondition::DiskFull { disk, .. } => vec![&mut disk.name],
@@ -154,6 +155,8 @@ impl NodeCondition {
         texts.into_iter()
     }
 
+    /// Returns the problem that the status shows for this condition. `node` is the node's name.
+    /// `None`: the condition is not a problem by itself.
     pub fn problem(self, node: String) -> Option<Problem> {
         Some(match self {
             NodeCondition::DiskFull { disk, lacks_inodes: true, .. } => {
@@ -176,7 +179,7 @@ impl NodeCondition {
             }
             NodeCondition::DockerRunsStack(stack) => Problem::DockerRunsStack { node, stack },
             NodeCondition::RoomWanted(_) | NodeCondition::RoomFreed(_) => return None,
-            // Only a note, because it follows each push.
+            // This is only a note, because it happens after each push.
             NodeCondition::LacksImages(_) => return None,
             // Only the leader knows whether the other node should answer.
             NodeCondition::CannotReach(_) => return None,

@@ -10,12 +10,12 @@ use minicbor::{Decode, Encode};
 /// What the cluster knows of a node's machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HostRecord {
-    /// Its host name. Empty: not known yet.
+    /// The machine's host name. Empty: not known yet.
     #[n(0)]
     pub name: String,
     #[n(1)]
     pub paths: BTreeMap<String, PathContent>,
-    /// The paths to which Compose replicas have written here.
+    /// The paths to which Compose replicas have written on this machine.
     #[n(2)]
     pub written: BTreeSet<String>,
     #[n(3)]
@@ -33,35 +33,37 @@ impl HostRecord {
 /// What a node has at a path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PathContent {
-    /// It exists, and is no folder with only `PLACEHOLDERS`.
+    /// The path exists, and is not a folder that has only `PLACEHOLDERS`.
     #[n(0)]
     pub has_files: bool,
-    /// It is on a network share, or the nodes are on one machine.
+    /// The path is on a network share, or the nodes are on one machine.
     #[n(1)]
     pub is_shared: bool,
 }
 
-/// How much a node has of a read-only folder.
+/// The size of a read-only folder on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FolderSize {
-    /// The lengths of its files, and one for each.
+    /// The sum of the files' lengths, plus one for each file.
     #[n(0)]
     pub bytes: u64,
-    /// Equal for folders that have the same files, and in a large folder the same times.
+    /// Equal for folders that have the same files. In a large folder, the files' times must be the
+    /// same too.
     #[n(1)]
     pub digest: u64,
 }
 
-/// A read-only folder of one node, as of the last new verdict.
+/// One node's copy of a read-only folder, as of the last new verdict on whether it matches its
+/// original.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FolderCopy {
-    /// `None`: it has not been listed since it was accepted.
+    /// `None`: the folder has not been listed since it was accepted.
     #[n(0)]
     pub size: Option<FolderSize>,
-    /// The original, if this copy has yet to match it.
+    /// The size of the original, if this copy has yet to match it.
     #[n(1)]
     pub needed: Option<FolderSize>,
-    /// It was mounted when tasks were last seen with the folder.
+    /// The folder was mounted when tasks were last seen with it.
     #[n(2)]
     pub was_used: bool,
 }
@@ -75,13 +77,13 @@ impl FolderCopy {
 /// What the cluster knows of a node's Docker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DockerObservation {
-    /// Empty in the report of a node that watches none.
+    /// The path of Docker's socket. Empty in the report of a node that watches no Docker.
     #[n(0)]
     pub socket: String,
-    /// Why Docker gives no list. `containers` is then from its last one.
+    /// Why Docker gives no list of containers. `containers` is then from the last list.
     #[n(1)]
     pub trouble: Option<String>,
-    /// Only those that services name. A name is missing until the node has looked for it.
+    /// The containers that services name. A name is missing until the node has looked for it.
     #[n(2)]
     pub containers: BTreeMap<String, ContainerObservation>,
 }
@@ -90,7 +92,7 @@ pub struct DockerObservation {
 pub struct ContainerObservation {
     #[n(0)]
     pub presence: ContainerPresence,
-    /// The TCP ports that it exposes.
+    /// The TCP ports that the container exposes.
     #[n(1)]
     pub ports: BTreeSet<u16>,
 }

@@ -1,4 +1,5 @@
-//! What the loss of a node would cost. The leader works it out on request, and stores nothing.
+//! The forecast of what the loss of a node would cost. The leader computes it on request, and
+//! stores nothing.
 
 use crate::base::ids::NodeId;
 use alloc::{string::String, vec::Vec};
@@ -8,7 +9,8 @@ use minicbor::{Decode, Encode};
 pub struct LossForecast {
     #[n(0)]
     pub node: NodeId,
-    /// Without a majority of the managers nothing moves, and leases lapse.
+    /// Whether a majority of the managers would remain. Without a majority, nothing fails over, and
+    /// leases expire.
     #[n(1)]
     pub keeps_majority: bool,
     /// The services that would stop answering.
@@ -17,7 +19,7 @@ pub struct LossForecast {
     /// All volumes of the node.
     #[n(3)]
     pub volumes: Vec<VolumeLoss>,
-    /// The public names that the cluster would not lead to another node.
+    /// The public names that the cluster would not point to another node.
     #[n(4)]
     pub fixed_names: Vec<String>,
 }
@@ -26,16 +28,18 @@ pub struct LossForecast {
 pub struct ServiceOutage {
     #[n(0)]
     pub service: String,
-    /// Its public names.
+    /// The service's public names.
     #[n(1)]
     pub names: Vec<String>,
-    /// How long the cluster waits before it starts the service elsewhere. `None`: it stays down.
+    /// How long the cluster waits before it starts the service elsewhere. `None`: the service stays
+    /// down.
     #[n(2)]
     pub back_after_ms: Option<u64>,
-    /// The service that causes the outage, if it is another one.
+    /// The service that causes the outage, if that is not this service.
     #[n(3)]
     pub needs: Option<String>,
-    /// Why that service, or else this one, stays down. If it returns: what it lacks then.
+    /// Why the service in `needs`, or else this service, stays down. If the service comes back:
+    /// what it lacks then.
     #[n(4)]
     pub why: Option<String>,
 }
@@ -46,13 +50,14 @@ pub struct VolumeLoss {
     pub volume: String,
     #[n(1)]
     pub outcome: VolumeOutcome,
-    /// Of the newest backup that can be read without the node.
+    /// The age of the newest backup that can be read without the node.
     #[n(2)]
     pub backup_age_ms: Option<u64>,
-    /// Why it stays in spite of `on_loss`, `mirrors` or `disk`.
+    /// Why the volume does not fail over in spite of `on_loss`, `mirrors` or `disk`.
     #[n(3)]
     pub why: Option<String>,
-    /// Where a person can restore it together with the other volumes of its services, or why not.
+    /// The node on which a user can restore the volume together with the other volumes of its
+    /// services, or why there is no such node.
     #[n(4)]
     pub restore_on: Result<NodeId, String>,
 }
@@ -60,13 +65,13 @@ pub struct VolumeLoss {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum VolumeOutcome {
-    /// It waits for its node, or for a person.
+    /// The volume waits for its node, or for a user.
     #[n(0)]
     Stays,
-    /// `on_loss` replaces it with a backup.
+    /// `on_loss` replaces the volume with a backup.
     #[n(1)]
     Restored,
-    /// Its mirror or its disk takes every write to another node.
+    /// The volume's mirror or disk continues on another node, with every write.
     #[n(2)]
     Moves,
 }

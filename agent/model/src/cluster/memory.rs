@@ -4,12 +4,13 @@ use crate::base::ids::TaskNumber;
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// The runner reports a kill for this long, and only the newest [`KILLS_MAX`].
+/// The runner reports a kill for this long, and reports only the newest [`KILLS_MAX`] kills.
 pub const KILL_KEPT_MS: u64 = 15 * 60_000;
 pub const KILLS_MAX: usize = 16;
 
-/// What should stay available on a machine with this much memory, for the code of its programs.
-/// Neither a build nor a second version of a task can count on it.
+/// Returns the memory that should stay available on a machine with `total` bytes, for the code of
+/// the machine's programs. Neither a build nor a second version of a task may count on this
+/// reserve.
 pub fn reserve(total: u64) -> u64 {
     (total / 16).clamp(40 << 20, 256 << 20)
 }
@@ -28,7 +29,7 @@ pub struct MachineMemory {
 }
 
 impl MachineMemory {
-    /// What new work can take without swapping.
+    /// Returns the memory that new work can use without swapping.
     pub fn room(&self) -> u64 {
         self.available.saturating_sub(reserve(self.total))
     }
@@ -37,41 +38,42 @@ impl MachineMemory {
 /// The answer to `Request::Memory`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MemoryReport {
-    /// What each running task uses, with its workers, its tmpfs and what it has in swap, and
-    /// without cache.
+    /// The memory that each running task uses. It includes the task's workers, tmpfs and swap, but
+    /// no cache.
     #[n(0)]
     pub tasks: Vec<(TaskNumber, u64)>,
-    /// Within the last half minute, programs kept waiting because memory was short.
+    /// Within the last half minute, programs repeatedly had to wait because memory was short.
     #[n(1)]
     pub is_stalling: bool,
-    /// The oldest comes first.
+    /// The recent kills, oldest first.
     #[n(2)]
     pub kills: Vec<MemoryKill>,
 }
 
-/// A task, or some of its processes, ended for lack of memory.
+/// A kill of a task, or of some of its processes, for lack of memory.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MemoryKill {
-    /// Unix time by the node's clock. It identifies the kill: each has a later time than the one
-    /// before.
+    /// Unix time by the node's clock. It identifies the kill, because each kill has a later time
+    /// than the previous kill.
     #[n(0)]
     pub at_ms: u64,
     #[n(1)]
     pub task: TaskNumber,
-    /// The full name. The task may be gone by now.
+    /// The service's full name. The task may be gone by now.
     #[n(2)]
     pub service: String,
     #[n(3)]
     pub cause: KillCause,
-    /// How many processes died while the task ran on. 0: the task itself has ended, which
-    /// `TaskEvent::Failed` reports too.
+    /// How many processes were killed while the task kept running. 0: the task itself was killed,
+    /// which `TaskEvent::Failed` reports too.
     #[n(4)]
     pub workers: u32,
-    /// What the task used when it was last measured.
+    /// The memory that the task used when it was last measured.
     #[n(5)]
     pub used: u64,
 }
 
+/// Who has killed the processes, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum KillCause {

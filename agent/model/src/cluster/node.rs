@@ -83,16 +83,16 @@ pub struct NodeRecord {
     /// Set if the node watches a Docker (kind 8).
     #[n(24)]
     pub docker: Option<Box<DockerObservation>>,
-    /// Its processor, as Rust names it (kind 8).
+    /// The node's processor architecture, as Rust names it (kind 8).
     #[n(21)]
     pub architecture: Option<String>,
-    /// Kind 8.
+    /// How much of its machine the node gives to the cluster (kind 8).
     #[n(23)]
     pub offer: Option<Box<ShareOffer>>,
-    /// `MemoryKill::at_ms` of its newest kill that has an event (kind 11).
+    /// `MemoryKill::at_ms` of the node's newest kill that has an event (kind 11).
     #[n(25)]
     pub last_memory_kill: Option<u64>,
-    /// Kind 11.
+    /// What the cluster knows of the node's machine (kind 11).
     #[n(27)]
     pub host: Option<Box<HostRecord>>,
     /// Set from a planned stop of the node's daemon until the daemon runs again (kind 12).
@@ -103,10 +103,10 @@ pub struct NodeRecord {
 /// How the cluster knows that a node was stopped on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PlannedShutdown {
-    /// The daemon with this `NodeReport::boot` has announced it.
+    /// The daemon with this `NodeReport::boot` has announced the shutdown.
     #[n(0)]
     Announced(#[n(0)] u64),
-    /// Most managers were shut down, so the node had no leader to announce it to.
+    /// Most managers were shut down, so the node had no leader to announce its shutdown to.
     #[n(1)]
     Presumed,
 }
@@ -177,12 +177,12 @@ impl Role {
 /// What a node does at SIGTERM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnStop {
-    /// Its tasks keep running.
+    /// The node's tasks keep running.
     #[default]
     Keep,
-    /// Its tasks end.
+    /// The node's tasks stop.
     Stop,
-    /// Its tasks end, and it hands its vote to the nodes that stay.
+    /// The node's tasks stop, and the node hands its vote to the nodes that stay.
     Leave,
 }
 

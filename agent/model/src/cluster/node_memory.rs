@@ -4,7 +4,7 @@ use super::memory::{MachineMemory, MemoryReport, reserve};
 use alloc::{collections::BTreeMap, string::String};
 use minicbor::{Decode, Encode};
 
-/// By service: the bytes that its next task is expected to use.
+/// The bytes that each service's next task is expected to use, by service.
 pub type MemoryNeeds = BTreeMap<String, u64>;
 
 /// One measurement.
@@ -17,13 +17,13 @@ pub struct NodeMemory {
 }
 
 impl NodeMemory {
-    /// Little more than the reserve is left, in memory and swap together.
+    /// Whether little more than the reserve is left, in memory and swap together.
     pub fn is_full(&self) -> bool {
         let MachineMemory { total, available, swap_free, .. } = self.machine;
         available.saturating_add(swap_free) < reserve(total) * 3 / 2
     }
 
-    /// Whether the two differ only as two measurements of an idle machine do.
+    /// Whether two measurements differ no more than those of an idle machine do.
     pub fn is_like(&self, other: &NodeMemory) -> bool {
         let change = self.machine.available.abs_diff(other.machine.available);
         self.runner == other.runner

@@ -5,7 +5,7 @@ use alloc::{format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The numbers are stored.
+/// One permission. The numbers are stored, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
     /// The script may use the leader's machine: `run()`, the daemon's `ENV`, and `fetch` of the
@@ -34,7 +34,7 @@ impl Permission {
         Permission::Builds,
     ];
 
-    /// Its name in `disco ca issue --allow`, in certificates and on the wire.
+    /// Returns the permission's name in `disco ca issue --allow`, in certificates and on the wire.
     pub fn as_str(self) -> &'static str {
         match self {
             Permission::Run => "run",
@@ -46,8 +46,8 @@ impl Permission {
         }
     }
 
-    /// The refusal of something that needs this permission. `what` is a sentence that says what it
-    /// is.
+    /// Returns the message that refuses something for lack of this permission. `what` is a sentence
+    /// that describes the refused thing.
     pub fn missing(self, what: &str) -> String {
         let allow = format!("`disco ca issue --deploy PROJECT --allow {}`", self.as_str());
         format!(
@@ -60,7 +60,7 @@ impl Permission {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PermissionError {
     pub permission: Permission,
-    /// A sentence that says what needs it.
+    /// A sentence that says what needs the permission.
     pub what: String,
 }
 
@@ -96,7 +96,8 @@ impl Permissions {
         self.0 & permission as u32 != 0
     }
 
-    /// Whoever may give a node to a service may give it to a Dockerfile.
+    /// Whether builds on nodes are allowed. `Node` includes them: whoever may give a service
+    /// control of a node may give a Dockerfile that control too.
     pub fn may_build(self) -> bool {
         self.has(Permission::Builds) || self.has(Permission::Node)
     }
@@ -109,11 +110,14 @@ impl Permissions {
             .collect()
     }
 
-    /// What both allow.
+    /// Returns the permissions that both sets have. `None` stands for no limit.
     pub fn common(one: Option<Permissions>, other: Option<Permissions>) -> Option<Permissions> {
         one.into_iter().chain(other).reduce(|one, other| Permissions(one.0 & other.0))
     }
 
+    /// Checks that the set has `permission`. `what` says what needs it, and is called only for the
+    /// error.
+    ///
     /// # Errors
     /// See [`Permission::missing`].
     pub fn need(
@@ -129,7 +133,7 @@ impl Permissions {
     }
 }
 
-/// The form that `parse` reads.
+/// Formats the set in the form that `parse` reads.
 impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.words().join(","))

@@ -1,7 +1,7 @@
 //! Which program a node runs: the installed program, or a newer one from an upgrade.
 //!
 //! A new program runs on trial first. `disco` has to confirm it within a time limit. If its process
-//! ends before that, for any reason, the next start runs the previous program again. Programs are
+//! exits before that, for any reason, the next start runs the previous program again. Programs are
 //! named by their SHA-256, in lower-case hex digits.
 
 use alloc::string::{String, ToString};
@@ -56,7 +56,7 @@ pub struct Returned {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartupProgram {
     pub program: String,
-    /// Set if the program is on trial. The process must end after this many seconds, unless the
+    /// Set if the program is on trial. The process must exit after this many seconds, unless the
     /// program is confirmed by then.
     pub within_s: Option<u32>,
 }

@@ -10,7 +10,8 @@ const URL_BYTES_MAX: usize = 512;
 /// The cluster option `seeds` (kind 8).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Seeds {
-    /// As `parse` returns it. In a change of the settings, an empty text removes the option.
+    /// The seed, in the form that `parse` returns. In a change of the settings, an empty text
+    /// removes the option.
     #[n(0)]
     pub at: String,
     /// A function of cluster.js publishes the managers there.
@@ -19,8 +20,8 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// The name under which the leader publishes the managers. `None`: somebody else keeps it up to
-    /// date.
+    /// Returns the name under which the leader publishes the managers. `None`: somebody else keeps
+    /// the seed up to date.
     pub fn published(&self, sets_dns: bool) -> Option<&str> {
         if self.has_function {
             return Some(&self.at);
@@ -40,7 +41,7 @@ pub fn is_list(seed: &str) -> bool {
     seed.contains("://")
 }
 
-/// Returns a URL, or `host:port`. `None`: this is no seed.
+/// Normalizes a seed to a URL or to `host:port`. `None`: the text is not a valid seed.
 pub fn parse(seed: &str) -> Option<String> {
     match seed
         .strip_prefix("https://")

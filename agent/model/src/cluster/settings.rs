@@ -19,7 +19,7 @@ pub struct Settings {
     /// Maximum number of instances. This caps the cost.
     #[n(2)]
     pub max_nodes: u32,
-    /// The number of nodes follows the load (kind 8).
+    /// Autoscaling: the number of nodes follows the load (kind 8).
     #[n(14)]
     pub nodes: Option<NodeRange>,
     #[n(3)]

@@ -22,13 +22,13 @@ pub struct ShareOffer {
     /// The node's settings.
     #[n(0)]
     pub lent: ResourceShare,
-    /// What placement counts: the least of the settings, the control group's limits and the
-    /// machine. `disk` is the space for volumes.
+    /// The resources that placement counts on: the minimum of the settings, the control group's
+    /// limits and the machine's size. `disk` is the space for volumes.
     #[n(1)]
     pub room: ResourceShare,
     #[n(2)]
     pub trouble: ShareProblem,
-    /// Kind 9. `None`: not known.
+    /// Whether the node can mirror volumes (kind 9). `None`: not known.
     #[n(3)]
     pub mirrors: Option<MirrorSupport>,
 }
@@ -36,7 +36,7 @@ pub struct ShareOffer {
 /// What the runner finds when it enforces the settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ShareProblem {
-    /// It cannot enforce one of them.
+    /// The runner cannot enforce one of the settings.
     #[n(0)]
     pub is_uncapped: bool,
     /// The node's files take more than `disk`, so it runs no tasks.
@@ -65,7 +65,7 @@ impl fmt::Display for ResourceShare {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum MirrorSupport {
-    /// It has the module. Whether that loads shows only when a volume needs it.
+    /// The node has the DRBD module. Whether the module loads shows only when a volume needs it.
     #[n(0)]
     Ready,
     #[n(1)]

@@ -1,5 +1,5 @@
-//! Numbers of tasks and of nodes that follow the load (kind 8): what is declared, what is measured,
-//! and what the leader decides.
+//! Autoscaling of tasks and nodes (kind 8): what users declare, what nodes measure, and what the
+//! leader decides.
 
 use crate::base::{
     ids::{NodeId, TaskNumber},
@@ -9,33 +9,33 @@ use alloc::{collections::BTreeMap, string::String};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// `replicas: { min, max, … }`.
+/// The option `replicas: { min, max, … }`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ReplicaRange {
     #[n(0)]
     pub min: u32,
     #[n(1)]
     pub max: u32,
-    /// What a task may use on average, in percent of the cores that it reserves, or else of its
-    /// limit, or else of one core.
+    /// The average processor load that a task may have, in percent. The base is the cores that the
+    /// task reserves, or else its limit, or else one core.
     #[n(2)]
     pub cpu_percent: Option<u8>,
     /// How many requests of visitors a task may get in a second, on average.
     #[n(3)]
     pub requests: Option<u32>,
-    /// How long a task must have been needless before it stops.
+    /// How long a task must have been unneeded before it is stopped.
     #[n(4)]
     pub down_after_ms: u64,
 }
 
-/// `nodes: { min, max }`.
+/// The option `nodes: { min, max }`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeRange {
     #[n(0)]
     pub min: u32,
     #[n(1)]
     pub max: u32,
-    /// How long a machine must have been needless before it ends.
+    /// How long a machine must have been unneeded before it is terminated.
     #[n(2)]
     pub down_after_ms: u64,
 }
@@ -47,14 +47,14 @@ pub struct NodeRangeChange(#[n(0)] pub Option<NodeRange>);
 /// The running totals of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadCounters {
-    /// When they have arrived, by any monotonic clock of the leader's process.
+    /// When the totals have arrived, by any monotonic clock of the leader's process.
     pub at_ms: u64,
     pub busy_us: BTreeMap<TaskNumber, u64>,
-    /// By service. A service is missing until its first request.
+    /// The requests by service. A service is missing until its first request.
     pub requests: BTreeMap<String, u64>,
 }
 
-/// A decision of the leader. The texts are reasons, for the event.
+/// A decision of the leader's autoscaler. Each `why` is the reason that the event shows.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LoadChange {
     #[n(0)]
@@ -66,8 +66,8 @@ pub enum LoadChange {
         #[n(2)]
         why: String,
     },
-    /// Sets the wanted number of nodes, unless somebody has changed it since it was `from`. It
-    /// makes no machine surplus.
+    /// Sets the wanted number of nodes, unless that number is no longer `from`. This change makes
+    /// no machine surplus.
     #[n(1)]
     Nodes {
         #[n(0)]
@@ -77,13 +77,14 @@ pub enum LoadChange {
         #[n(2)]
         why: String,
     },
-    /// Drains a needless node.
+    /// Drains a node that is no longer needed.
     #[n(2)]
     Retire(#[n(0)] NodeId),
-    /// Lets that node take tasks again.
+    /// Lets the retiring node take tasks again.
     #[n(3)]
     Keep,
-    /// Ends the machine of that node, and lowers the wanted number of nodes to this one.
+    /// Terminates the machine of the retiring node, and lowers the wanted number of nodes to this
+    /// value.
     #[n(4)]
     End(#[n(0)] u32),
 }

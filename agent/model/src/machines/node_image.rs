@@ -9,13 +9,14 @@ pub const VOLUNTEER: &str = "volunteer";
 
 /// The token of the image for volunteers, which the first node must know.
 pub const VOLUNTEER_TOKEN: &str = "volunteer-token";
-/// The folder with the project. Its archives have their place in `CarriedProject::archives` as
-/// their name.
+/// The folder with the project. Each archive in it is named by its position in
+/// `CarriedProject::archives`.
 pub const PROJECT: &str = "project";
 /// The file in that folder with the `CarriedProject`.
 pub const CONTENTS: &str = "contents";
 
-/// Decided by the node's token, not by what the node says.
+/// Whether the node is a volunteer's. The node's token decides this, not the labels that the node
+/// reports.
 pub fn is_volunteer(node: &NodeRecord) -> bool {
     node.label_limits.as_ref().and_then(|limits| limits.get(LABEL)?.as_deref()) == Some(VOLUNTEER)
 }
