@@ -4,7 +4,7 @@ use super::{
     builder::{BuildRecipe, Builder},
     builder_image,
 };
-use crate::terminal::message::{ErrorCode, Failure};
+use crate::terminal::message::{ErrorCode, Failure, FailureContext as _};
 use disco_model::projects::{
     builds::{BUILD_RISK, BUILDER, PlannedBuilds},
     permissions::Permission,
@@ -24,8 +24,7 @@ pub async fn choose<'a>(
 ) -> Result<BuildSite<'a>, Failure> {
     let on_node = is_wanted_on_node(recipe)?;
     let nodes = nodes(recipe, planned).map(BuildSite::Nodes);
-    let nodes =
-        nodes.map_err(|failure| failure.inside(format!("{} on a node", recipe.cannot().what())));
+    let nodes = nodes.with_context(|| format!("{} on a node", recipe.cannot().what()));
     if on_node == Some(true) {
         return nodes;
     }

@@ -4,7 +4,10 @@
 use super::{archive::Archive, client::Client};
 use crate::{
     folder::{context::Context, programs::own_folder},
-    terminal::{message::Failure, out::Out},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+    },
 };
 use disco_model::projects::{
     builds::{BUILDER, PlannedBuilds},
@@ -95,10 +98,8 @@ pub async fn provide(
     // The parts for other processors stay.
     let mut digest = String::new();
     if planned.of_builder.iter().any(|architecture| !paths.contains_key(architecture)) {
-        let status = client
-            .status(false)
-            .await
-            .map_err(|error| error.failure("cannot see which images the cluster has"))?;
+        let status =
+            client.status(false).await.context("cannot see which images the cluster has")?;
         digest.extend(
             status.images.into_iter().find(|image| image.name == BUILDER).map(|image| image.digest),
         );

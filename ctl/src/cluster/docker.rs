@@ -1,7 +1,7 @@
 //! Lists the Docker containers on the nodes' machines.
 
 use super::client::Client;
-use crate::terminal::message::Failure;
+use crate::terminal::message::{Failure, FailureContext as _};
 use proto::v1;
 
 #[derive(Default)]
@@ -21,10 +21,8 @@ pub async fn containers<'a>(
     for node in status.nodes.iter().filter(|node| node.docker.is_some()) {
         let mut after = Some(String::new());
         while after.is_some() {
-            let page = client
-                .machine(&node.id, after)
-                .await
-                .map_err(|error| error.failure("cannot list Docker's containers"))?;
+            let page =
+                client.machine(&node.id, after).await.context("cannot list Docker's containers")?;
             after = if page.has_more {
                 page.containers.last().map(|last| last.name.clone())
             } else {

@@ -8,7 +8,10 @@ use crate::{
         client::Client,
     },
     folder::context::{Context, Identity},
-    terminal::{message::Failure, out::now_ms},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::now_ms,
+    },
 };
 use disco_model::base::limits::CERTIFICATE_BACKDATE_MS;
 use disco_os::machine;
@@ -75,7 +78,7 @@ pub async fn issue(
     let reply = client
         .issue_admin(csr, name, &disco_model::cluster::admin::AdminScope::Admin)
         .await
-        .map_err(|e| e.failure(what))?;
+        .context(what)?;
     let identity = issued(&reply, &key);
 
     // An unusable certificate must not replace a working one.

@@ -16,7 +16,10 @@ use crate::{
         modules::{Draft, ENTRY},
         upload::{PackedFiles, place},
     },
-    terminal::{message::Failure, out::Out},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+    },
 };
 use disco_model::{
     base::codec,
@@ -234,11 +237,8 @@ impl LocalFiles {
         if self.packed.is_empty() {
             return Ok(());
         }
-        let there = client
-            .status(false)
-            .await
-            .map_err(|e| e.failure("cannot see which files the cluster has"))?
-            .images;
+        let there =
+            client.status(false).await.context("cannot see which files the cluster has")?.images;
         for (path, packed) in self.packed.iter().cloned() {
             let name = project.image_name(&image_name(&path));
             let digest = packed.digests.image.to_string();

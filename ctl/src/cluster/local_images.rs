@@ -16,7 +16,11 @@ use super::{
 };
 use crate::{
     folder::{context::Context, guard::outside, modules::Draft, sources::Listings},
-    terminal::{message::Failure, out::Out, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+        text::plain,
+    },
 };
 use disco_compose::plain_path;
 use disco_model::{
@@ -451,10 +455,7 @@ fn built_on_node(recipe: &BuildRecipe) -> String {
 
 /// The digests of the cluster's images, by their full names.
 async fn pushed(client: &mut Client) -> Result<BTreeMap<String, String>, Failure> {
-    let status = client
-        .status(false)
-        .await
-        .map_err(|e| e.failure("cannot see which images the cluster has"))?;
+    let status = client.status(false).await.context("cannot see which images the cluster has")?;
     Ok(status.images.into_iter().map(|image| (image.name, image.digest)).collect())
 }
 

@@ -3,7 +3,10 @@
 use super::{client::Client, status_watch::StatusWatch};
 use crate::{
     render::volumes,
-    terminal::{message::Failure, out::Out},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+    },
 };
 use disco_model::volumes::mirror::MirrorState;
 use proto::v1;
@@ -51,8 +54,7 @@ pub async fn until_in_step(
     let mut told = String::new();
     let mut moved = Instant::now();
     loop {
-        let status =
-            watch.next(client).await.map_err(|e| e.failure("cannot look at the mirrors"))?;
+        let status = watch.next(client).await.context("cannot look at the mirrors")?;
         let is_behind =
             |one: &&v1::Volume| one.mirror.is_some() && !is_in(one, MirrorState::InStep);
         let Some(volume) = status.volumes.iter().filter(is_behind).find(|one| counts(one)) else {

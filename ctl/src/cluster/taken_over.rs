@@ -7,7 +7,7 @@
 use super::client::{CallError, Client};
 use crate::{
     folder::{context::Context, guard, modules::Draft},
-    terminal::message::{ErrorCode, Failure},
+    terminal::message::{ErrorCode, Failure, FailureContext as _},
 };
 use disco_compose::{Stack, full_name, script};
 pub use disco_core::logic::state::MovePhase as Phase;
@@ -220,7 +220,7 @@ pub async fn note_applied(
     }
     let records = match read_all(client, project).await {
         Err(_) if draft.sent_paths.is_empty() => Vec::new(),
-        read => read.map_err(|e| e.failure("cannot note which paths are uploaded"))?,
+        read => read.context("cannot note which paths are uploaded")?,
     };
     for before in records {
         if draft.modules.stacks.iter().all(|stack| stack.name != before.stack) {
@@ -268,7 +268,7 @@ pub async fn release_images(
     project: &ProjectName,
     pulled: &BTreeMap<String, v1::NewestImageReply>,
 ) -> Result<(), Failure> {
-    for before in read_all(client, project).await.map_err(|e| e.failure("cannot pull"))? {
+    for before in read_all(client, project).await.context("cannot pull")? {
         let mut record = before.clone();
         for service in record.services.values_mut() {
             service.stands_for.take_if(|tag| pulled.values().any(|found| found.name == *tag));
@@ -290,7 +290,7 @@ impl TakenOver {
         self.phase = phase;
         let set = v1::KvSet { key: self.key(), value: json!(self).to_string().into_bytes() };
         let written = client.change(project, Change::KvSet(set)).await;
-        written.map(drop).map_err(|e| e.failure("cannot note where the stack runs"))
+        written.map(drop).context("cannot note where the stack runs")
     }
 
     fn key(&self) -> String {

@@ -4,7 +4,7 @@
 use super::session::ClusterSession;
 use crate::{
     cluster::client::TimeLimits,
-    terminal::message::{Exit, Failure},
+    terminal::message::{Exit, Failure, FailureContext as _},
 };
 use disco_model::projects::project::ProjectName;
 use proto::v1;
@@ -17,11 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 pub async fn run(mut session: ClusterSession, kind: &str) -> Result<Exit, Failure> {
     session.client.set_time_limits(TimeLimits::both(PATIENCE));
     let project = session.project()?;
-    let status = session
-        .client
-        .status(true)
-        .await
-        .map_err(|error| error.failure("cannot list the names"))?;
+    let status = session.client.status(true).await.context("cannot list the names")?;
     session.out.data(
         names(&status, &project, kind).iter().flat_map(|name| [name, "\n"]).collect::<String>(),
     )?;

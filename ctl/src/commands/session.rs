@@ -12,7 +12,7 @@ use crate::{
     },
     terminal::{
         compact,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names,
         out::Out,
     },
@@ -120,8 +120,7 @@ impl ClusterSession {
         let lacks_files = typed.contains('/') || declared.stack_services.is_empty();
         if lacks_files && !ProjectName::of(&full).is_first() {
             let status = self.client.status(true).await;
-            let status =
-                status.map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
+            let status = status.with_context(|| format!("cannot find service `{service}`"))?;
             return Ok(
                 in_only_stack(&status.services, &full).unwrap_or(full) + &typed[service.len()..]
             );
@@ -139,7 +138,7 @@ impl ClusterSession {
             .client
             .status(true)
             .await
-            .map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
+            .with_context(|| format!("cannot find service `{service}`"))?;
         self.shorten_names(&status);
         match meant[..] {
             _ if status.services.iter().any(|known| known.name == project.full_name(service)) => {

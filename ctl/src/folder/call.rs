@@ -12,7 +12,10 @@ use super::{
 };
 use crate::{
     args::{ComposeFlags, GlobalFlags, table::ComposeFiles},
-    terminal::{message::Failure, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        text::plain,
+    },
 };
 use disco_compose::{
     DEFAULTS, is_dockerfile, plain_path,
@@ -39,9 +42,8 @@ impl Context {
             .or_else(|| variable("DISCO_DIR"))
             .or_else(|| folder_of(&global.compose))
             .unwrap_or_else(|| PathBuf::from("."));
-        let absolute = fs::canonicalize(&folder).map_err(|e| {
-            Failure::error(format!("there is no folder {}", folder.display())).caused_by(&e)
-        })?;
+        let absolute = fs::canonicalize(&folder)
+            .with_context(|| format!("there is no folder {}", folder.display()))?;
         if !absolute.is_dir() {
             return Err(Failure::error(format!("{} is not a folder", folder.display())));
         }

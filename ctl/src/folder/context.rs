@@ -33,7 +33,7 @@ use crate::{
         guard::hide_from_git,
         programs::{SearchPaths, own_folder},
     },
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_compose::read_options::ReadOptions;
 use disco_model::{
@@ -198,9 +198,8 @@ impl Context {
     /// As mkdir(2).
     pub fn make_disco(&self) -> Result<(), Failure> {
         let made = fs::DirBuilder::new().mode(0o700).recursive(true).create(self.disco());
-        made.and_then(|()| hide_from_git(&self.disco())).map_err(|e| {
-            Failure::error(format!("cannot make {}", self.disco().display())).caused_by(&e)
-        })
+        made.and_then(|()| hide_from_git(&self.disco()))
+            .with_context(|| format!("cannot make {}", self.disco().display()))
     }
 
     /// The path of the daemon's program: from `--discod` or `DISCO_DISCOD`, otherwise the `discod`
@@ -419,8 +418,7 @@ impl Context {
 
     fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), Failure> {
         let path = self.file(name);
-        replace_file(&path, bytes, mode)
-            .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
+        replace_file(&path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// Takes the folder's [`Lock`].

@@ -9,6 +9,7 @@
 //! so no step has relied on it. Any other damage is an error, because a wrong guess could lead
 //! `disco` to create a second cluster.
 
+use crate::terminal::message::{Failure, IntoFailure};
 use disco_model::base::ids::ClusterId;
 use disco_os::process::sync_folder_of;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,12 @@ pub enum JournalError {
     TooBig { path: PathBuf },
     #[error("the journal {} ends with an incomplete line that cannot be removed", path.display())]
     Torn { path: PathBuf },
+}
+
+impl IntoFailure for JournalError {
+    fn into_failure(self, what: String) -> Failure {
+        Failure::error(what).caused_by(&self)
+    }
 }
 
 /// A line of the journal.

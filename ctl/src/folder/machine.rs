@@ -5,7 +5,7 @@ use super::{
     files::replace_file,
     guard::{GITIGNORE, OWN, hide_from_git},
 };
-use crate::terminal::message::Failure;
+use crate::terminal::message::{Failure, FailureContext as _};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -88,9 +88,7 @@ impl Machine {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(self.folder.join(OWNERS))?;
             File::open(self.folder.join(OWNERS)).and_then(|folder| folder.lock().map(|()| folder))
         };
-        lock().map_err(|e| {
-            Failure::error(format!("cannot use {}", self.folder.display())).caused_by(&e)
-        })
+        lock().with_context(|| format!("cannot use {}", self.folder.display()))
     }
 
     pub fn claim(&self, project: &str, owner: &Owner) -> Result<(), Failure> {
@@ -102,9 +100,8 @@ impl Machine {
         let written = serde_json::to_vec(owner).map_err(io::Error::other);
         let written = written
             .and_then(|json| replace_file(&self.folder.join(OWNERS).join(project), &json, 0o600));
-        written.map_err(|e| {
-            Failure::error(format!("cannot note project `{project}` in {}", self.folder.display()))
-                .caused_by(&e)
+        written.with_context(|| {
+            format!("cannot note project `{project}` in {}", self.folder.display())
         })
     }
 
@@ -112,9 +109,7 @@ impl Machine {
     /// files are removed if it owns no other project.
     pub fn release(&self, project: &str, folder: &Path) -> Result<(), Failure> {
         let path = self.folder.join(OWNERS).join(project);
-        fs::remove_file(&path).map_err(|e| {
-            Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)
-        })?;
+        fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         if !self.owners().values().any(|owner| owner.is(folder)) {
             let own = folder.join(OWN);
             let _ = fs::remove_file(own.join(FOLLOWS_ENV_FILE));

@@ -10,7 +10,7 @@ use crate::{
         context::{CLUSTER, Context, JOURNAL, LOCK, Lock},
         guard::GITIGNORE,
     },
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_os::folder;
 use std::{
@@ -31,9 +31,8 @@ impl Context {
     /// The folder cannot be read.
     pub fn is_half_removed(&self) -> Result<bool, Failure> {
         let folder = self.disco();
-        let entries = fs::read_dir(&folder).map_err(|e| {
-            Failure::error(format!("cannot read {}", folder.display())).caused_by(&e)
-        })?;
+        let entries =
+            fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))?;
         let names: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.file_name())).collect();
         Ok(names.iter().all(|name| LAST.iter().any(|last| name == last)))
     }

@@ -1,6 +1,6 @@
 //! SSH connection errors, with hints for the user.
 
-use crate::terminal::message::Failure;
+use crate::terminal::message::{Failure, IntoFailure};
 use std::path::PathBuf;
 
 #[derive(Debug, thiserror::Error)]
@@ -126,5 +126,11 @@ impl SshError {
             ),
             _ => failure,
         }
+    }
+}
+
+impl IntoFailure for SshError {
+    fn into_failure(self, what: String) -> Failure {
+        self.failure(what)
     }
 }

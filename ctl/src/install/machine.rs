@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     folder::{context::Context, programs::Program, setup},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::base::shell::quoted;
 use disco_os::digest::Digest;
@@ -246,7 +246,7 @@ impl Machine {
         };
 
         let done: Result<(), SshError> = steps.await;
-        done.map_err(|e| e.failure(what))?;
+        done.context(&what)?;
         Ok(installed)
     }
 
@@ -332,7 +332,7 @@ impl Machine {
             Ok(run().await?.trim() != unit::MISSING)
         };
         let done: Result<bool, SshError> = steps.await;
-        if done.map_err(|e| e.failure(&what))? {
+        if done.context(&what)? {
             Ok(())
         } else {
             Err(Failure::negative(what).because("root has no copy of that program there"))

@@ -6,7 +6,7 @@
 //! `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or doas.
 
 use super::{session::Session, shell, socket_folder, thread::on_tokio};
-use crate::terminal::message::Failure;
+use crate::terminal::message::{Failure, FailureContext as _};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -30,8 +30,7 @@ impl SocketForward {
         command: String,
         input: Vec<u8>,
     ) -> Result<SocketForward, Failure> {
-        let folder = socket_folder::create()
-            .map_err(|e| Failure::error("cannot make a folder in /tmp").caused_by(&e))?;
+        let folder = socket_folder::create().context("cannot make a folder in /tmp")?;
         let socket = folder.join("control.sock");
         let broken = |e: &dyn std::error::Error| {
             Failure::error(format!("cannot make the socket {}", socket.display())).caused_by(e)

@@ -7,7 +7,7 @@ use crate::folder::context::Identity;
 use crate::install::machine::Machine;
 use crate::install::socket_forward::SocketForward;
 use crate::project::Project;
-use crate::terminal::message::Failure;
+use crate::terminal::message::{Failure, FailureContext as _};
 use proto::ChannelLimits;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -152,6 +152,6 @@ async fn renew_if_refused(project: &mut Project) -> Result<bool, Failure> {
     if project.context.identity()?.is_none() {
         project.context.write_identity(&old)?;
     }
-    outcome.map_err(|failure| failure.inside("cannot get a new certificate for this folder"))?;
+    outcome.context("cannot get a new certificate for this folder")?;
     Ok(true)
 }

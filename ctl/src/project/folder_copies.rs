@@ -2,7 +2,10 @@
 //!
 //! The cluster's own comparison may be old, or lack a large folder. This one can take minutes.
 
-use crate::{cluster::client::Client, terminal::message::Failure};
+use crate::{
+    cluster::client::Client,
+    terminal::message::{Failure, FailureContext as _},
+};
 use disco_model::volumes::ties::TieKind;
 use disco_os::folder::sums::{EMPTY, covers};
 use proto::v1;
@@ -102,7 +105,7 @@ async fn sums(
 ) -> Result<Vec<u64>, Failure> {
     let what = format!("cannot list the files in {path} on {}", node.name);
     let query = v1::FolderQuery { path: path.into(), skips_share };
-    let reply = client.folder_sums(&node.id, query).await.map_err(|e| e.failure(what.as_str()))?;
+    let reply = client.folder_sums(&node.id, query).await.context(&what)?;
     if reply.folder_sums.is_empty() {
         return Err(Failure::negative(what));
     }

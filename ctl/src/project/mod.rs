@@ -32,7 +32,7 @@ use crate::{
         take_over::ConsentFlags,
     },
     terminal::{
-        message::Failure,
+        message::{Failure, FailureContext as _},
         out::{Out, now_ms},
         progress::Progress,
     },
@@ -468,9 +468,8 @@ impl Project {
 
     fn open_journal(&self) -> Result<Journal, Failure> {
         let path = self.context.file(JOURNAL);
-        let journal = Journal::open(&path).map_err(|e| {
-            Failure::error("cannot continue without this folder's journal").caused_by(&e)
-        })?;
+        let journal =
+            Journal::open(&path).context("cannot continue without this folder's journal")?;
         if let Some(warning) = journal.warning() {
             self.out.say(format!("warning: {warning}"));
         }
@@ -515,9 +514,7 @@ impl Project {
             name: cluster.name.clone(),
             provider: cluster.provider.clone(),
         };
-        journal.write(now_ms(), what).map_err(|e| {
-            Failure::error("cannot write the cluster's id into the journal").caused_by(&e)
-        })?;
+        journal.write(now_ms(), what).context("cannot write the cluster's id into the journal")?;
         self.progress.step(format!("cluster {name} is {id}"));
         self.settle(id, cluster, journal)
     }
@@ -664,7 +661,7 @@ impl Project {
         self.settled()?
             .journal
             .write(now_ms(), what)
-            .map_err(|e| Failure::error("cannot write the step into the journal").caused_by(&e))
+            .context("cannot write the step into the journal")
     }
 
     /// The client for this cluster; `None` before this folder has a certificate.

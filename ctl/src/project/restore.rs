@@ -5,7 +5,10 @@ use crate::{
     backups::{images::StoredImages, storage::Storage},
     folder::{context::RESTORING, files::replace_file, modules, upload::PackedFiles},
     project::{Project, options::Options},
-    terminal::{message::Failure, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        text::plain,
+    },
 };
 use disco_core::logic::state::{ClusterBackup, State};
 use disco_model::{
@@ -147,7 +150,7 @@ impl Project {
         {
             std::fs::create_dir_all(self.context.file(CHOSEN))
                 .and_then(|()| replace_file(&self.context.file(name), file, 0o600))
-                .map_err(|e| Failure::error("cannot keep the backup in .disco").caused_by(&e))?;
+                .context("cannot keep the backup in .disco")?;
         }
         match &mut self.drill {
             Some(drill) => drill.volumes = backup.state.make_drill(),
@@ -155,18 +158,14 @@ impl Project {
         }
 
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
-        self.end(
-            STEP,
-            sent.map_err(|e| e.failure("the cluster does not accept the backup")),
-            |()| String::new(),
-        )?;
+        self.end(STEP, sent.context("the cluster does not accept the backup"), |()| String::new())?;
         self.context.set_mark(RESTORING, false)?;
 
         // Store the buckets' new access keys as secrets.
         for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
             let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
             let written = self.cluster_client()?.change(&project, set).await;
-            written.map_err(|e| e.failure("the cluster does not take the bucket's new key"))?;
+            written.context("the cluster does not take the bucket's new key")?;
         }
 
         (self.backup, self.restored) =

@@ -4,7 +4,11 @@ use crate::{
     cluster::client::Client,
     project::folder_copies::Folders,
     render::volumes::{self, backups_on},
-    terminal::{message::Failure, out::Out, prompt::ask},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+        prompt::ask,
+    },
 };
 use proto::{states::NodeState, v1};
 use std::io::{IsTerminal as _, stdin};
@@ -65,7 +69,7 @@ pub async fn check_folders(
         return Ok(());
     }
     let what = format!("cannot scale to {nodes}");
-    let status = client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = client.status(false).await.context(&what)?;
     let mut may_end: Vec<&v1::Node> = status.nodes.iter().collect();
     may_end.retain(|node| {
         machines.contains(&node.id.as_str()) && volumes::on(&status, &node.id).next().is_none()
@@ -74,7 +78,7 @@ pub async fn check_folders(
         may_end.retain(|node| !node.is(NodeState::Ready));
     }
     for node in may_end {
-        Folders::on(&status, node).check(client).await.map_err(|e| e.inside(what.as_str()))?;
+        Folders::on(&status, node).check(client).await.context(&what)?;
     }
     Ok(())
 }

@@ -12,7 +12,12 @@ use crate::{
         journal::{Journal, JournalEntryKind},
     },
     project::Project,
-    terminal::{message::Failure, out::now_ms, prompt::ask, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::now_ms,
+        prompt::ask,
+        text::plain,
+    },
 };
 use disco_model::base::ids::ClusterId;
 use std::io::{self, IsTerminal as _};
@@ -142,8 +147,7 @@ impl Project {
         let records =
             vec![first, JournalEntryKind::Done { step: STEP.to_owned(), result: String::new() }];
         let journal = Journal::begin_anew(&self.context.file(JOURNAL), now_ms(), records);
-        let journal =
-            journal.map_err(|e| Failure::error("cannot take the cluster over").caused_by(&e))?;
+        let journal = journal.context("cannot take the cluster over")?;
         self.settle(id, cluster, journal)
     }
 

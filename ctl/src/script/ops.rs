@@ -6,7 +6,13 @@ use crate::{
     folder::{machine::Machine, modules},
     project::{Project, options::Options, steps},
     render::json,
-    terminal::{compact, message::Failure, out::Out, prompt::ask, text::plain},
+    terminal::{
+        compact,
+        message::{Failure, FailureContext as _},
+        out::Out,
+        prompt::ask,
+        text::plain,
+    },
 };
 use disco_script::HostOps;
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
@@ -107,7 +113,7 @@ impl Ops {
                 let client = project.cluster_client()?;
                 proto::wire::usage::of_project(&own, async || client.usage().await)
                     .await
-                    .map_err(|e| e.failure("cannot measure the usage"))
+                    .context("cannot measure the usage")
             }
             "key.get" | "key.set" | "key.delete" => key(&mut project, op, args).await,
             other => Err(Failure::error(format!("`{other}` does not work in client.js"))),
@@ -152,11 +158,7 @@ pub fn show(out: Out, level: &str, text: &str) {
 }
 
 async fn status(project: &mut Project) -> Result<v1::Status, Failure> {
-    project
-        .cluster_client()?
-        .status(false)
-        .await
-        .map_err(|e| e.failure("cannot read the cluster's status"))
+    project.cluster_client()?.status(false).await.context("cannot read the cluster's status")
 }
 
 async fn key(project: &mut Project, op: &str, args: &Value) -> Result<Value, Failure> {
@@ -167,8 +169,7 @@ async fn key(project: &mut Project, op: &str, args: &Value) -> Result<Value, Fai
         "key.get" => {
             let what = format!("cannot read key `{key}`");
             let query = Query::KvGet(v1::KvGet { key });
-            let answer =
-                client.look_up(false, &own, query).await.map_err(|e| e.failure(what.as_str()))?;
+            let answer = client.look_up(false, &own, query).await.context(&what)?;
             let read_reply::Result::KvValue(found) = answer else {
                 return Err(mismatched().failure(what));
             };
@@ -185,5 +186,5 @@ async fn key(project: &mut Project, op: &str, args: &Value) -> Result<Value, Fai
         }
         _ => client.change(&own, Change::KvDelete(v1::KvDelete { key: key.clone() })).await,
     };
-    written.map(|_| Value::Null).map_err(|e| e.failure(format!("cannot change key `{key}`")))
+    written.map(|_| Value::Null).with_context(|| format!("cannot change key `{key}`"))
 }

@@ -222,6 +222,44 @@ impl Failure {
     }
 }
 
+/// An error that can be the cause of a [`Failure`]. The error's type decides the failure's exit
+/// status, code and hint.
+pub trait IntoFailure {
+    /// Turns the error into a failure with the first line `what`.
+    fn into_failure(self, what: String) -> Failure;
+}
+
+impl IntoFailure for Failure {
+    fn into_failure(self, what: String) -> Failure {
+        self.inside(what)
+    }
+}
+
+impl IntoFailure for std::io::Error {
+    fn into_failure(self, what: String) -> Failure {
+        Failure::error(what).caused_by(&self)
+    }
+}
+
+/// Adds to a result's error the line that says what has failed.
+pub trait FailureContext<T> {
+    /// Turns the error into a failure with the first line `what`, for example "cannot list nodes".
+    fn context(self, what: &str) -> Result<T, Failure>;
+
+    /// Like [`FailureContext::context`], but formats the line only if there is an error.
+    fn with_context(self, what: impl FnOnce() -> String) -> Result<T, Failure>;
+}
+
+impl<T, E: IntoFailure> FailureContext<T> for Result<T, E> {
+    fn context(self, what: &str) -> Result<T, Failure> {
+        self.with_context(|| what.to_owned())
+    }
+
+    fn with_context(self, what: impl FnOnce() -> String) -> Result<T, Failure> {
+        self.map_err(|error| error.into_failure(what()))
+    }
+}
+
 /// Why a program that a command runs, such as `tar` or `docker`, has failed. [`Failure::because`]
 /// shows it on one line.
 #[derive(Debug, thiserror::Error)]
@@ -278,6 +316,23 @@ mod tests {
             "error: cannot read ca.crt\n  caused by: the disk is broken\n"
         );
         assert_eq!(failure.in_one_line(), "cannot read ca.crt: the disk is broken");
+    }
+
+    #[test]
+    fn context_becomes_the_first_line_and_keeps_the_exit_status_and_the_hint() {
+        let refused = Err::<(), _>(Failure::negative("it is in use").hint("stop `web`"));
+        assert_eq!(
+            refused.context("cannot remove `data`"),
+            Err(Failure::negative("cannot remove `data`")
+                .because("it is in use")
+                .hint("stop `web`"))
+        );
+
+        let unreadable = Err::<(), _>(std::io::Error::other("the disk is broken"));
+        assert_eq!(
+            unreadable.context("cannot read ca.crt"),
+            Err(Failure::error("cannot read ca.crt").because("the disk is broken"))
+        );
     }
 
     #[test]

@@ -1,6 +1,11 @@
 //! Asks the user for input on the terminal: a yes/no answer, or a secret.
 
-use super::{message::Failure, out::Out, raw::RawMode, text::plain};
+use super::{
+    message::{Failure, FailureContext as _},
+    out::Out,
+    raw::RawMode,
+    text::plain,
+};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 /// The maximum number of bytes to read for an answer. Every valid answer is shorter.
@@ -37,8 +42,7 @@ pub async fn line(out: Out, question: &str) -> Result<String, Failure> {
         let mut answer = String::new();
         io::Read::take(io::stdin().lock(), ANSWER_BYTES_MAX).read_line(&mut answer).map(|_| answer)
     });
-    let answer =
-        answer.await.map_err(|e| Failure::error("cannot read the answer").caused_by(&e))?;
+    let answer = answer.await.context("cannot read the answer")?;
     Ok(answer.trim().to_owned())
 }
 
@@ -58,7 +62,7 @@ pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
         out.ask("\r\n");
         line
     });
-    let line = line.await.map_err(|e| Failure::error("cannot read the answer").caused_by(&e))?;
+    let line = line.await.context("cannot read the answer")?;
     line.ok_or_else(|| Failure::negative("nothing was changed"))
 }
 

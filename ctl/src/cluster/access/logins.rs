@@ -7,7 +7,11 @@ use crate::{
         identity,
     },
     folder::context::Context,
-    terminal::{message::Failure, out::now_ms, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::now_ms,
+        text::plain,
+    },
 };
 use proto::{
     states::NodeState,
@@ -15,11 +19,7 @@ use proto::{
 };
 
 pub async fn listed(client: &mut Client, stale: bool, what: &str) -> Result<v1::Admins, Failure> {
-    match client
-        .read(stale, read_request::Query::Admins(v1::AdminList {}))
-        .await
-        .map_err(|e| e.failure(what))?
-    {
+    match client.read(stale, read_request::Query::Admins(v1::AdminList {})).await.context(what)? {
         read_reply::Result::Admins(admins) => Ok(admins),
         _ => Err(mismatched().failure(what)),
     }

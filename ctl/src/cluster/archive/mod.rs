@@ -5,7 +5,12 @@ mod known_layers;
 use super::client::{Client, mismatched};
 use crate::{
     folder::tar,
-    terminal::{message::Failure, meter::ProgressBar, out::Out, text::size},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        meter::ProgressBar,
+        out::Out,
+        text::size,
+    },
 };
 use async_channel::Sender;
 use disco_model::{services::image::owner, volumes::local_files::is_image_name};
@@ -157,8 +162,7 @@ impl Archive {
             joins: self.joins.clone(),
             ..Default::default()
         };
-        let mut replies =
-            client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
+        let mut replies = client.push_image(&first, sent).await.context(&what)?;
 
         let meter = ProgressBar::default().unless(out.json);
         let done = Arc::new(AtomicU64::new(0));

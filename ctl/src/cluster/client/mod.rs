@@ -24,7 +24,7 @@ use slow_nodes::OVERLOADED_HINT;
 
 use crate::{
     folder::context::{Context, Identity, RESTORING},
-    terminal::message::{ErrorCode, Failure},
+    terminal::message::{ErrorCode, Failure, IntoFailure},
 };
 use disco_model::{
     base::{ids::NodeId, limits},
@@ -248,6 +248,12 @@ impl CallError {
 
     pub fn is_not_found(&self) -> bool {
         matches!(self, CallError::Refused { code: Code::NotFound, .. })
+    }
+}
+
+impl IntoFailure for CallError {
+    fn into_failure(self, what: String) -> Failure {
+        self.failure(what)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
         status_watch::StatusWatch,
     },
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
         names::shown,
         text::{Paint, log_text, plain},
@@ -79,7 +79,7 @@ pub async fn until_loaded(
     let started = Instant::now();
     let mut watch = StatusWatch::default();
     loop {
-        let status = watch.next(client).await.map_err(|e| e.failure(what))?;
+        let status = watch.next(client).await.context(what)?;
 
         let script = script_of(status, project);
         if script.failed.as_ref().is_some_and(|failed| failed.version == version) {
@@ -250,7 +250,7 @@ pub async fn retry(
         tell(&format!("trying {} again", shown(name)));
         writes.push(Op::ServiceRestart(v1::ServiceName { name: name.clone() }));
     }
-    client.write_all(writes).await.map(drop).map_err(|e| e.failure("cannot try the services again"))
+    client.write_all(writes).await.map(drop).context("cannot try the services again")
 }
 
 /// Reports the rollout's progress until it settles or fails. On failure, also shows the last log

@@ -8,7 +8,7 @@ use crate::{
     folder::context::{ClusterFile, Context},
     render::json,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         prompt::ask,
         table::Table,
@@ -102,9 +102,8 @@ pub async fn issue(
     name: Option<String>,
 ) -> Result<Exit, Failure> {
     // Check that the cluster answers before creating the folder.
-    session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
-    std::fs::create_dir_all(&folder)
-        .map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
+    session.client.status(true).await.context(identity::CANNOT_ISSUE)?;
+    std::fs::create_dir_all(&folder).with_context(|| format!("cannot make the folder {folder}"))?;
     let other =
         Context::new(&GlobalFlags { dir: Some(PathBuf::from(folder)), ..GlobalFlags::default() })?;
     other.make_disco()?;
@@ -113,8 +112,7 @@ pub async fn issue(
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
     // Until it can issue, a node that has just started may not know its cluster's name and id.
-    let cluster =
-        session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
+    let cluster = session.client.status(true).await.context(identity::CANNOT_ISSUE)?;
     let known = session.client.addresses();
 
     // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the
@@ -183,7 +181,7 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
         .client
         .write(Op::AdminRevoke(v1::AdminRevoke { name: name.clone(), last }))
         .await
-        .map_err(|e| e.failure(what))?;
+        .context(&what)?;
 
     let let_in: Vec<String> = admins
         .iter()

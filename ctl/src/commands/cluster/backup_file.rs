@@ -8,7 +8,7 @@ use crate::{
     commands::{projects::secret, session::ClusterSession},
     folder::files::{read_whole, replace_file},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         prompt::hidden,
         text::{counted, plain, size},
@@ -43,7 +43,7 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     if let Some(file) = file {
         return write_file(session, file).await;
     }
-    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = session.client.status(false).await.context(CANNOT)?;
     if status.cluster_backup.is_empty() {
         return Err(Failure::negative("this cluster's release needs a file")
             .hint("run `disco backup FILE`"));
@@ -92,14 +92,14 @@ async fn set_passphrase(
     passphrase: Vec<u8>,
 ) -> Result<(Key, v1::WriteReply), Failure> {
     let what = "cannot set the passphrase";
-    let status = client.status(false).await.map_err(|e| e.failure(what))?;
+    let status = client.status(false).await.context(what)?;
     let has_uploads = [UploadState::Stored, UploadState::Pending, UploadState::Failed]
         .into_iter()
         .any(|state| status.cluster_backup == state.as_str());
 
     let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
     let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
-    let reply = client.change(&ProjectName::FIRST, set).await.map_err(|e| e.failure(what))?;
+    let reply = client.change(&ProjectName::FIRST, set).await.context(what)?;
 
     if has_uploads && status.kinds_allowed >= kinds::DAILY_BACKUPS {
         out.say(
@@ -121,7 +121,7 @@ pub(in crate::commands) async fn until_stored(
     let mut watch = StatusWatch::default();
     let mut has_told = false;
     loop {
-        let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
+        let status = watch.next(client).await.context(CANNOT)?;
         if status.cluster_backup != UploadState::Pending.as_str() {
             let mut problems =
                 status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
@@ -147,14 +147,13 @@ pub(in crate::commands) async fn until_stored(
 
 async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Failure> {
     let what = format!("cannot write the backup {file}");
-    let path = absolute(file).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
-    let earlier = check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
+    let path = absolute(file).context(&what)?;
+    let earlier = check_place(&path).context(&what)?;
     let passphrase = new_passphrase(session.out).await?;
     if let Some(earlier) = earlier {
         // Never overwrite another cluster's backup: a user who has lost a cluster may type `backup`
         // instead of `restore`.
-        let cluster =
-            session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
+        let cluster = session.client.status(false).await.context(&what)?.cluster_id;
         if !smol::unblock({
             let passphrase = passphrase.clone();
             move || open(&earlier, &passphrase)
@@ -174,7 +173,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
     let (key, v1::WriteReply { index, .. }) =
         set_passphrase(&mut session.client, session.out, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
-    let mut pieces = session.client.backup(index).await.map_err(|e| e.failure(what.as_str()))?;
+    let mut pieces = session.client.backup(index).await.context(&what)?;
     let failed = |why: &str| Failure::negative(what.as_str()).because(why);
     let mut bytes = Vec::new();
     while bytes.len() <= BACKUP_BYTES_MAX {
@@ -191,7 +190,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
         failed("the node has sent an incomplete file, or someone else has changed the passphrase")
     })?;
     let backup = ClusterBackup::read(&content).map_err(|error| failed(&error.to_string()))?;
-    replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
+    replace_file(&path, &bytes, 0o600).context(&what)?;
 
     let places = backup.state.cluster_places();
     let nightly: Vec<String> = places

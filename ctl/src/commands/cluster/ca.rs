@@ -13,7 +13,7 @@ use crate::{
     cluster::{client::Client, identity, status_watch::StatusWatch},
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         prompt::ask,
     },
@@ -72,7 +72,7 @@ async fn rotate(
     wait: Wait,
     yes: bool,
 ) -> Result<Exit, Failure> {
-    let status = session.client.status(false).await.map_err(|e| e.failure(WHAT))?;
+    let status = session.client.status(false).await.context(WHAT)?;
     if status.ca.is_none() {
         if trusts_two(&session)? {
             // An earlier run was interrupted before its last step. The change is complete, but this
@@ -93,7 +93,7 @@ async fn rotate(
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
-        session.client.write(Op::CaRotate(v1::CaRotate {})).await.map_err(|e| e.failure(WHAT))?;
+        session.client.write(Op::CaRotate(v1::CaRotate {})).await.context(WHAT)?;
     }
 
     let progress = Progress::new(session.out);
@@ -133,7 +133,7 @@ async fn lead(
     let mut watch = StatusWatch::default();
 
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure(WHAT))?;
+        let status = watch.next(&mut session.client).await.context(WHAT)?;
         let Some(change) = status.ca.clone() else { return Ok(index) };
         let waits = change.waits_for.join(", ");
         let late = wait.is_over(began, &change.waits_for);
@@ -158,12 +158,7 @@ async fn lead(
             }
 
             let advance = v1::CaAdvance { from: change.stage, force: !waits.is_empty() };
-            index = session
-                .client
-                .write(Op::CaAdvance(advance))
-                .await
-                .map_err(|e| e.failure(WHAT))?
-                .index;
+            index = session.client.write(Op::CaAdvance(advance)).await.context(WHAT)?.index;
             began = Instant::now();
             // Open a new stream, because the old one may still deliver a status from before this
             // step.

@@ -10,7 +10,7 @@ use crate::{
     commands::session::ClusterSession,
     folder::context::{ClusterFile, Context, read_small},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -43,7 +43,7 @@ pub async fn run(
         "this folder has a certificate of cluster `{}` now, but cannot reach it",
         access.cluster()
     );
-    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let status = session.client.status(false).await.context(&what)?;
     session.remember(&status).await;
 
     let project = session.project()?;
@@ -96,11 +96,7 @@ pub async fn issue(
     let broken = |e: &PkiError| Failure::error(CANNOT_ISSUE).caused_by(e);
     let key = disco_pki::new_key();
     let csr = disco_pki::new_csr(&key).map_err(|e| broken(&e))?;
-    let reply = session
-        .client
-        .issue_admin(csr, &name, &scope)
-        .await
-        .map_err(|e| e.failure(CANNOT_ISSUE))?;
+    let reply = session.client.issue_admin(csr, &name, &scope).await.context(CANNOT_ISSUE)?;
 
     // A node with an older release ignores the limits that it does not know. So check what the node
     // signed.
@@ -134,7 +130,7 @@ pub async fn issue(
         }
     };
 
-    let status = session.client.status(true).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
+    let status = session.client.status(true).await.context(CANNOT_ISSUE)?;
     if let AdminScope::Deploy(project, _) = &scope
         && is_only_a_stack(project, &status.services)
     {
@@ -190,5 +186,5 @@ fn read(file: &str) -> Result<String, Failure> {
     }
     let mut line = String::new();
     let read = std::io::stdin().lock().take(LINE_BYTES_MAX).read_to_string(&mut line);
-    read.map(|_| line).map_err(|e| Failure::error("cannot read standard input").caused_by(&e))
+    read.map(|_| line).context("cannot read standard input")
 }

@@ -17,7 +17,7 @@ use crate::{
     render::old_processes,
     script::{hooks::Script, rehearsal::rehearse},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::{Out, now_ms},
         text::{Paint, plain},
     },
@@ -150,7 +150,7 @@ impl Diagnosis {
                 .map_err(|_| error.failure("the cluster does not answer"))?,
         };
         let before = now_ms();
-        let usage = client.usage().await.map_err(|error| error.failure("cannot ask the nodes"))?;
+        let usage = client.usage().await.context("cannot ask the nodes")?;
         self.findings.extend(problems(&status));
         self.findings.extend(machines(&status, &usage, &(before..=now_ms())));
         if context.socket.is_none() {

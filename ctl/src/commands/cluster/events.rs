@@ -5,7 +5,7 @@ use crate::{
     commands::session::ClusterSession,
     render::{json, status::event_line},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
     },
 };
@@ -28,15 +28,14 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let project = if all { None } else { Some(session.project()?) };
     let mut last = 0;
-    let answer = session.client.read(stale, question(last)).await.map_err(|e| e.failure(CANNOT))?;
+    let answer = session.client.read(stale, question(last)).await.context(CANNOT)?;
     print(&session, project.as_ref(), answer, &mut last)?;
     if !follow {
         return Ok(Exit::Done);
     }
     let mut watcher = Watcher::new(stale, question(last)).after_first_answer();
     loop {
-        let answer =
-            watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(CANNOT))?;
+        let answer = watcher.next(&mut session.client, session.out).await.context(CANNOT)?;
         let many = print(&session, project.as_ref(), answer, &mut last)?;
         // Each answer contains the events that follow the id in the request. Renew the request
         // with a later id before the answers grow long.

@@ -4,7 +4,7 @@
 use crate::{
     commands::session::ClusterSession,
     render::metrics,
-    terminal::message::{Exit, Failure},
+    terminal::message::{Exit, Failure, FailureContext as _},
     web::{self, Answer, Handler, answer, text},
 };
 use hyper::http::StatusCode;
@@ -28,7 +28,7 @@ pub async fn run(
         );
     }
 
-    let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
+    let (status, usage) = session.look().await.context(CANNOT)?;
     if listen.is_none() && health.is_none() {
         session.out.data(metrics::text(&status, &usage))?;
         return Ok(Exit::Done);

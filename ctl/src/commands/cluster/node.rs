@@ -10,7 +10,7 @@ use crate::{
     },
     render::{json, status as screen, volumes},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::{Out, now_ms},
         progress::Progress,
         prompt::ask,
@@ -42,14 +42,13 @@ pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, 
 
 async fn df(mut session: ClusterSession, wanted: Option<&str>) -> Result<Exit, Failure> {
     // Any manager's own state will do, so this works while the cluster cannot write.
-    let status = session.client.status(true).await.map_err(|e| e.failure(node_df::WHAT))?;
+    let status = session.client.status(true).await.context(node_df::WHAT)?;
     let one = wanted.map(|wanted| find(&status.nodes, wanted)).transpose()?;
     node_df::show(session, &status, one.map_or(&status.nodes, std::slice::from_ref)).await
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status =
-        session.client.status(stale).await.map_err(|e| e.failure("cannot list the nodes"))?;
+    let status = session.client.status(stale).await.context("cannot list the nodes")?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(&status.nodes.iter().map(json::node).collect())?;
@@ -64,7 +63,7 @@ async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Resu
         .client
         .status(stale)
         .await
-        .map_err(|e| e.failure(format!("cannot show node `{wanted}`")))?;
+        .with_context(|| format!("cannot show node `{wanted}`"))?;
     let node = find(&status.nodes, wanted)?;
 
     // A node that is down, or of an earlier release, does not say.
@@ -128,10 +127,8 @@ pub async fn id(
     }
     let mut client = ClusterSession::open(&global, out, spawner)?.client;
     let id = match wanted {
-        Some(wanted) => {
-            find(&client.status(true).await.map_err(|e| e.failure(what))?.nodes, wanted)?.id.clone()
-        }
-        None => client.machine("", None).await.map_err(|e| e.failure(what))?.node,
+        Some(wanted) => find(&client.status(true).await.context(what)?.nodes, wanted)?.id.clone(),
+        None => client.machine("", None).await.context(what)?.node,
     };
     if out.json { out.document(&json!({ "id": id })) } else { out.data(plain(&id) + "\n") }
         .map(|()| Exit::Done)
@@ -139,7 +136,7 @@ pub async fn id(
 
 async fn restore(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot restore the volumes of node `{wanted}`");
-    let status = ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what))?;
+    let status = ties::fresh_status(&mut session.client).await.context(&what)?;
     failover::restore(session, &status, find(&status.nodes, wanted)?, yes).await
 }
 
@@ -151,7 +148,7 @@ async fn retire(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot drain node `{wanted}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let status = session.client.status(false).await.context(&what)?;
     let to = to.map(|to| find(&status.nodes, to)).transpose()?;
     retire::run(session, find(&status.nodes, wanted)?, to, yes).await
 }
@@ -164,10 +161,10 @@ async fn drain(
     wait: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot drain node `{wanted}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let node = find(&status.nodes, wanted)?.clone();
     let op = write_request::Op::NodeDrain(v1::NodeDrain { node: node.id.clone(), drain: !off });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+    let reply = session.client.write(op).await.context(&what)?;
     if off {
         return session.changed(&reply, format!("node {} takes tasks again", node.name));
     }
@@ -189,13 +186,13 @@ async fn drain(
 async fn prefer(mut session: ClusterSession, wanted: &str, role: Role) -> Result<Exit, Failure> {
     let verb = if role == Role::Manager { "promote" } else { "demote" };
     let what = format!("cannot {verb} node `{wanted}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let node = find(&status.nodes, wanted)?;
     let op = write_request::Op::NodePrefer(v1::NodePrefer {
         node: node.id.clone(),
         role: role.as_str().into(),
     });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write(op).await.context(&what)?;
     let words = if node.role == role.as_str() { "is already" } else { "becomes" };
     session.changed(&reply, format!("node {} {words} a {}", node.name, role.as_str()))
 }
@@ -207,8 +204,7 @@ async fn remove(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot remove node `{wanted}`");
-    let status =
-        ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = ties::fresh_status(&mut session.client).await.context(&what)?;
     let node = find(&status.nodes, wanted)?;
     for name in abandoned.iter_mut().filter(|name| !name.contains('/')) {
         if status.volumes.iter().all(|volume| volume.name != *name) {
@@ -373,10 +369,8 @@ async fn remove(
             .push(write_request::Op::PathAbandon(v1::PathAbandon { node: node.id.clone(), path }));
     }
     writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
-    session.client.check_all(&writes).await.map_err(|e| e.failure(what.as_str()))?;
-    abandon::check(&mut session.client, &status, node, &abandoned, &writes)
-        .await
-        .map_err(|failure| failure.inside(what.as_str()))?;
+    session.client.check_all(&writes).await.context(&what)?;
+    abandon::check(&mut session.client, &status, node, &abandoned, &writes).await.context(&what)?;
 
     let old_copies = abandon::old_copies(&mut session.client, &status, node).await;
     if !ask(
@@ -394,7 +388,7 @@ async fn remove(
     }
 
     let warning = logins::removal_warning(&mut session.client, &session.context, node).await;
-    let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write_all(writes).await.context(&what)?;
     if let Some(warning) = warning {
         session.out.say(warning);
     }

@@ -21,7 +21,7 @@ use crate::{
     provider::machines_of,
     render::volumes::backups_on,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
     },
 };
@@ -192,7 +192,7 @@ impl Note {
         if session.context.socket.is_some() || !path.exists() {
             return Ok(Note(None));
         }
-        let journal = Journal::open(&path).map_err(|e| Failure::error(WHAT).caused_by(&e))?;
+        let journal = Journal::open(&path).context(WHAT)?;
         let mut note = Note(Some(journal));
         note.end(JournalEntryKind::Begin { step: STEP.into() })?;
         note.end(JournalEntryKind::Done {
@@ -204,7 +204,7 @@ impl Note {
 
     fn end(&mut self, what: JournalEntryKind) -> Result<(), Failure> {
         let Some(journal) = &mut self.0 else { return Ok(()) };
-        journal.write(now_ms(), what).map_err(|e| Failure::error(WHAT).caused_by(&e))
+        journal.write(now_ms(), what).context(WHAT)
     }
 }
 
@@ -293,7 +293,7 @@ async fn consented(
         None => {
             let mut client =
                 Client::through_socket(PathBuf::from(asked), spawner).with_time_limits(TIME_LIMITS);
-            client.status(true).await.map_err(|e| e.failure(WHAT))?.cluster
+            client.status(true).await.context(WHAT)?.cluster
         }
     };
 
@@ -315,7 +315,7 @@ async fn consented(
     );
     let mut typed = String::new();
     let read = io::stdin().lock().take(CONSENT_BYTES_MAX).read_line(&mut typed);
-    read.map_err(|e| Failure::error("cannot read the answer").caused_by(&e))?;
+    read.context("cannot read the answer")?;
     Ok(typed.trim() == name)
 }
 

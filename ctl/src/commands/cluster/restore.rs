@@ -24,7 +24,7 @@ use crate::{
     review::{Caller, Consent, guards},
     script::hooks::Script,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -173,7 +173,7 @@ async fn send_stored(
     let Some(stored) = &backup.images else { return Ok(()) };
     let out = project.out;
     let client = project.cluster_client()?;
-    let there = client.status(false).await.map_err(|e| e.failure(CANNOT))?.images;
+    let there = client.status(false).await.context(CANNOT)?.images;
     let mut there: BTreeMap<String, String> =
         there.into_iter().map(|image| (image.name, image.digest)).collect();
     for (name, digest) in std::mem::take(wanted) {

@@ -11,7 +11,7 @@ use crate::{
     terminal::{
         compact,
         live::frame,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::{Out, now_ms},
         text::Paint,
     },
@@ -49,7 +49,7 @@ pub async fn run(
         return follow(session, spawner, stale).await;
     }
 
-    let mut status = session.client.status(stale).await.map_err(|e| e.failure(CANNOT))?;
+    let mut status = session.client.status(stale).await.context(CANNOT)?;
     session.remember(&status).await;
     let public = public(&mut session, &status).await;
 

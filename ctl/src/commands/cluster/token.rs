@@ -6,7 +6,7 @@ use crate::{
     commands::session::ClusterSession,
     render::json,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         table::Table,
         text::age,
@@ -44,7 +44,7 @@ async fn create(
         labels,
         any_labels: false,
     });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write(op).await.context(what)?;
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else {
         return Err(mismatched().failure(what));
     };
@@ -76,7 +76,7 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
         .client
         .read(stale, read_request::Query::Tokens(v1::TokenList {}))
         .await
-        .map_err(|e| e.failure(what))?;
+        .context(what)?;
     let read_reply::Result::Tokens(v1::Tokens { tokens }) = answer else {
         return Err(mismatched().failure(what));
     };
@@ -106,7 +106,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
         .client
         .read(false, read_request::Query::Tokens(v1::TokenList {}))
         .await
-        .map_err(|e| e.failure(what.as_str()))?;
+        .context(&what)?;
     let read_reply::Result::Tokens(v1::Tokens { tokens }) = answer else {
         return Err(mismatched().failure(what));
     };
@@ -127,11 +127,8 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
         labels: old.labels,
         any_labels: old.any_labels,
     };
-    let reply = session
-        .client
-        .write(write_request::Op::TokenCreate(create))
-        .await
-        .map_err(|e| e.failure(what.as_str()))?;
+    let reply =
+        session.client.write(write_request::Op::TokenCreate(create)).await.context(&what)?;
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else {
         return Err(mismatched().failure(what));
     };
@@ -160,7 +157,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
 async fn revoke(mut session: ClusterSession, id: String) -> Result<Exit, Failure> {
     let what = format!("cannot revoke token `{id}`");
     let op = write_request::Op::TokenRevoke(v1::TokenRevoke { id: id.clone() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write(op).await.context(&what)?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
         return Err(Failure::negative(format!("there is no token `{id}`"))
             .hint("`disco token ls` lists them"));

@@ -5,7 +5,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::{
         live::{ShrinkableBlock::First, frame},
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         table::Table,
         text::{Paint, size},
     },
@@ -23,11 +23,11 @@ const EVERY: Duration = Duration::from_secs(2);
 pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let cannot = "cannot measure what nodes and tasks use";
     let live = std::io::stdout().is_terminal() && !session.out.json;
-    let first = session.client.usage().await.map_err(|error| error.failure(cannot))?;
+    let first = session.client.usage().await.context(cannot)?;
     let mut before = UsageSample::of(&first);
     loop {
         async_io::Timer::after(EVERY).await;
-        let reply = session.client.usage().await.map_err(|error| error.failure(cannot))?;
+        let reply = session.client.usage().await.context(cannot)?;
         let now = UsageSample::of(&reply);
         if session.out.json {
             session.out.document(&to_json(&reply, &now, &before))?;

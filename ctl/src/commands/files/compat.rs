@@ -6,7 +6,7 @@
 use crate::{
     commands::{services::exec::send_all, session::ClusterSession},
     terminal::{
-        message::{Exit, Failure, ProgramError},
+        message::{Exit, Failure, FailureContext as _, ProgramError},
         meter::ProgressBar,
     },
 };
@@ -78,7 +78,7 @@ async fn feed(
     let failed = |error: ProgramError| Failure::negative(what).because(error);
     let start = start(session.service_name(task).await?, command);
     let (input, inputs) = async_channel::bounded(AHEAD);
-    let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(what))?;
+    let outputs = session.client.exec(start, inputs).await.context(what)?;
     // The request stays open until `input` is dropped.
     let to = input.clone();
     let received = async {
@@ -106,7 +106,7 @@ pub(super) async fn download(
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(AHEAD);
     let start = start(session.service_name(task).await?, pack(&folder, &name));
-    let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(what))?;
+    let outputs = session.client.exec(start, inputs).await.context(what)?;
     let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
     let received = ProgressBar::default().during("copying", receive(outputs, archive)).await;
     received.map_err(ProgramError::Other).and(end(&mut local)).map(|()| Exit::Done).map_err(failed)

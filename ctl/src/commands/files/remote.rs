@@ -9,7 +9,10 @@ use crate::{
         volumes::{backup, unlisted, volume},
     },
     render::volumes::doubt,
-    terminal::{message::Failure, out::now_ms},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::now_ms,
+    },
 };
 use async_channel::Receiver;
 use disco_model::volumes::files::FilesAction;
@@ -63,7 +66,7 @@ impl Remote {
             Holder::Volume(name) | Holder::Backup(name) => &session.volume_name(name).await?,
         };
 
-        let status = session.client.status(false).await.map_err(|error| error.failure(what))?;
+        let status = session.client.status(false).await.context(what)?;
         let project = session.project()?;
         if let Holder::Backup(_) = holder {
             let volume = volume::with_backups(&status, &project, name)?;
@@ -131,7 +134,7 @@ impl Remote {
             Err(error) if !self.files.task.is_empty() => {
                 return Err(or_misspelt(session, &self.files.task, error.failure(what)).await);
             }
-            stream => stream.map_err(|error| error.failure(what))?,
+            stream => stream.context(what)?,
         };
         let first = stream.message().await;
         let replies = Replies { stream, what: what.into(), hint: self.hint.clone() };

@@ -8,7 +8,7 @@ use crate::{
     provider::machines_of,
     render::{json, status as screen, volumes::backups_on},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         prompt::ask,
         text::plain,
@@ -108,11 +108,11 @@ async fn set(
             .client
             .status(false)
             .await
-            .map_err(|e| e.failure(format!("cannot terminate instance `{id}`")))?;
+            .with_context(|| format!("cannot terminate instance `{id}`"))?;
         let nodes = status.nodes.iter().filter(|node| node.instance.as_ref() == Some(&id));
         for node in nodes.clone() {
             let checked = Folders::on(&status, node).check(&mut session.client).await;
-            checked.map_err(|e| e.inside(format!("cannot terminate instance `{id}`")))?;
+            checked.with_context(|| format!("cannot terminate instance `{id}`"))?;
         }
         question.extend(
             nodes
@@ -133,11 +133,8 @@ async fn set(
         instance: id.clone(),
         desired: desired.as_str().into(),
     });
-    let reply = session
-        .client
-        .write(op)
-        .await
-        .map_err(|e| e.failure(format!("cannot {verb} instance `{id}`")))?;
+    let reply =
+        session.client.write(op).await.with_context(|| format!("cannot {verb} instance `{id}`"))?;
 
     if session.context.socket.is_none() {
         // Store which instances are stopped: `disco bootstrap` must not start them, even if no node

@@ -13,7 +13,7 @@ use crate::{
     provider::site_of,
     render::{status::is_ready, volumes, volumes::backups_on},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         prompt::ask,
         text::plain,
@@ -43,13 +43,10 @@ pub(in crate::commands) async fn run(
             .hint("list the new host in hosts.js, and run `disco bootstrap`"));
     }
 
-    let status = ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(CANNOT))?;
+    let status = ties::fresh_status(&mut session.client).await.context(CANNOT)?;
     let old = chosen(&status, &ids)?;
     for (_, node) in &old {
-        Folders::on(&status, node)
-            .check(&mut session.client)
-            .await
-            .map_err(|e| e.inside(CANNOT))?;
+        Folders::on(&status, node).check(&mut session.client).await.context(CANNOT)?;
     }
 
     let names: Vec<String> = old.iter().map(|(id, node)| format!("{id} ({})", node.name)).collect();
@@ -82,10 +79,10 @@ pub(in crate::commands) async fn run(
     let nodes = status.desired_nodes;
     let mut reply = v1::WriteReply::default();
     for (done, (id, node)) in old.iter().enumerate() {
-        let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let before = session.client.status(false).await.context(CANNOT)?;
         node_count::set(&mut session.client, nodes + 1)
             .await
-            .map_err(|e| e.failure("cannot add a machine for the time of the replacement"))?;
+            .context("cannot add a machine for the time of the replacement")?;
         let way_back = format!(
             "`disco node drain {} --off` and `disco scale {nodes}` undo this step",
             node.name
@@ -194,8 +191,7 @@ async fn replace(
     let progress = Progress::new(session.out);
     let nodes = before.desired_nodes;
     until_ready(session, nodes + 1).await?;
-    let mut status =
-        ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(CANNOT))?;
+    let mut status = ties::fresh_status(&mut session.client).await.context(CANNOT)?;
     let is_new = |node: &&v1::Node| {
         node.is(NodeState::Ready) && before.nodes.iter().all(|known| known.id != node.id)
     };
@@ -209,8 +205,8 @@ async fn replace(
     // Check again now that the new machine's folders are known. On a refusal, remove that machine.
     if let Err(refusal) = retire::check(session, &status, old, Some(&new)).await {
         let drain = v1::NodeDrain { node: new.id.clone(), drain: true };
-        session.client.write(Op::NodeDrain(drain)).await.map_err(|e| e.failure(CANNOT))?;
-        node_count::set(&mut session.client, nodes).await.map_err(|e| e.failure(CANNOT))?;
+        session.client.write(Op::NodeDrain(drain)).await.context(CANNOT)?;
+        node_count::set(&mut session.client, nodes).await.context(CANNOT)?;
         until_ready(session, nodes).await?;
         return Err(refusal.because(by_hand(nodes, old)));
     }
@@ -225,7 +221,7 @@ async fn replace(
 
     // Make a new backup elsewhere for each volume with backups on the old node, or only on its own
     // disk.
-    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = session.client.status(false).await.context(CANNOT)?;
     let has_backups = |volume: &&v1::Volume| {
         volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
             || volumes::has_only_own_disk(volume)
@@ -241,16 +237,12 @@ async fn replace(
     }
 
     // Scale back down, which terminates the drained machine.
-    check_can_end(
-        &session.client.status(false).await.map_err(|e| e.failure(CANNOT))?,
-        old,
-        &old.id,
-    )?;
+    check_can_end(&session.client.status(false).await.context(CANNOT)?, old, &old.id)?;
     let removal = Op::NodeRemove(v1::NodeRemove { node: old.id.clone() });
-    session.client.check_all(&[removal]).await.map_err(|e| e.failure(CANNOT))?;
+    session.client.check_all(&[removal]).await.context(CANNOT)?;
     let reply = node_count::set(&mut session.client, nodes)
         .await
-        .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+        .with_context(|| format!("cannot scale to {nodes}"))?;
     let status = until_ready(session, nodes).await?;
     if status.nodes.iter().any(|node| node.id == old.id && !node.is(NodeState::Left)) {
         return Err(Failure::negative(format!("node {} is still in the cluster", old.name)));

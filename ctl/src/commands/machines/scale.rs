@@ -12,7 +12,7 @@ use crate::{
     provider::site_of,
     render::volumes::backups_on,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         progress::Progress,
     },
@@ -53,10 +53,10 @@ pub async fn run(
 
 async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot scale to {nodes}");
-    let before = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let before = session.client.status(false).await.context(&what)?;
     scale_down::check_folders(&mut session.client, &before, nodes).await?;
     scale_down::confirm(session.out, yes, &before, &scale_down::endangered(&before, nodes)).await?;
-    let reply = set(&mut session.client, nodes).await.map_err(|e| e.failure(what.as_str()))?;
+    let reply = set(&mut session.client, nodes).await.context(&what)?;
     let progress = Progress::new(session.out);
     let reached = until_ready(&mut session.client, nodes, |words| progress.line(words)).await;
     let status = reached.map_err(|e| e.failure(nodes))?;

@@ -9,7 +9,7 @@ use crate::{
     commands::{services::service::find, session::ClusterSession},
     folder::context::Context,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -50,8 +50,7 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let task = session.service_name(service).await?;
     let cannot = format!("cannot forward port {port} of `{}`", plain(&task));
-    let status =
-        session.client.status(false).await.map_err(|error| error.failure(cannot.as_str()))?;
+    let status = session.client.status(false).await.context(&cannot)?;
     session.remember(&status).await;
     let is_task =
         status.services.iter().flat_map(|service| &service.tasks).any(|known| known.id == task);
@@ -59,7 +58,7 @@ pub async fn run(
         find(&status.services, &task)?;
     }
 
-    let listener = listen(port, local).map_err(|failure| failure.inside(&cannot))?;
+    let listener = listen(port, local).context(&cannot)?;
     let address = listener
         .get_ref()
         .local_addr()
@@ -74,7 +73,7 @@ pub async fn run(
 
     // Find out now whether the port answers, instead of failing later when the first local program
     // connects.
-    forward.open().await.map_err(|failure| failure.inside(&cannot))?;
+    forward.open().await.context(&cannot)?;
     if session.out.json {
         session.out.line(&serde_json::json!({ "address": address.to_string(), "service": forward.task, "port": port }))?;
     } else {
@@ -126,10 +125,7 @@ impl Forward {
         let start =
             v1::TunnelPiece { task: self.task.clone(), port: self.port.into(), data: Vec::new() };
         let (to, pieces) = async_channel::bounded(AHEAD);
-        let from = client
-            .tunnel(&start, pieces)
-            .await
-            .map_err(|error| error.failure("the task cannot be reached"))?;
+        let from = client.tunnel(&start, pieces).await.context("the task cannot be reached")?;
         Ok((to, from))
     }
 

@@ -6,7 +6,7 @@ use crate::{
     cluster::rollout,
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         table::Table,
         text::plain,
@@ -30,11 +30,7 @@ pub async fn run(mut session: ClusterSession, command: LinkCommand) -> Result<Ex
 }
 
 async fn usage(session: &mut ClusterSession) -> Result<v1::UsageReply, Failure> {
-    session
-        .client
-        .usage()
-        .await
-        .map_err(|error| error.failure("cannot ask the nodes about their links"))
+    session.client.usage().await.context("cannot ask the nodes about their links")
 }
 
 fn links(usage: &v1::UsageReply) -> impl Iterator<Item = (&v1::NodeUsage, &v1::LinkUsage)> {
@@ -69,7 +65,7 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
     );
 
     if found.is_empty() {
-        status.map_err(|error| error.failure("cannot ask for the services"))?;
+        status.context("cannot ask for the services")?;
         let service = plain(&service);
         let target = plain(&target);
         let failure =
@@ -184,9 +180,8 @@ async fn change(
     let change =
         v1::project_write::Change::Links(v1::LinksChange { service: service.clone(), links });
     let reply = session.client.change(&ProjectName::of(&service), change).await;
-    let reply = reply.map_err(|error| {
-        error.failure(format!("cannot change the links of `{}`", plain(&service)))
-    })?;
+    let reply =
+        reply.with_context(|| format!("cannot change the links of `{}`", plain(&service)))?;
     if wait {
         rollout::until_rolled(&mut session.client, std::slice::from_ref(&service), |words| {
             progress.line(words)

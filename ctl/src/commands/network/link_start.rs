@@ -5,7 +5,7 @@ use crate::{
     cluster::{docker, rollout},
     commands::{projects::eval::evaluate, session::ClusterSession},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         text::plain,
     },
@@ -25,8 +25,7 @@ pub async fn run(
     let project = session.project()?;
     let what = format!("cannot start `{}`", plain(name));
     let refused = |why: String| Failure::negative(what.as_str()).because(plain(&why));
-    let status =
-        session.client.status(false).await.map_err(|error| error.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let service =
         |name: &str| status.services.iter().find(|service| service.name == project.full_name(name));
     if service(name).is_some() {

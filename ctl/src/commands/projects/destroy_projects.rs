@@ -9,7 +9,7 @@ use crate::{
     folder::{context::Context, machine::Machine, modules},
     render::volumes,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         prompt::ask,
     },
@@ -59,9 +59,7 @@ pub async fn run(
     let is_needed = async || {
         prepare::start(Context::new(&home)?, out, spawner, yes).await?;
         let status = ClusterSession::open(&home, out, spawner)?.client.status(true).await;
-        let known = status
-            .map_err(|e| e.failure("cannot list the projects of this machine's node"))?
-            .projects;
+        let known = status.context("cannot list the projects of this machine's node")?.projects;
         let has_guests =
             known.iter().any(|project| project.version != 0 && is_other(&project.name));
         Ok::<_, Failure>(has_guests || machine.owners().keys().any(|name| is_other(name)))
@@ -101,7 +99,7 @@ async fn remove(
     let names =
         projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and ");
     let what = format!("cannot destroy project {names}");
-    let mut status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let mut status = session.client.status(false).await.context(&what)?;
 
     // Keep the volumes that are external, or that another project uses.
     let is_own =
@@ -136,7 +134,7 @@ async fn remove(
         .filter(|project| status.projects.iter().any(|known| known.name == project.name()))
         .map(|project| write_of(project, Change::Remove(v1::ProjectRemove {})))
         .chain(volumes);
-    session.client.write_all(writes.collect()).await.map_err(|e| e.failure(what))?;
+    session.client.write_all(writes.collect()).await.context(&what)?;
 
     status.services.retain(|service| is_own(&service.name));
     selection::until_ended(&mut session, &status, |status| selection::ending_tasks(status, is_own))

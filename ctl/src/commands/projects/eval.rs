@@ -4,7 +4,7 @@ use crate::{
     cluster::client::Client,
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::{Paint, log_text},
     },
@@ -17,7 +17,7 @@ pub const CANNOT: &str = "cannot evaluate";
 
 pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, Failure> {
     let project = session.project()?;
-    session.client.must_know(&project).await.map_err(|e| e.failure(CANNOT))?;
+    session.client.must_know(&project).await.context(CANNOT)?;
     let value = evaluate(&mut session.client, &project, expression).await?;
     if session.out.json {
         session.out.document(&json!({ "value": to_json(value)? }))?;
@@ -59,7 +59,7 @@ pub async fn evaluate(
 ) -> Result<String, Failure> {
     let project = project.name().to_owned();
     let asked = EvalRequest { expression: expression.to_owned(), project, ..Default::default() };
-    let reply = client.eval(asked).await.map_err(|e| e.failure(CANNOT))?;
+    let reply = client.eval(asked).await.context(CANNOT)?;
     show_output(Out::new(false), &reply.output);
     if reply.error.is_empty() {
         return Ok(reply.value);

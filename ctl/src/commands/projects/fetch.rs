@@ -12,7 +12,7 @@ use crate::{
         modules::{folder_name, sources::Sources},
     },
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         prompt::ask,
         text::plain,
     },
@@ -120,11 +120,10 @@ pub(in crate::commands) async fn write_missing(
     for (name, text) in files.iter().filter(|(name, _)| is_missing(name)) {
         let written = check_inside(&context.folder, name)
             .and_then(|()| write(&context.folder.join(name), text));
-        written
-            .map_err(|e| Failure::error(format!("cannot write {}", plain(name))).caused_by(&e))?;
+        written.with_context(|| format!("cannot write {}", plain(name)))?;
         session.out.say(format!("wrote {}", plain(name)));
     }
-    let volumes = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?.volumes;
+    let volumes = session.client.status(false).await.context(CANNOT)?.volumes;
     for (path, what) in missing.iter().filter(|(path, _)| is_missing(path)) {
         if volumes.iter().all(|volume| Path::new(&volume.name) != context.folder.join(path)) {
             session.out.say(format!(
@@ -150,7 +149,7 @@ pub(super) async fn read(
             .hint("`disco project ls` lists the projects; name one: `disco project fetch NAME`"));
     };
     let reply = session.client.look_up(false, project, Query::VersionFiles(number)).await;
-    match reply.map_err(|e| e.failure(CANNOT))? {
+    match reply.context(CANNOT)? {
         read_reply::Result::VersionFiles(files) if files.number == number => Ok(files),
         read_reply::Result::VersionFiles(_) => {
             Err(Failure::negative(format!("project `{project}` keeps no version {number}"))

@@ -4,7 +4,7 @@ use crate::{
     cluster::client::{Client, mismatched},
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         table::Table,
         text::{age, plain},
@@ -87,11 +87,7 @@ pub async fn read(
     stale: bool,
 ) -> Result<Vec<v1::Version>, Failure> {
     let what = "cannot list the versions";
-    match client
-        .look_up(stale, project, Query::History(v1::HistoryQuery {}))
-        .await
-        .map_err(|e| e.failure(what))?
-    {
+    match client.look_up(stale, project, Query::History(v1::HistoryQuery {})).await.context(what)? {
         read_reply::Result::History(history) => Ok(history.versions),
         _ => Err(mismatched().failure(what)),
     }

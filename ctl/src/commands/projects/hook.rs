@@ -6,7 +6,7 @@ use crate::{
     commands::session::ClusterSession,
     terminal::{
         local_time,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         table::Table,
         text::plain,
     },
@@ -23,7 +23,7 @@ const CANNOT: &str = "cannot list the hooks";
 pub async fn run(mut session: ClusterSession, command: HookCommand) -> Result<Exit, Failure> {
     let asked = EvalRequest { project: session.project()?.name().into(), ..Default::default() };
     let list = EvalRequest { lists_hooks: true, ..asked.clone() };
-    let reply = session.client.eval(list).await.map_err(|e| e.failure(CANNOT))?;
+    let reply = session.client.eval(list).await.context(CANNOT)?;
     let hooks: Option<Vec<HookView>> = reply.hooks.and_then(|bytes| codec::decode(&bytes).ok());
     let hooks = hooks.ok_or_else(|| {
         let failure = Failure::negative(CANNOT).because("the cluster has an earlier release");
@@ -41,7 +41,7 @@ pub async fn run(mut session: ClusterSession, command: HookCommand) -> Result<Ex
             let name = &find(&hooks, &hook)?.name;
             let call = EvalRequest { run_hook: name.clone(), subject, ..asked };
             let reply = session.client.eval(call).await;
-            let reply = reply.map_err(|e| e.failure("cannot run the hook"))?;
+            let reply = reply.context("cannot run the hook")?;
             show_output(out, &reply.output);
             if !reply.error.is_empty() {
                 return Err(

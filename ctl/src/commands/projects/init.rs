@@ -7,7 +7,7 @@ use crate::{
     provider::aws::type_with_program,
     terminal::{
         compact,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -116,9 +116,8 @@ pub fn write(
     next: &str,
 ) -> Result<Exit, Failure> {
     if let Some(folder) = &global.dir {
-        fs::create_dir_all(folder).map_err(|e| {
-            Failure::error(format!("cannot make the folder {}", folder.display())).caused_by(&e)
-        })?;
+        fs::create_dir_all(folder)
+            .with_context(|| format!("cannot make the folder {}", folder.display()))?;
     }
 
     let context = Context::new(global)?;
@@ -160,9 +159,7 @@ pub fn write(
         let write = || -> io::Result<()> {
             OpenOptions::new().write(true).create_new(true).open(path)?.write_all(text.as_bytes())
         };
-        write().map_err(|e| {
-            Failure::error(format!("cannot write {}", path.display())).caused_by(&e)
-        })?;
+        write().with_context(|| format!("cannot write {}", path.display()))?;
     }
 
     out.say(format!(

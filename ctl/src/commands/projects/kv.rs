@@ -9,7 +9,7 @@ use crate::{
     commands::session::ClusterSession,
     render::json,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         table::Table,
     },
 };
@@ -40,11 +40,7 @@ async fn get(
 ) -> Result<Exit, Failure> {
     let what = format!("cannot read key `{key}`");
     let query = Query::KvGet(v1::KvGet { key: key.clone() });
-    let answer = session
-        .client
-        .look_up(stale, &session.project()?, query)
-        .await
-        .map_err(|e| e.failure(what.as_str()))?;
+    let answer = session.client.look_up(stale, &session.project()?, query).await.context(&what)?;
     let read_reply::Result::KvValue(found) = answer else { return Err(mismatched().failure(what)) };
     if session.out.json {
         session.out.document(&json::kv(&key, found.value.as_deref(), found.version))?;
@@ -76,7 +72,7 @@ async fn set(
         .client
         .change(&session.project()?, change)
         .await
-        .map_err(|e| e.failure(format!("cannot set key `{key}`")))?;
+        .with_context(|| format!("cannot set key `{key}`"))?;
     session.changed(&reply, format!("key {key} is set"))
 }
 
@@ -90,7 +86,7 @@ fn from_stdin() -> Result<Vec<u8>, Failure> {
         .lock()
         .take(most)
         .read_to_end(&mut value)
-        .map_err(|e| Failure::error("cannot read the value from standard input").caused_by(&e))?;
+        .context("cannot read the value from standard input")?;
     Ok(value)
 }
 
@@ -100,7 +96,7 @@ async fn delete(mut session: ClusterSession, key: String) -> Result<Exit, Failur
         .client
         .change(&session.project()?, change)
         .await
-        .map_err(|e| e.failure(format!("cannot delete key `{key}`")))?;
+        .with_context(|| format!("cannot delete key `{key}`"))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
         return Err(Failure::negative(format!("there is no key `{key}`")));
     }
@@ -114,8 +110,7 @@ async fn list(mut session: ClusterSession, prefix: String, stale: bool) -> Resul
     loop {
         let after = entries.last().map(|e| e.key.clone()).unwrap_or_default();
         let query = Query::KvList(v1::KvList { prefix: prefix.clone(), after, limit: PAGE });
-        let answer =
-            session.client.look_up(stale, &project, query).await.map_err(|e| e.failure(what))?;
+        let answer = session.client.look_up(stale, &project, query).await.context(what)?;
         let read_reply::Result::KvPage(page) = answer else {
             return Err(mismatched().failure(what));
         };
@@ -160,10 +155,7 @@ async fn watch(mut session: ClusterSession, key: String) -> Result<Exit, Failure
     );
     let mut last: Option<v1::KvValue> = None;
     loop {
-        let answer = watcher
-            .next(&mut session.client, session.out)
-            .await
-            .map_err(|e| e.failure(what.as_str()))?;
+        let answer = watcher.next(&mut session.client, session.out).await.context(&what)?;
         let read_reply::Result::KvValue(found) = answer else {
             return Err(mismatched().failure(what));
         };

@@ -6,7 +6,7 @@ use crate::{
     commands::session::ClusterSession,
     render::{json, projects as screen, volumes},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         prompt::ask,
         text::plain,
     },
@@ -26,8 +26,7 @@ pub async fn run(mut session: ClusterSession, command: ProjectCommand) -> Result
                 Some(name) => name.clone(),
                 None => session.project()?.to_string(),
             };
-            let status =
-                session.client.status(false).await.map_err(|e| e.failure(fetch::CANNOT))?;
+            let status = session.client.status(false).await.context(fetch::CANNOT)?;
             session.remember(&status).await;
             fetch::run(session, &find(&status, &name)?, args).await
         }
@@ -36,8 +35,7 @@ pub async fn run(mut session: ClusterSession, command: ProjectCommand) -> Result
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status =
-        session.client.status(stale).await.map_err(|e| e.failure("cannot list the projects"))?;
+    let status = session.client.status(stale).await.context("cannot list the projects")?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(&status.projects.iter().map(json::project).collect())?;
@@ -49,7 +47,7 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 
 async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let cannot = format!("cannot remove project `{}`", plain(name));
-    let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
+    let status = session.client.status(false).await.context(&cannot)?;
     let project = find(&status, name)?;
     if !project.is_first() {
         for volume in status
@@ -76,7 +74,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .client
         .change(&project, Change::Remove(v1::ProjectRemove {}))
         .await
-        .map_err(|e| e.failure(cannot))?;
+        .context(&cannot)?;
     session.changed(&reply, format!("project {project} is removed; its tasks end"))
 }
 

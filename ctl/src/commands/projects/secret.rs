@@ -8,7 +8,7 @@ use crate::{
     commands::session::ClusterSession,
     render::json,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         prompt::hidden,
         table::Table,
@@ -113,7 +113,7 @@ async fn change(
 pub(in crate::commands) fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);
-    read.map_err(|e| Failure::error("cannot read the value from standard input").caused_by(&e))?;
+    read.context("cannot read the value from standard input")?;
     // `echo` and most editors add a final newline, which is not part of the password.
     if value.last() == Some(&b'\n') {
         value.pop();
@@ -128,7 +128,7 @@ async fn read(session: &mut ClusterSession, stale: bool) -> Result<Vec<v1::Secre
         .client
         .look_up(stale, &project, Query::Secrets(v1::SecretList {}))
         .await
-        .map_err(|e| e.failure(what))?;
+        .context(what)?;
     let read_reply::Result::Secrets(v1::Secrets { secrets }) = answer else {
         return Err(mismatched().failure(what));
     };
@@ -160,7 +160,7 @@ async fn remove(mut session: ClusterSession, name: String) -> Result<Exit, Failu
         .client
         .change(&project, change)
         .await
-        .map_err(|e| e.failure(format!("cannot remove secret `{name}`")))?;
+        .with_context(|| format!("cannot remove secret `{name}`"))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
         return Err(Failure::negative(format!("there is no secret `{name}`"))
             .not_found(None)

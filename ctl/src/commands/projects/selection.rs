@@ -10,7 +10,10 @@ use crate::{
     compat::conditions::unnamed_ending_tasks,
     folder::modules::Modules,
     render::services::name_of,
-    terminal::{message::Failure, meter::ProgressBar},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        meter::ProgressBar,
+    },
 };
 use disco_core::logic::kinds;
 use disco_model::{
@@ -44,8 +47,7 @@ pub async fn with_runs(
     stale: bool,
 ) -> Result<v1::Status, Failure> {
     let project = session.project()?;
-    let mut status =
-        session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
+    let mut status = session.client.status(stale).await.context("cannot list the services")?;
     session.remember(&status).await;
     session.shorten_names(&status);
 
@@ -94,7 +96,7 @@ pub async fn change(
     change: fn(v1::ServiceNames) -> Change,
 ) -> Result<v1::WriteReply, Failure> {
     let written = session.client.write_all(writes(names, change)).await;
-    written.map_err(|e| e.failure("cannot change the services"))
+    written.context("cannot change the services")
 }
 
 /// One write for each project of these services.
@@ -160,7 +162,7 @@ pub async fn until_ended(
         let status = watch
             .next(&mut session.client)
             .await
-            .map_err(|e| e.failure("cannot see whether the tasks have ended"))?;
+            .context("cannot see whether the tasks have ended")?;
         if let left @ 1.. = left(status) {
             if left < fewest {
                 fewest = left;

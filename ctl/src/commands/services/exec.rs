@@ -13,7 +13,7 @@ use crate::{
     commands::session::ClusterSession,
     folder::{context::Context, modules},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         raw::{self, RawMode},
         text::plain,
     },
@@ -211,8 +211,7 @@ pub async fn without_input(
     };
     let (input, inputs) = async_channel::bounded(1);
     let _ = input.try_send(Input::End(v1::Done {}));
-    let mut outputs =
-        session.client.exec(start, inputs).await.map_err(|error| error.failure(what.as_str()))?;
+    let mut outputs = session.client.exec(start, inputs).await.context(&what)?;
     while let Ok(Some(v1::ExecOutput { output: Some(output) })) = outputs.message().await {
         match print(output)? {
             Some(Exit::Program(0)) => return Ok(()),

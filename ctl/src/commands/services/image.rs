@@ -6,7 +6,7 @@ use crate::{
     commands::session::ClusterSession,
     render::json,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         prompt::ask,
         table::Table,
@@ -67,8 +67,7 @@ async fn push(
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status =
-        session.client.status(stale).await.map_err(|e| e.failure("cannot list the images"))?;
+    let status = session.client.status(stale).await.context("cannot list the images")?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(&status.images.iter().map(json::image).collect())?;
@@ -91,11 +90,8 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn remove(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let name = full_name(name);
     let op = write_request::Op::ImageRemove(v1::ImageRemove { name: name.clone() });
-    let reply = session
-        .client
-        .write(op)
-        .await
-        .map_err(|e| e.failure(format!("cannot remove image `{name}`")))?;
+    let reply =
+        session.client.write(op).await.with_context(|| format!("cannot remove image `{name}`"))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
         return Err(Failure::negative(format!("there is no image `{name}`"))
             .hint("`disco image ls` lists them"));
@@ -105,15 +101,13 @@ async fn remove(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
 
 async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit, Failure> {
     let cannot = "cannot remove the unused images";
-    let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
+    let status = session.client.status(false).await.context(cannot)?;
     let unused = status.images.into_iter().filter(|image| image.used_by.is_empty());
     let mut names: Vec<String> = unused.map(|image| image.name).collect();
     names.retain(|name| (all || owner(name).is_some()) && name != BUILDER && !is_image_name(name));
     // After a `down`, these may be the last copies of what a stack has brought from Docker.
     for project in status.projects.iter().filter_map(|project| ProjectName::parse(&project.name)) {
-        let records = taken_over::read_all(&mut session.client, &project)
-            .await
-            .map_err(|e| e.failure(cannot))?;
+        let records = taken_over::read_all(&mut session.client, &project).await.context(cannot)?;
         for service in records.iter().flat_map(|record| record.services.values()) {
             if let (Some(image), Some(_)) = (&service.image, &service.stands_for) {
                 names.retain(|name| *name != full_name(image));
@@ -129,6 +123,6 @@ async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit
     }
     let writes =
         names.into_iter().map(|name| write_request::Op::ImageRemove(v1::ImageRemove { name }));
-    let reply = session.client.write_all(writes.collect()).await.map_err(|e| e.failure(cannot))?;
+    let reply = session.client.write_all(writes.collect()).await.context(cannot)?;
     session.changed(&reply, format!("removed {listed}"))
 }

@@ -5,7 +5,7 @@ use crate::{
     cluster::docker,
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         table::Table,
         text::plain,
     },
@@ -26,11 +26,7 @@ pub async fn run(
     name: Option<&str>,
     stale: bool,
 ) -> Result<Exit, Failure> {
-    let status = session
-        .client
-        .status(stale)
-        .await
-        .map_err(|error| error.failure("cannot list the tasks"))?;
+    let status = session.client.status(stale).await.context("cannot list the tasks")?;
     session.remember(&status).await;
     let containers = docker::containers(&mut session.client, &status).await?;
     containers.gaps.iter().for_each(|gap| session.out.say(format!("warning: {}", plain(gap))));

@@ -16,7 +16,7 @@ use crate::{
     render::{json, services::name_of},
     terminal::{
         local_time,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names,
         out::{Out, now_ms},
         text::{Paint, log_text},
@@ -84,7 +84,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
         }
     }
 
-    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = session.client.status(false).await.context(CANNOT)?;
     session.shorten_names(&status);
     let unknown =
         if is_script { None } else { service::find(&status.services, &request.service).err() };

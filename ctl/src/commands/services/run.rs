@@ -22,7 +22,7 @@ use crate::{
     folder::{context::Context, modules::Modules},
     review::{Caller, Command, Intent, guards},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
         names::shown,
         out::Out,
@@ -86,7 +86,7 @@ pub async fn run(
     let mut session = ClusterSession::open(&global, out, spawner)?;
     let service = session.service_name(&args.service).await?;
     let cannot = format!("cannot run a program with service `{}`", shown(&service));
-    let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
+    let status = session.client.status(false).await.context(&cannot)?;
     session.remember(&status).await;
     if args.changes.detach {
         selection::must_know(&status, "--detach")?;
@@ -109,7 +109,7 @@ pub async fn run(
     };
 
     let name_of = if args.changes.detach { detached_name } else { single_name };
-    let name = name_of(&service, reply.map_err(|e| e.failure(cannot.as_str()))?.index);
+    let name = name_of(&service, reply.context(&cannot)?.index);
     if let Err(failure) = until_started(&mut session, &name, &cannot).await {
         // Best effort: the cluster also removes the task by itself, but later.
         let _ = session.client.write(Op::ServiceRemove(v1::ServiceName { name })).await;
@@ -299,7 +299,7 @@ async fn until_started(
     let meter = ProgressBar::default();
 
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure(cannot))?;
+        let status = watch.next(&mut session.client).await.context(cannot)?;
         let Some(service) = status.services.iter().find(|service| service.name == name) else {
             // A detached run that is already gone must have started, or the cluster would have kept
             // it.

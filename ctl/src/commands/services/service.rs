@@ -9,7 +9,7 @@ use crate::{
     render::{json, services as screen},
     terminal::{
         compact,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names,
         progress::Progress,
         prompt::ask,
@@ -44,8 +44,7 @@ pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exi
 
 async fn list(mut session: ClusterSession, all: bool, stale: bool) -> Result<Exit, Failure> {
     let project = session.project()?;
-    let mut status =
-        session.client.status(stale).await.map_err(|e| e.failure("cannot list the services"))?;
+    let mut status = session.client.status(stale).await.context("cannot list the services")?;
     session.remember(&status).await;
     status.services.retain(|service| all || project.owns(&service.name));
     if session.out.json {
@@ -62,7 +61,7 @@ async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result
         .client
         .status(stale)
         .await
-        .map_err(|e| e.failure(format!("cannot show service `{name}`")))?;
+        .with_context(|| format!("cannot show service `{name}`"))?;
     let service = find(&status.services, &name)?;
     let spec = spec(&mut session, &name, stale).await;
     if let Err(failure) = &spec {
@@ -90,7 +89,7 @@ async fn spec(
     let what = "variables, mounts and checks are not shown";
     let project = ProjectName::of(name);
     let query = Query::ServiceSpec(project.short_name(name).into_owned());
-    match session.client.look_up(stale, &project, query).await.map_err(|e| e.failure(what))? {
+    match session.client.look_up(stale, &project, query).await.context(what)? {
         read_reply::Result::ServiceSpec(bytes) => {
             codec::decode(&bytes).map_err(|_| mismatched().failure(what))
         }
@@ -139,11 +138,7 @@ async fn update(
     wait: bool,
 ) -> Result<Exit, Failure> {
     let project = session.project()?;
-    let status = session
-        .client
-        .status(false)
-        .await
-        .map_err(|e| e.failure("cannot look for newer images"))?;
+    let status = session.client.status(false).await.context("cannot look for newer images")?;
     session.remember(&status).await;
 
     let names = match name {
@@ -177,11 +172,7 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     let cannot = format!("cannot accept the ports of service `{name}`");
     known(&mut session, &name, &cannot).await?;
     let change = Change::ServicesAccept(v1::ServiceNames { names: vec![name.clone()] });
-    let reply = session
-        .client
-        .change(&ProjectName::of(&name), change)
-        .await
-        .map_err(|e| e.failure(cannot))?;
+    let reply = session.client.change(&ProjectName::of(&name), change).await.context(&cannot)?;
     session.changed(&reply, format!("service {name} need not listen where its earlier tasks did"))
 }
 
@@ -212,7 +203,7 @@ async fn change(
     // Check for a second writer, except when scaling: scaling down may be how the user removes that
     // writer.
     if !matches!(op, write_request::Op::ServiceScale(_)) {
-        let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
+        let status = session.client.status(false).await.context(cannot)?;
         let names = std::slice::from_ref(&name);
         neighbours::check_services(&mut session.client, &session.context, &status, names).await?;
     }
@@ -229,11 +220,8 @@ async fn change(
 
     let status = match wait {
         true => {
-            let status = session
-                .client
-                .status(false)
-                .await
-                .map_err(|e| e.failure("cannot read the cluster's status"))?;
+            let status =
+                session.client.status(false).await.context("cannot read the cluster's status")?;
             let mut names = vec![name];
             names.extend(rollout::scope::restarted_with(&status, &names));
             Some(
@@ -262,7 +250,7 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
         return Err(Failure::negative("nothing was removed"));
     }
     let op = write_request::Op::ServiceRemove(v1::ServiceName { name: name.clone() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(cannot))?;
+    let reply = session.client.write(op).await.context(&cannot)?;
     session.changed(&reply, format!("service {name} is removed; its tasks end"))
 }
 
@@ -286,7 +274,7 @@ async fn known(
     name: &str,
     cannot: &str,
 ) -> Result<v1::Service, Failure> {
-    let status = session.client.status(false).await.map_err(|e| e.failure(cannot))?;
+    let status = session.client.status(false).await.context(cannot)?;
     let service = find(&status.services, name)?.clone();
     session.remember(&status).await;
     Ok(service)

@@ -5,7 +5,7 @@ use crate::{
     cluster::rollout,
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         text::plain,
     },
@@ -25,8 +25,7 @@ pub async fn run(
     let mut document = Vec::new();
     for name in services {
         let cannot = format!("cannot update service `{name}`");
-        let newest =
-            session.client.newest_image(&name).await.map_err(|e| e.failure(cannot.as_str()))?;
+        let newest = session.client.newest_image(&name).await.context(&cannot)?;
         document.push(shown(&name, &newest));
         if !newest.is_new {
             session.out.say(format!("{name}: {} is unchanged", plain(&newest.name)));
@@ -42,7 +41,7 @@ pub async fn run(
     }
 
     let cannot = format!("cannot update service `{}`", updated.join("`, `"));
-    session.client.write_all(writes).await.map_err(|e| e.failure(cannot))?;
+    session.client.write_all(writes).await.context(&cannot)?;
     if wait && !updated.is_empty() {
         let progress = Progress::new(session.out);
         rollout::until_rolled(&mut session.client, &updated, |words| progress.line(words)).await?;

@@ -9,7 +9,7 @@ use crate::{
     commands::{cluster::backup_file, session::ClusterSession},
     render::volumes::{self, ListedBackup, keeper_of},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
         out::{Out, now_ms},
         progress::Progress,
@@ -50,7 +50,7 @@ pub async fn make(
     accept: bool,
 ) -> Result<(v1::WriteReply, String), Failure> {
     let what = format!("cannot back up volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
 
     let named = |full: &str| {
         status
@@ -90,7 +90,7 @@ pub async fn make(
     let accepts_now = accept && named(&full).and_then(volumes::held).is_some();
     let mut writes = Vec::from_iter(accepts_now.then(acceptance));
     writes.push(Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node }));
-    let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what.as_str()))?;
+    let reply = session.client.write_all(writes).await.context(&what)?;
     if accepts_now {
         session
             .out
@@ -104,7 +104,7 @@ pub async fn make(
     let mut waits_for = None;
     let meter = ProgressBar::default();
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
+        let status = watch.next(&mut session.client).await.context(&what)?;
         let volume = status.volumes.iter().find(|volume| volume.name == full);
         let repositories = volume.map(|volume| volume.copies.as_slice()).unwrap_or_default();
         let due = repositories.iter().find(|backups| backups.due);
@@ -159,7 +159,7 @@ pub async fn make(
 
         match volume.and_then(volumes::shrunk) {
             _ if accept => {
-                session.client.write(acceptance()).await.map_err(|e| e.failure(what))?;
+                session.client.write(acceptance()).await.context(&what)?;
             }
             Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}")),
             None => {}
@@ -399,11 +399,7 @@ pub(super) async fn fill(
         is_failover,
     };
 
-    let reply = session
-        .client
-        .write(Op::VolumeFromCopy(request))
-        .await
-        .map_err(|e| e.failure(what.as_str()))?;
+    let reply = session.client.write(Op::VolumeFromCopy(request)).await.context(&what)?;
     let progress = Progress::new(session.out);
     progress.line(format!(
         "{} gets the backup of {} from {}",
@@ -417,7 +413,7 @@ pub(super) async fn fill(
     let repository = backups.repository;
     let newest_number = backups.repository.max(volume.number);
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
+        let status = watch.next(&mut session.client).await.context(&what)?;
         let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
         // While its data arrives, the new volume is listed among the removed volumes, with a
         // deletion time after its creation time. If the transfer fails, the cluster deletes the

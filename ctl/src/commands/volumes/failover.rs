@@ -6,7 +6,7 @@ use crate::{
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         prompt::ask,
         text::age,
@@ -91,7 +91,7 @@ pub(in crate::commands) async fn restore(
     let mut begun: BTreeSet<&String> = BTreeSet::new();
     let mut failed: BTreeSet<&String> = BTreeSet::new();
     for (volume, choice, target) in restores {
-        let now = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+        let now = session.client.status(false).await.context(&what)?;
         let is_back = now.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
         // A service needs all its volumes on one node, so one that has begun to move goes on.
         let filled = if is_back && !volume.used_by.iter().any(|user| begun.contains(user)) {
@@ -125,7 +125,7 @@ pub(in crate::commands) async fn restore(
 
     // The tasks of a lost node stay listed, so a repeated command waits for the same services.
     // Services on other nodes count if they repeat a migration.
-    let now = session.client.status(false).await.map_err(|e| e.failure(done.as_str()))?;
+    let now = session.client.status(false).await.context(&done)?;
     let is_awaited = |service: &&v1::Service| {
         let had_task = service.tasks.iter().any(|task| task.node == node.id);
         let migrates = now.services.iter().filter(|new| new.name == service.name).any(|new| {
@@ -136,8 +136,7 @@ pub(in crate::commands) async fn restore(
     };
     let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
     let running = until_untied_run(&mut session, status, services, name).await;
-    running
-        .map_err(|failure| failure.inside(format!("{done}, but not all services run as before")))?;
+    running.with_context(|| format!("{done}, but not all services run as before"))?;
     session.changed(&reply, done)
 }
 
@@ -149,8 +148,7 @@ async fn until_untied_run(
     mut services: Vec<String>,
     node: &str,
 ) -> Result<(), Failure> {
-    let status =
-        session.client.status(false).await.map_err(|e| e.failure("cannot look at them"))?;
+    let status = session.client.status(false).await.context("cannot look at them")?;
     let mut tied = Vec::new();
     for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
         if let Problem::ServiceWaitsForVolume { service, .. } = &problem
@@ -188,8 +186,7 @@ fn versions_of(status: &v1::Status, names: &[String]) -> Vec<u64> {
 /// Fails if one of these services has a split or incomplete bind mount. A failover does not restore
 /// bind mounts, so the service may have started on another node's files.
 async fn check_folders(session: &mut ClusterSession, services: &[String]) -> Result<(), Failure> {
-    let status =
-        fresh_status(&mut session.client).await.map_err(|e| e.failure("cannot look at them"))?;
+    let status = fresh_status(&mut session.client).await.context("cannot look at them")?;
     for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
         if let Problem::FolderSplit { service, .. } | Problem::FolderIncomplete { service, .. } =
             &problem
@@ -203,7 +200,7 @@ async fn check_folders(session: &mut ClusterSession, services: &[String]) -> Res
 
 pub(super) async fn accept(mut session: ClusterSession) -> Result<Exit, Failure> {
     let what = "cannot accept the failover";
-    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let status = session.client.status(false).await.context(what)?;
     let mut writes = Vec::new();
     let mut accepted = Vec::new();
     for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
@@ -221,7 +218,7 @@ pub(super) async fn accept(mut session: ClusterSession) -> Result<Exit, Failure>
         accepted.push(format!("{name} ({})", rough(copy_age_ms)));
         writes.push(Op::VolumeAccept(v1::VolumeAccept { name }));
     }
-    let reply = session.client.write_all(writes).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write_all(writes).await.context(what)?;
     if accepted.is_empty() {
         return session.changed(&reply, "no failover has dropped writes");
     }

@@ -9,7 +9,7 @@ use crate::{
     commands::session::ClusterSession,
     render::volumes,
     terminal::{
-        message::{Exit, Failure, ProgramError},
+        message::{Exit, Failure, FailureContext as _, ProgramError},
         meter::ProgressBar,
         text::{plain, size},
     },
@@ -89,8 +89,7 @@ pub async fn run(
         ..Default::default()
     };
     let (pieces, sent) = async_channel::bounded(AHEAD);
-    let mut replies =
-        session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
+    let mut replies = session.client.volume(ask, sent).await.context(&what)?;
 
     // Start sending when the node is ready, and show progress until it reports the result.
     let meter = ProgressBar::default();

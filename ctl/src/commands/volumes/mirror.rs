@@ -5,7 +5,7 @@ use crate::{
     commands::session::ClusterSession,
     render::services::name_of,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
         prompt::ask,
         text::age,
@@ -61,7 +61,7 @@ pub(super) async fn promote(
     }
 
     let op = Op::VolumePromote(v1::VolumeMove { name: volume.name.clone(), node: node.id.clone() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write(op).await.context(&what)?;
     let words = format!("volume {} goes on with its data on {}", volume.name, node.name);
     until_used(&mut session, &volume.name, &words).await?;
     session.changed(&reply, words)

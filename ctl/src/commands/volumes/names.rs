@@ -1,7 +1,11 @@
 //! Finds the volume that a user means by a name from a Compose file, or by a path like `./data`.
 
 use super::volume::{find, find_trashed};
-use crate::{cluster::taken_over, commands::session::ClusterSession, terminal::message::Failure};
+use crate::{
+    cluster::taken_over,
+    commands::session::ClusterSession,
+    terminal::message::{Failure, FailureContext as _},
+};
 use disco_compose::{Stack, full_name, plain_path};
 use disco_model::volumes::local_files;
 use proto::v1;
@@ -57,7 +61,7 @@ impl ClusterSession {
 
         // A stack that was moved from Docker keeps its folders on the server.
         let records = taken_over::read_all(&mut self.client, &project).await;
-        let mut records = records.map_err(|e| e.failure("cannot look at the project"))?;
+        let mut records = records.context("cannot look at the project")?;
         let declared = self.declared();
         records.retain(|record| declared.stack_services.values().any(|it| *it == record.stack));
         if let Some(there) = records.iter().find_map(|record| record.folder_for(path)) {
@@ -75,7 +79,7 @@ impl ClusterSession {
     }
 
     async fn volume_status(&mut self) -> Result<v1::Status, Failure> {
-        self.client.status(false).await.map_err(|e| e.failure("cannot look at the volumes"))
+        self.client.status(false).await.context("cannot look at the volumes")
     }
 }
 

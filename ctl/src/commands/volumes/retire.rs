@@ -11,7 +11,7 @@ use crate::{
     project::folder_copies::Folders,
     render::volumes,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
         out::Out,
         progress::Progress,
@@ -33,9 +33,8 @@ pub(in crate::commands) async fn run(
 ) -> Result<Exit, Failure> {
     let name = &node.name;
     let what = format!("cannot drain node `{name}`");
-    let before =
-        &ties::fresh_status(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
-    check(&mut session, before, node, to).await.map_err(|failure| failure.inside(what.as_str()))?;
+    let before = &ties::fresh_status(&mut session.client).await.context(&what)?;
+    check(&mut session, before, node, to).await.context(&what)?;
 
     let moved: Vec<&str> =
         volumes::on(before, &node.id).map(|volume| volume.name.as_str()).collect();
@@ -76,7 +75,7 @@ pub(in crate::commands) async fn run(
     until_moved_run(&mut session, before, node).await?;
     let removal = Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let what = format!("node {name} is drained, but cannot be removed yet");
-    session.client.check_all(&[removal]).await.map_err(|e| e.failure(what))?;
+    session.client.check_all(&[removal]).await.context(&what)?;
     let words = format!("node {name} is drained, with its volumes and backups: it can be removed");
     session.changed(&reply, words)
 }
@@ -91,7 +90,7 @@ pub(in crate::commands) async fn move_services(
     move_volumes(session, node, to).await?;
     let drain = Op::NodeDrain(v1::NodeDrain { node: node.id.clone(), drain: true });
     let what = format!("cannot drain node `{}`", node.name);
-    let reply = session.client.write(drain).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write(drain).await.context(&what)?;
     // Until now, a new service could have made one.
     move_volumes(session, node, to).await?;
     drain::until_drained(&mut session.client, node, |words| progress.line(words)).await?;
@@ -119,9 +118,9 @@ pub(in crate::commands) async fn until_moved_run(
                 .any(|one| one.used_by.contains(&service.name))
     };
     let services = before.services.iter().filter(was_here).map(|service| service.name.clone());
-    until_running(session, before, services.collect()).await.map_err(|failure| {
-        failure.inside(format!("node {} is drained, but not all services run", node.name))
-    })
+    until_running(session, before, services.collect())
+        .await
+        .with_context(|| format!("node {} is drained, but not all services run", node.name))
 }
 
 /// Checks that everything on the node can move, so that a refusal comes before the first move.
@@ -148,7 +147,7 @@ pub(in crate::commands) async fn check(
                 break;
             }
         }
-        verdict.map_err(|e| e.failure(format!("cannot move {}", folder.name)))?;
+        verdict.with_context(|| format!("cannot move {}", folder.name))?;
     }
     Ok(())
 }
@@ -201,7 +200,7 @@ fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
 }
 
 async fn status_of(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
-    session.client.status(false).await.map_err(|e| e.failure("cannot look at the volumes"))
+    session.client.status(false).await.context("cannot look at the volumes")
 }
 
 /// Runs `attempt` on one node after another until it succeeds. Only the cluster knows where a
@@ -275,9 +274,7 @@ async fn move_mirrors(session: &mut ClusterSession, from: &v1::Node) -> Result<(
         try_each(session.out, &nodes, async |node| {
             let op = Op::MirrorMove(v1::VolumeMove { name: name.clone(), node: node.id.clone() });
             let written = session.client.write(op).await;
-            written.map_err(|e| {
-                e.failure(format!("cannot mirror volume `{name}` on {}", node.name))
-            })?;
+            written.with_context(|| format!("cannot mirror volume `{name}` on {}", node.name))?;
             let counts = |one: &v1::Volume| mirrors::is_on(one, &node.id);
             mirrors::until_in_step(&mut session.client, counts, |words| progress.line(words))
                 .await?;
@@ -332,11 +329,11 @@ async fn move_repository(
 ) -> Result<String, Failure> {
     let what = format!("cannot move the backups of volume `{volume}` to {}", to.name);
     let op = Op::CopiesMove(v1::CopiesMove { repository, node: to.id.clone() });
-    session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+    session.client.write(op).await.context(&what)?;
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default().unless(session.out.json);
     loop {
-        let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
+        let status = watch.next(&mut session.client).await.context(&what)?;
         match repositories(status).find(|(_, backups)| backups.repository == repository) {
             None => return Ok(format!("the backups of volume {volume} have moved")),
             Some((_, backups)) if backups.moving => {

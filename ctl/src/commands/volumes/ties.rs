@@ -5,7 +5,7 @@ use crate::{
     cluster::client::{CallError, Client},
     project::folder_copies::Folders,
     render::volumes,
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_core::logic::kinds;
 use disco_model::volumes::{host_paths::PathKind, ties::TieKind};
@@ -30,11 +30,11 @@ pub async fn check_move(
     }
     let what = format!("cannot move volume `{}`", volume.name);
     let op = Op::VolumeMove(v1::VolumeMove { name: volume.name.clone(), node: to.id.clone() });
-    client.check_all(&[op]).await.map_err(|e| e.failure(what.as_str()))?;
+    client.check_all(&[op]).await.context(&what)?;
     let Some(from) = status.nodes.iter().find(|node| node.id == volume.node) else { return Ok(()) };
     let folders =
         Folders::on(status, from).used_by(&volume.used_by).copied_to(|node| node.id == to.id);
-    folders.check(client).await.map_err(|failure| failure.inside(what))
+    folders.check(client).await.context(&what)
 }
 
 /// Checks that the node's services can run elsewhere. `to` is the target for the volumes, if the

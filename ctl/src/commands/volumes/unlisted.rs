@@ -3,7 +3,7 @@
 use crate::{
     commands::session::ClusterSession,
     render::volumes::{self, ListedBackup},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_core::logic::kinds;
 use disco_model::volumes::{copies::LATEST, files::FilesAction};
@@ -63,7 +63,7 @@ async fn find(
     };
     let ask = v1::VolumeAsk { work: "files".into(), files: Some(files), ..Default::default() };
     let (_input, inputs) = async_channel::bounded(1);
-    let mut replies = session.client.volume(ask, inputs).await.map_err(|e| e.failure(what))?;
+    let mut replies = session.client.volume(ask, inputs).await.context(what)?;
 
     let mut found = Vec::new();
     loop {

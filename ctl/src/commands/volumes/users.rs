@@ -3,7 +3,10 @@
 use crate::{
     cluster::{mirrors, rollout},
     commands::session::ClusterSession,
-    terminal::{message::Failure, progress::Progress},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        progress::Progress,
+    },
 };
 use disco_model::problem::Problem;
 use proto::{states::Roll, v1};
@@ -19,7 +22,7 @@ pub(super) async fn until_used(
     done: &str,
 ) -> Result<(), Failure> {
     let what = format!("{done}, but not all its services run");
-    let status = session.client.status(false).await.map_err(|e| e.failure(done))?;
+    let status = session.client.status(false).await.context(done)?;
     let Some(volume) = status.volumes.iter().find(|volume| volume.name == name) else {
         return Ok(());
     };
@@ -45,7 +48,7 @@ pub(super) async fn until_used(
         }
     }
 
-    until_running(session, &status, awaited).await.map_err(|failure| failure.inside(what))?;
+    until_running(session, &status, awaited).await.context(&what)?;
     if volume.mirror.is_some()
         && let Ok(status) = session.client.status(false).await
     {

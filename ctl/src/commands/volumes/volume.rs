@@ -10,7 +10,7 @@ use crate::{
     render::volumes::has_mirror,
     render::{json, services::name_of, volumes as screen},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         meter::ProgressBar,
         out::now_ms,
         progress::Progress,
@@ -39,7 +39,7 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
         }
         VolumeCommand::Promote { name, node, yes } => {
             let status = session.client.status(false).await;
-            let status = status.map_err(|e| e.failure("cannot look at the volumes"))?;
+            let status = status.context("cannot look at the volumes")?;
             let volume = find(&status.volumes, &session.project()?, &name)
                 .ok_or_else(|| unknown(&status, &name))?;
             mirror::promote(session, &status, volume, &node, yes).await
@@ -107,7 +107,7 @@ async fn resolve_names(
 
 async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let what = format!("cannot accept the loss of volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     // A host path that a restore lacks need not be a volume.
     let name = if name.starts_with('/') {
         name.to_owned()
@@ -118,15 +118,12 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
         .client
         .write(write_request::Op::VolumeAccept(v1::VolumeAccept { name: name.clone() }))
         .await;
-    session.changed(
-        &reply.map_err(|e| e.failure(what))?,
-        format!("volume {name} counts as complete, as it is now"),
-    )
+    session
+        .changed(&reply.context(&what)?, format!("volume {name} counts as complete, as it is now"))
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
-    let status =
-        session.client.status(stale).await.map_err(|e| e.failure("cannot list the volumes"))?;
+    let status = session.client.status(stale).await.context("cannot list the volumes")?;
     session.remember(&status).await;
     if session.out.json {
         session.out.document(
@@ -140,7 +137,7 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 
 async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let what = format!("cannot inspect volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name)
         .or_else(|| find_trashed(&status.given_up_volumes, &project, name));
@@ -150,7 +147,7 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let data = if volume.name.starts_with('/') || !screen::is_usable(volume) {
         None
     } else {
-        Some(look(&mut session, volume).await.map_err(|f| f.inside(what.as_str()))?)
+        Some(look(&mut session, volume).await.context(&what)?)
     };
     if session.out.json {
         let mut document = json::volume(volume);
@@ -171,7 +168,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
         .client
         .status(false)
         .await
-        .map_err(|e| e.failure(format!("cannot list the backups of volume `{name}`")))?;
+        .with_context(|| format!("cannot list the backups of volume `{name}`"))?;
     let volume = with_backups(&status, &session.project()?, name)?;
     if session.out.json {
         let one = |backup: screen::ListedBackup| {
@@ -190,7 +187,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
 /// Shows the password for each repository that holds backups of the volume.
 async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the backups of volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let volume = with_backups(&status, &session.project()?, name)?;
     if volume.copies.is_empty() {
         return Err(Failure::negative(what).because("it has no backups"));
@@ -205,11 +202,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
             ..Default::default()
         };
         let (_input, inputs) = async_channel::bounded(1);
-        let mut replies = session
-            .client
-            .volume(ask, inputs)
-            .await
-            .map_err(|error| error.failure(what.as_str()))?;
+        let mut replies = session.client.volume(ask, inputs).await.context(&what)?;
         match replies.message().await {
             Ok(Some(v1::VolumeOutput { output: Some(Output::Piece(password)) })) => {
                 found.push((backups, String::from_utf8_lossy(&password).into_owned()));
@@ -222,11 +215,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
     if saved {
         let op =
             write_request::Op::VolumePasswordSaved(v1::VolumeAccept { name: volume.name.clone() });
-        session
-            .client
-            .write(op)
-            .await
-            .map_err(|e| e.failure("cannot note that the password is saved"))?;
+        session.client.write(op).await.context("cannot note that the password is saved")?;
     }
 
     if session.out.json {
@@ -270,8 +259,7 @@ pub async fn look(
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(1);
     let failed = "its node does not report the size of the data";
-    let mut replies =
-        session.client.volume(ask, inputs).await.map_err(|error| error.failure(failed))?;
+    let mut replies = session.client.volume(ask, inputs).await.context(failed)?;
     match replies.message().await {
         Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) })) => Ok(data),
         Ok(_) => Err(Failure::negative(failed)),
@@ -281,7 +269,7 @@ pub async fn look(
 
 async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot remove volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let project = session.project()?;
 
     // If no current volume has the name, it may be a former name, or that of a volume in the trash.
@@ -305,7 +293,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
             let reply =
                 give_up(&mut session, &v1::Volume { name: full.clone(), ..Default::default() })
                     .await
-                    .map_err(|e| e.failure(what))?;
+                    .context(&what)?;
             return session
                 .changed(&reply, format!("services that use {full} get an empty volume"));
         }
@@ -344,7 +332,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         return Err(Failure::negative("nothing was removed"));
     }
 
-    let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
+    let reply = give_up(&mut session, volume).await.context(&what)?;
     let back = if stays || !has_data {
         String::new()
     } else {
@@ -373,7 +361,7 @@ async fn delete(
         .client
         .write(op)
         .await
-        .map_err(|e| e.failure(format!("cannot delete the data of {name}")))?;
+        .with_context(|| format!("cannot delete the data of {name}"))?;
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
@@ -384,7 +372,7 @@ async fn restore(
     target: RestoreTarget<'_>,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let project = session.project()?;
 
     // The status recommends this command for a volume on a lost node, and means its backup.
@@ -424,7 +412,7 @@ async fn restore(
         replace: present.is_some(),
         import: None,
     });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write(op).await.context(&what)?;
     let words =
         format!("volume {} has the data of {} again", volume.name, screen::numbered(volume));
     until_used(&mut session, &volume.name, &words).await?;
@@ -453,7 +441,7 @@ async fn refill(
             .hint(hint));
     }
 
-    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let status = session.client.status(false).await.context(&what)?;
     let present = find(&status.volumes, &session.project()?, name);
     if let Some(present) = present {
         let deleted =
@@ -481,7 +469,7 @@ async fn rename(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot rename volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
     let other = find(&status.volumes, &project, to).filter(|other| other.number != volume.number);
@@ -508,11 +496,8 @@ async fn rename(
         to: project.volume_name(to),
         replace: other.is_some(),
     };
-    let reply = session
-        .client
-        .write(write_request::Op::VolumeRename(rename))
-        .await
-        .map_err(|e| e.failure(what))?;
+    let reply =
+        session.client.write(write_request::Op::VolumeRename(rename)).await.context(&what)?;
 
     let aside = other.map(|other| {
         format!("the data that had this name is {} for 7 days", screen::numbered(other))
@@ -525,7 +510,7 @@ async fn rename(
 /// `disco volume forget`: deletes backup repositories before their `keep` period has expired.
 async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot delete backups of volume `{name}`");
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
 
     // Make a new backup first, to verify the repository that will remain. A failure is tolerated,
     // because the cause may be the full disk that this command is meant to fix.
@@ -537,7 +522,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .map(|why| format!("The backups that stay could NOT be checked ({}). ", why.in_one_line()))
         .unwrap_or_default();
 
-    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let status = session.client.status(false).await.context(&what)?;
     let volume = with_backups(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
     // A backup on the volume's own disk does not make up for one elsewhere.
@@ -589,7 +574,7 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let deletions = old.iter().map(|backups| {
         write_request::Op::VolumeDelete(v1::VolumeDelete { number: backups.repository })
     });
-    let reply = session.client.write_all(deletions.collect()).await.map_err(|e| e.failure(what))?;
+    let reply = session.client.write_all(deletions.collect()).await.context(&what)?;
     session.changed(&reply, format!("deleting {which}"))
 }
 
@@ -601,9 +586,7 @@ async fn relocate(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot move volume `{name}`");
-    let status = super::ties::fresh_status(&mut session.client)
-        .await
-        .map_err(|e| e.failure(what.as_str()))?;
+    let status = super::ties::fresh_status(&mut session.client).await.context(&what)?;
     let volume =
         find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
     let name = &volume.name;
@@ -635,7 +618,7 @@ pub(in crate::commands) async fn move_to(
     let what = format!("cannot move volume `{}`", session.project()?.short_name(name));
     let op =
         write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
-    let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+    let reply = session.client.write(op).await.context(&what)?;
 
     let mut watch = StatusWatch::default();
     let progress = Progress::new(session.out);

@@ -10,7 +10,7 @@ use crate::{
         trust::HostKeySource,
     },
     project::{Project, admission},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::machines::instance::{InstanceObservation, parameter as shared};
 use disco_provider::{
@@ -136,7 +136,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     })?;
     exchange_host_key(project, &machine).await?;
 
-    let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
+    let found = machine.look().await.context("cannot find out what is installed")?;
     let site = project.settled()?;
     let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     let name = site.cluster.name.clone();
@@ -173,7 +173,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         ..Default::default()
     };
     let answer = project.cluster_client()?.write(write_request::Op::Configure(configure)).await;
-    answer.map(drop).map_err(|e| e.failure("the cluster does not accept the launch parameters"))
+    answer.map(drop).context("the cluster does not accept the launch parameters")
 }
 
 fn first_instance(
@@ -262,8 +262,8 @@ async fn keep_programs(
         let Ok(program) = places.find(arch) else { continue };
         digests.push((name.to_owned(), program.sha256.clone()));
         if machine.arch != arch {
-            machine.keep(&program).await.map_err(|e| {
-                e.failure(format!("cannot store the program for {arch} on the first node"))
+            machine.keep(&program).await.with_context(|| {
+                format!("cannot store the program for {arch} on the first node")
             })?;
         }
     }

@@ -18,7 +18,7 @@ use crate::{
         trust::HostKeySource,
     },
     project::reached_at,
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::machines::instance::InstanceObservation;
 use disco_provider::AwsProvider;
@@ -72,7 +72,7 @@ pub async fn through_account(
     }
     let path = context.file(KEY_FILE);
     replace_file(&path, key.private.as_bytes(), 0o600)
-        .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
+        .with_context(|| format!("cannot write {}", path.display()))?;
     // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were
     // launched with, and the user may still have that key.
     let keys = Keys {
@@ -87,12 +87,10 @@ pub async fn through_account(
     .await;
     // Ignore an error here, because the key expires after a minute.
     let _ = std::fs::remove_file(path);
-    let machine = machine.map_err(|e| e.failure(&cannot))?;
+    let machine = machine.context(&cannot)?;
 
-    let sent = machine
-        .as_user("read the keys that AWS has sent", SENT_KEYS)
-        .await
-        .map_err(|e| e.failure(&cannot))?;
+    let sent =
+        machine.as_user("read the keys that AWS has sent", SENT_KEYS).await.context(&cannot)?;
     if !sent.contains(challenge.trim()) {
         return Err(Failure::negative(cannot)
             .because(format!("{} cannot prove that it is this instance", machine.shown())));

@@ -46,7 +46,7 @@ use crate::{
         reached_at,
     },
     provider::{revive, revive::ReviveOptions},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
@@ -758,10 +758,9 @@ async fn scale(
     };
     let client = project.cluster_client()?;
     let configured = client.write(write_request::Op::Configure(configure)).await;
-    configured.map_err(|e| e.failure("the cluster does not accept its options"))?;
-    let reply = node_count::set(client, nodes)
-        .await
-        .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    configured.context("the cluster does not accept its options")?;
+    let reply =
+        node_count::set(client, nodes).await.with_context(|| format!("cannot scale to {nodes}"))?;
     let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)

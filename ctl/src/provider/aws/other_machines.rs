@@ -4,7 +4,11 @@ use super::{
     changes::sets_role, failed, first_machine::ARCHITECTURES, machine_choice, notes::AwsRecord,
     provider, zones,
 };
-use crate::{folder::setup, project::Project, terminal::message::Failure};
+use crate::{
+    folder::setup,
+    project::Project,
+    terminal::message::{Failure, FailureContext as _},
+};
 use disco_model::machines::instance::parameter::{SPOT, ZONES};
 use disco_provider::aws::{
     parameter,
@@ -98,7 +102,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         .cluster_client()?
         .write(Op::Configure(configure))
         .await
-        .map_err(|e| e.failure("the cluster does not accept its options"))?;
+        .context("the cluster does not accept its options")?;
     notes.write(&project.context)?;
 
     let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK]

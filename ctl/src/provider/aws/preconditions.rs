@@ -11,7 +11,10 @@ use crate::{
         target::Keys,
     },
     project::intent::Finding,
-    terminal::{message::Failure, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        text::plain,
+    },
 };
 use disco_provider::aws::{
     parameter,
@@ -100,7 +103,7 @@ fn has_program_for(context: &Context, kind: &str, arch: &str) -> Result<(), Fail
         .places()
         .locate(arch)
         .map(drop)
-        .map_err(|failure| failure.inside(format!("cannot install a node on a {}", plain(kind))))
+        .with_context(|| format!("cannot install a node on a {}", plain(kind)))
 }
 
 /// Adds the second way out to the error about a missing program.

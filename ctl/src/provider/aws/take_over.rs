@@ -8,7 +8,10 @@ use super::{AwsRecord, callers, failed, first_machine, login, provider, start};
 use crate::{
     folder::context::ClusterFile,
     project::{Project, admission, reached_at, take_over::ForeignCluster},
-    terminal::{message::Failure, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        text::plain,
+    },
 };
 use disco_model::{base::ids::ClusterId, machines::instance::InstanceState};
 use disco_provider::{AwsProvider, aws::parameter};
@@ -209,7 +212,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
             let keys = machine
                 .cluster_keys()
                 .await
-                .map_err(|e| e.failure(format!("instance {} has no node", instance.id)))?;
+                .with_context(|| format!("instance {} has no node", instance.id))?;
             Ok::<_, Failure>((machine, keys))
         };
         match visit.await {

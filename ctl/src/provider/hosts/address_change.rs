@@ -8,7 +8,7 @@ use crate::{
         inventory::{Entry, Inventory},
         ownership,
     },
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_provider::unit;
 use proto::v1;
@@ -46,7 +46,7 @@ pub async fn follow(
 ) -> Result<(), Failure> {
     let ConnectedHost { entry, machine, .. } = visit;
     let what = format!("cannot give the node on host {} its new address", entry.address);
-    let text = machine.config().await.map_err(|e| e.failure(&what))?;
+    let text = machine.config().await.context(&what)?;
     let text = unit::moved(&text, &entry.node_address(), seeds)
         .map_err(|e| Failure::error(&what).caused_by(&e))?;
     // Update the inventory before changing the node, so that `disco destroy` finds the machine at
@@ -57,9 +57,9 @@ pub async fn follow(
     if visit.found.advertised == Some(entry.node_address()) {
         // The node has the address already, and the leader will accept it within a few seconds.
         // Another restart would only delay this.
-        return machine.set_up(None).await.map_err(|e| e.failure(&what));
+        return machine.set_up(None).await.context(&what);
     }
-    machine.set_up(Some(text)).await.map_err(|e| e.failure(&what))?;
+    machine.set_up(Some(text)).await.context(&what)?;
     project.progress.line(format!("host {}: its node has moved here from {from}", entry.address));
     Ok(())
 }

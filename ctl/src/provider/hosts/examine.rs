@@ -19,7 +19,10 @@ use crate::{
         inventory::{Entry, Inventory},
         ownership,
     },
-    terminal::{message::Failure, out::now_ms},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::now_ms,
+    },
 };
 use disco_model::{base::ids::ClusterId, cluster::node::PORT};
 use proto::Spawner;
@@ -87,11 +90,7 @@ async fn one(
                 }
                 error => error.failure(&what),
             })?;
-        Ok((
-            facts(&machine).await.map_err(|error| error.failure(&what))?,
-            look(&machine).await?,
-            machine.arch,
-        ))
+        Ok((facts(&machine).await.context(&what)?, look(&machine).await?, machine.arch))
     };
 
     let (facts, installed, arch) = match visit.await {
@@ -113,9 +112,10 @@ async fn one(
     let checks = [
         (
             "program",
-            places.locate(&arch).map(drop).map_err(|failure| {
-                failure.inside(format!("cannot install host {}", entry.address))
-            }),
+            places
+                .locate(&arch)
+                .map(drop)
+                .with_context(|| format!("cannot install host {}", entry.address)),
         ),
         ("host_user", ownership::check_user(&entry, &installed)),
         ("host_taken", check_owner(&entry, &installed, cluster)),

@@ -11,7 +11,7 @@ use crate::{
         inventory::{Entry, Inventory},
         ownership,
     },
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::base::ids::ClusterId;
 use proto::v1;
@@ -30,11 +30,11 @@ pub async fn connect(project: &Project, entry: &Entry) -> Result<Machine, Failur
 pub async fn connect_to(entry: &Entry, target: SshTarget) -> Result<Machine, Failure> {
     Machine::connect(target, Duration::ZERO)
         .await
-        .map_err(|e| e.failure(format!("cannot log in to host {}", entry.address)))
+        .with_context(|| format!("cannot log in to host {}", entry.address))
 }
 
 pub async fn look(machine: &Machine) -> Result<ExistingInstall, Failure> {
-    machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))
+    machine.look().await.context("cannot find out what is installed")
 }
 
 pub async fn install(
@@ -121,7 +121,7 @@ pub async fn uninstall(
         machine
             .uninstall()
             .await
-            .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
+            .with_context(|| format!("cannot uninstall from host {}", entry.address))?;
         project.progress.line(format!("uninstalled the node from host {}", entry.address));
     }
     let mut inventory = Inventory::read(&project.context)?;

@@ -8,7 +8,7 @@ use crate::{
         inventory::{Entry, Inventory},
         ownership,
     },
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::base::limits::{LABELS_MAX, NAME_BYTES_MAX};
 use disco_provider::unit;
@@ -26,13 +26,7 @@ pub async fn give(project: &mut Project, hosts: &[Entry]) -> Result<(), Failure>
         let started = Instant::now();
         let mut watch = StatusWatch::default();
         let mut is_sent = false;
-        while !watch
-            .next(project.cluster_client()?)
-            .await
-            .map_err(|e| e.failure(&what))?
-            .nodes
-            .iter()
-            .any(is_done)
+        while !watch.next(project.cluster_client()?).await.context(&what)?.nodes.iter().any(is_done)
         {
             if !std::mem::replace(&mut is_sent, true) {
                 send(project, entry, &what).await?;
@@ -65,10 +59,10 @@ async fn send(project: &Project, entry: &Entry, what: &str) -> Result<(), Failur
         return Err(Failure::negative(what).because(rule));
     }
     let machine = connect(project, entry).await?;
-    let text = machine.config().await.map_err(|e| e.failure(what))?;
+    let text = machine.config().await.context(what)?;
     let labels = entry.labels.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
     let text = unit::labelled(&text, labels).map_err(|e| Failure::error(what).caused_by(&e))?;
-    machine.set_up(Some(text)).await.map_err(|e| e.failure(what))?;
+    machine.set_up(Some(text)).await.context(what)?;
     project.progress.line(format!("host {}: its labels are set", entry.address));
     Ok(())
 }

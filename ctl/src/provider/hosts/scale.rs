@@ -19,7 +19,7 @@ use crate::{
         inventory::{Entry, Inventory},
         ownership,
     },
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::cluster::node::{PORT, TaskUsers};
 use disco_provider::unit::{JoinMethod, NodeConfig, Table};
@@ -127,7 +127,7 @@ async fn dismissible(
         let fresh = client.status(false).await.map_err(status_failure)?;
         for node in fresh.nodes.iter().filter(|node| is_surplus(node)) {
             let folders = Folders::on(&fresh, node).copied_to(|other| !is_surplus(other));
-            folders.check(client).await.map_err(|failure| failure.inside(what))?;
+            folders.check(client).await.context(what)?;
         }
     }
     Ok(entries)
@@ -310,7 +310,7 @@ async fn prepare(
         machine
             .halt()
             .await
-            .map_err(|e| e.failure(format!("cannot stop the node on host {}", entry.address)))?;
+            .with_context(|| format!("cannot stop the node on host {}", entry.address))?;
         found = look(machine).await?;
         if is_member(project, entry, &found).await? {
             return Ok((found, None));
@@ -326,13 +326,13 @@ async fn prepare(
         machine
             .uninstall()
             .await
-            .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
+            .with_context(|| format!("cannot uninstall from host {}", entry.address))?;
         found = look(machine).await?;
     } else if found.configured {
         machine
             .forget()
             .await
-            .map_err(|e| e.failure(format!("cannot uninstall from host {}", entry.address)))?;
+            .with_context(|| format!("cannot uninstall from host {}", entry.address))?;
     }
 
     let token = token(project).await?;
@@ -443,7 +443,7 @@ async fn token(project: &mut Project) -> Result<String, Failure> {
         any_labels: true,
         ..Default::default()
     });
-    let reply = project.cluster_client()?.write(op).await.map_err(|e| e.failure(what))?;
+    let reply = project.cluster_client()?.write(op).await.context(what)?;
     match reply.result {
         Some(write_reply::Result::TokenCreated(created)) => Ok(created.token),
         _ => Err(mismatched().failure(what)),

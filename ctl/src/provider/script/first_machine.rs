@@ -18,7 +18,7 @@ use crate::{
     },
     project::{Project, admission, reached_at},
     terminal::{
-        message::Failure,
+        message::{Failure, FailureContext as _},
         text::{host_of, plain},
     },
 };
@@ -297,7 +297,7 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
     let reached = reached_at(first.clone());
     let machine = log_in(project, notes, host_of(&reached)).await?;
 
-    let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
+    let found = machine.look().await.context("cannot find out what is installed")?;
     let cluster = project.settled()?.cluster.clone();
     let config = NodeConfig {
         name: "n1",
@@ -340,13 +340,12 @@ async fn log_in(project: &Project, notes: CloudRecord, host: &str) -> Result<Mac
     };
     let cannot = format!("cannot log in to {}", target.shown());
     if notes.host_key.is_none() {
-        return Machine::connect(target, BOOT_MAX).await.map_err(|e| e.failure(cannot));
+        return Machine::connect(target, BOOT_MAX).await.context(&cannot);
     }
     let tell = |error: &SshError| {
         project.progress.line(format!("{error}; trying again, because it may still be booting"))
     };
-    let machine =
-        Machine::connect_to_new(target, BOOT_MAX, tell).await.map_err(|e| e.failure(cannot))?;
+    let machine = Machine::connect_to_new(target, BOOT_MAX, tell).await.context(&cannot)?;
     let new = machine
         .exchange_host_key(|new| {
             CloudRecord::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)

@@ -31,7 +31,7 @@ use crate::{
         revive::ReviveOptions,
     },
     terminal::{
-        message::Failure,
+        message::{Failure, FailureContext as _},
         text::{host_of, plain},
     },
 };
@@ -520,12 +520,12 @@ async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(
     client
         .write(write_request::Op::Configure(configure))
         .await
-        .map_err(|e| e.failure("the cluster does not accept its options"))?;
+        .context("the cluster does not accept its options")?;
     if takes_secrets {
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let set = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
         let sent = client.change(&disco_model::projects::project::ProjectName::FIRST, set).await;
-        sent.map_err(|e| e.failure("the cluster does not accept the provider's script"))?;
+        sent.context("the cluster does not accept the provider's script")?;
     }
     Ok(())
 }
@@ -538,9 +538,8 @@ async fn scale(
     hand_over(project, options).await?;
     let progress = project.progress;
     let client = project.cluster_client()?;
-    let reply = node_count::set(client, nodes)
-        .await
-        .map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    let reply =
+        node_count::set(client, nodes).await.with_context(|| format!("cannot scale to {nodes}"))?;
     let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)

@@ -9,7 +9,12 @@ use crate::{
     project::{intent::PlannedSteps, options::Options},
     provider::site_of,
     script::{hooks::Script, rehearsal},
-    terminal::{message::Failure, out::Out, prompt::hidden, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+        prompt::hidden,
+        text::plain,
+    },
 };
 use disco_compose::plain_path;
 use disco_model::{
@@ -140,7 +145,7 @@ pub(super) async fn open(
         }
         BackupPlace::Folder(path) => open_folder(context, out, path).await,
     };
-    opened.map_err(|failure| failure.inside(format!("cannot read {}", plain(&place.to_string()))))
+    opened.with_context(|| format!("cannot read {}", plain(&place.to_string())))
 }
 
 fn unreadable(error: io::Error) -> Failure {

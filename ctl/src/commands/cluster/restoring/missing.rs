@@ -5,7 +5,11 @@ use crate::{
     project::Project,
     render::volumes::newest,
     review::Caller,
-    terminal::{message::Failure, prompt::ask, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        prompt::ask,
+        text::plain,
+    },
 };
 use disco_model::{problem::Problem, services::condition::Reason};
 use proto::v1::{self, write_request::Op};
@@ -49,7 +53,7 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
     // Give the leader time to find the host paths that exist.
     let began = Instant::now();
     let status = loop {
-        let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let status = client.status(false).await.context(CANNOT)?;
         let lacks_path = list(&status).iter().any(|item| item.reason == Reason::PathMissing);
         if !lacks_path || began.elapsed() > PATHS_FOUND_WITHIN {
             break status;
@@ -80,9 +84,9 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
             continue;
         }
         // The data may have come while the question was open.
-        let now = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let now = client.status(false).await.context(CANNOT)?;
         if lacks_data(&now, &name) {
-            client.write(write).await.map_err(|e| e.failure(CANNOT))?;
+            client.write(write).await.context(CANNOT)?;
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use crate::{
     cluster::{client::Client, rollout},
     project::{Project, disks, ports},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         text::plain,
     },
@@ -28,7 +28,7 @@ pub(super) async fn finish(mut project: Project, old: &State) -> Result<Exit, Fa
     let progress = project.progress;
     // Skip this once the cluster has a disk: an apply may have raised the limit since an earlier
     // run of this command.
-    let status = project.cluster_client()?.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = project.cluster_client()?.status(false).await.context(CANNOT)?;
     let has_disk = status
         .volumes
         .iter()
@@ -48,7 +48,7 @@ pub(super) async fn finish(mut project: Project, old: &State) -> Result<Exit, Fa
     let started = until_started(project.cluster_client()?, progress).await;
 
     // Report all failures together.
-    let status = project.cluster_client()?.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = project.cluster_client()?.status(false).await.context(CANNOT)?;
     let failures = [
         missing::failure(&status),
         project.failed_step.take(),
@@ -67,7 +67,7 @@ pub(super) async fn finish(mut project: Project, old: &State) -> Result<Exit, Fa
 /// Waits for the services that lack nothing.
 async fn until_started(client: &mut Client, progress: Progress) -> Result<(), Failure> {
     use Reason::{Drill, ImageMissing, NodesMissing, PathMissing, VolumeMissing};
-    let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = client.status(false).await.context(CANNOT)?;
     let mut names = Vec::new();
     for service in status.services.iter().filter(|service| single_of(&service.name).is_none()) {
         match service.condition().cause().map(|cause| cause.reason) {

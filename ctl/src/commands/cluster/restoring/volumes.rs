@@ -7,7 +7,12 @@ use crate::{
         status_watch::StatusWatch,
     },
     render::volumes::{copies, disk_problem, doubt, newest, numbered, show_progress},
-    terminal::{message::Failure, meter::ProgressBar, progress::Progress, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        meter::ProgressBar,
+        progress::Progress,
+        text::plain,
+    },
 };
 use disco_core::logic::state::State;
 use disco_model::{base::ids::NodeId, services::condition::Reason};
@@ -39,7 +44,7 @@ pub(super) async fn fill(
     old: &State,
     progress: Progress,
 ) -> Result<v1::Status, Failure> {
-    let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let status = client.status(false).await.context(CANNOT)?;
     let without_node =
         missing::list(&status).into_iter().find(|item| item.reason == Reason::NodesMissing);
     let without_node = without_node.map(|item| item.services).unwrap_or_default();
@@ -80,7 +85,7 @@ pub(super) async fn fill(
     let mut watch = StatusWatch::default();
     let meter = ProgressBar::default();
     loop {
-        let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
+        let status = watch.next(client).await.context(CANNOT)?;
         if arriving(status).next().is_none() {
             for volume in status
                 .volumes

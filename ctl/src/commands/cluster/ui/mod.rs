@@ -24,7 +24,7 @@ use crate::{
     folder::context::Context,
     render::{json, public::PublicSection, volumes},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::now_ms,
     },
     web::{self, Answer, Handler, answer, text},
@@ -52,8 +52,7 @@ pub async fn run(
     port: u16,
     opens: bool,
 ) -> Result<Exit, Failure> {
-    let listener =
-        web::listen(([127, 0, 0, 1], port).into()).map_err(|failure| failure.inside(CANNOT))?;
+    let listener = web::listen(([127, 0, 0, 1], port).into()).context(CANNOT)?;
     let address = listener
         .get_ref()
         .local_addr()
@@ -68,7 +67,7 @@ pub async fn run(
         cluster: Mutex::default(),
         redirect: Mutex::default(),
     });
-    site.look(&mut session).await.map_err(|error| error.failure(CANNOT))?;
+    site.look(&mut session).await.context(CANNOT)?;
 
     let url = format!("http://{address}/{}/", site.secret);
     if session.out.json {

@@ -23,7 +23,7 @@ use crate::{
     },
     provider::site_of,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         prompt::ask,
     },
@@ -52,7 +52,7 @@ struct Step {
 }
 
 pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit, Failure> {
-    let status = session.client.status(false).await.map_err(|e| e.failure(WHAT))?;
+    let status = session.client.status(false).await.context(WHAT)?;
     session.remember(&status).await;
     let progress = Progress::new(session.out);
     let mut programs = Programs::new(&session, &args);
@@ -246,7 +246,7 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
             {
                 async_io::Timer::after(Duration::from_millis(500)).await;
             }
-            answered => break answered.map_err(|e| e.failure(what))?,
+            answered => break answered.context(what)?,
         }
     };
     session.changed(&reply, "the upgrade is finished")
@@ -306,7 +306,7 @@ impl Programs {
             ..Default::default()
         };
         let answer = session.client.write(Op::Configure(configure)).await;
-        answer.map(drop).map_err(|e| e.failure("new machines would still get the previous program"))
+        answer.map(drop).context("new machines would still get the previous program")
     }
 }
 

@@ -9,7 +9,7 @@
 use super::WHAT;
 use crate::cluster::client::{CallError, Client, TimeLimits};
 use crate::folder::programs::Program;
-use crate::terminal::message::Failure;
+use crate::terminal::message::{Failure, FailureContext as _};
 use crate::terminal::progress::Progress;
 use proto::{
     states::{NodeState, TaskState},
@@ -90,7 +90,7 @@ pub async fn replace(
     within: Duration,
 ) -> Result<Option<String>, Failure> {
     let began = Instant::now();
-    let tasks = running(&client.status(false).await.map_err(|e| e.failure(WHAT))?, node);
+    let tasks = running(&client.status(false).await.context(WHAT)?, node);
     start_trial(client, node, target, within).await?;
 
     // Check the program with short timeouts, because the node restarts. Then confirm or roll back.
@@ -99,10 +99,9 @@ pub async fn replace(
     client.set_time_limits(TIME_LIMITS);
     let checked = check_program(client, node, target, &tasks, until).await;
     let ended = match checked {
-        Ok(not_compared) => ask(client, node, "confirm", &target.sha256)
-            .await
-            .map(|_| not_compared)
-            .map_err(|e| e.failure(WHAT)),
+        Ok(not_compared) => {
+            ask(client, node, "confirm", &target.sha256).await.map(|_| not_compared).context(WHAT)
+        }
         Err(Verdict::Returned(why)) => Err(returned(node, why)),
         Err(Verdict::Fails(why)) => {
             // If this request does not reach the node, the node returns to its old program when the
@@ -143,9 +142,7 @@ pub async fn end_trial(
     sha256: &str,
 ) -> Result<(), Failure> {
     let failed = format!("cannot end the trial on {}", node.name);
-    give_up(client, node, sha256, "the upgrade was cancelled")
-        .await
-        .map_err(|e| e.failure(failed))?;
+    give_up(client, node, sha256, "the upgrade was cancelled").await.context(&failed)?;
     let time_limits = client.time_limits();
     client.set_time_limits(TIME_LIMITS);
     let is_back = until_back(client, node, sha256, Instant::now() + RETURN_MAX).await;
@@ -210,7 +207,7 @@ async fn start_trial(
     if answered.is_err() && send_missing(client, node, target).await? {
         answered = client.program(asked).await;
     }
-    answered.map(drop).map_err(|e| e.failure(format!("{} does not accept the program", node.name)))
+    answered.map(drop).with_context(|| format!("{} does not accept the program", node.name))
 }
 
 /// Sends the program to the manager that `client` is connected to, unless that manager already has
@@ -227,7 +224,7 @@ async fn send_missing(
     client
         .keep_program(&program.sha256, &program.bytes)
         .await
-        .map_err(|e| e.failure("cannot send the new program"))?;
+        .context("cannot send the new program")?;
     Ok(true)
 }
 

@@ -10,7 +10,7 @@ use crate::{
         modules::{self, Modules},
     },
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -124,8 +124,7 @@ pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Fai
         return Err(Failure::negative(format!("{file} exists already"))
             .hint("edit that file, or give this container another --name"));
     }
-    fs::write(&path, yaml(&document))
-        .map_err(|e| Failure::error(format!("cannot write {file}")).caused_by(&e))?;
+    fs::write(&path, yaml(&document)).with_context(|| format!("cannot write {file}"))?;
 
     let at_localhost = has_script && context.is_for_machine();
     let given =

@@ -14,7 +14,7 @@ use crate::{
         modules::{self, ENTRY},
     },
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -87,7 +87,7 @@ pub fn run(
         out.say(format!("wrote {name}"));
     }
     replace_file(&path, changed.as_bytes(), 0o644)
-        .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
+        .with_context(|| format!("cannot write {}", path.display()))?;
     out.say(format!(
         "{ENTRY} now declares the stack `{}`: {}",
         addition.stack.name,
@@ -274,8 +274,7 @@ fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
         return Err(Failure::negative(format!("{} exists already", path.display()))
             .hint("remove or rename it, then run this again"));
     }
-    fs::write(path, text)
-        .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))
+    fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn services(stack: &Stack) -> String {

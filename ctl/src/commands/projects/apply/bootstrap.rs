@@ -12,7 +12,7 @@ use crate::{
     folder::{modules, modules::Modules},
     project::{Project as Folder, disks, ports},
     review::{Caller, Command, Intent, Limit},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::projects::project::ProjectName;
 use proto::v1;
@@ -28,9 +28,7 @@ const KEEPS: &str = "the cluster keeps its services; `disco plan` shows what thi
 /// cluster itself keeps running.
 pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> {
     let project = modules::project(&folder.context)?;
-    let Some(status) =
-        folder.status_if_any().await.map_err(|failure| failure.inside("cannot load cluster.js"))?
-    else {
+    let Some(status) = folder.status_if_any().await.context("cannot load cluster.js")? else {
         return Ok(());
     };
 
@@ -135,8 +133,7 @@ async fn wait(
 ) -> Result<(), Failure> {
     let progress = folder.progress;
     let client = folder.cluster_client()?;
-    let status =
-        client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
+    let status = client.status(false).await.context("cannot read the cluster's status")?;
     let version = rollout::script_of(&status, project).version;
     let status = rollout::until_loaded(client, project, version).await?;
     if new {

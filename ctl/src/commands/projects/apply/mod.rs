@@ -18,7 +18,7 @@ use crate::{
     commands::session::ClusterSession,
     folder::modules::Draft,
     review::{Caller, Command, Intent},
-    terminal::message::{Exit, Failure},
+    terminal::message::{Exit, Failure, FailureContext as _},
 };
 use gather::CANNOT_RETURN;
 
@@ -76,7 +76,7 @@ pub async fn rollback(
     until_current(session.out, async || {
         for record in taken_over::read_all(&mut session.client, &project).await.unwrap_or_default()
         {
-            record.check_has_data().map_err(|e| e.failure(CANNOT_RETURN))?;
+            record.check_has_data().context(CANNOT_RETURN)?;
         }
         let wait = WaitOptions { skips: !waits, ..Default::default() };
         run_with(&mut session, Draft::default(), intent, wait).await

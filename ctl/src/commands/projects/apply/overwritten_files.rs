@@ -12,7 +12,11 @@ use crate::{
     },
     commands::session::ClusterSession,
     review::{Consent, guards},
-    terminal::{message::Failure, progress::Progress, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        progress::Progress,
+        text::plain,
+    },
 };
 use disco_core::logic::kinds;
 use disco_model::{
@@ -91,8 +95,7 @@ pub async fn settle(
         return Err(refusal);
     }
 
-    let before =
-        session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?;
+    let before = session.client.status(false).await.context("cannot replace the files")?;
     if rollout::script_of(&before, project).version != rollout::script_of(&status, project).version
     {
         return Err(stale(project));
@@ -108,7 +111,7 @@ pub async fn settle(
     let index = sent
         .overwrite(&mut session.client, agreed, consent)
         .await
-        .map_err(|e| e.failure("cannot replace the files"))?;
+        .context("cannot replace the files")?;
     version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
 
     let status = deadline.limit(rollout::until_loaded(&mut session.client, project, index)).await?;

@@ -22,7 +22,7 @@ use crate::{
     provider,
     review::{Caller, Command, Intent, Level, Plan, guards, question, review},
     terminal::{
-        message::{ErrorCode, Failure},
+        message::{ErrorCode, Failure, FailureContext as _},
         out::Out,
     },
 };
@@ -173,7 +173,7 @@ impl Planner {
             let script = script_of(status, project);
             (script.number.map_or(script.version, u64::from), Vec::from_iter(services))
         };
-        let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let status = session.client.status(false).await.context(CANNOT)?;
         if outline(&status) != outline(&self.before) {
             return Err(stale(&self.project));
         }
@@ -186,7 +186,7 @@ impl Planner {
                 stored
             };
             let stored = variables::stored(&mut session.client, project).await;
-            let stored = stored.map_err(|e| e.failure(CANNOT))?.unwrap_or_default();
+            let stored = stored.context(CANNOT)?.unwrap_or_default();
             if comparable(stored) != comparable(self.draft.modules.known.cluster.clone()) {
                 return Err(stale(&self.project));
             }
@@ -252,7 +252,7 @@ impl Settled {
                 Some(version) => Change::ReturnTo(v1::ReturnTo { version, base: plan.reply.base }),
                 None => Change::ModulesRollback(v1::ModulesRollback {}),
             };
-            client.change(project, back).await.map_err(|e| e.failure(CANNOT_RETURN))?.index
+            client.change(project, back).await.context(CANNOT_RETURN)?.index
         } else if !planner.renewed.is_empty() {
             Box::pin(self.store_with_new_volumes(session)).await?
         } else if intent.skips_reload
@@ -308,8 +308,8 @@ impl Settled {
     async fn renew_base(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
         let Planner { project, draft, .. } = &self.planner;
         let request = taken_over::request(&mut session.client, project, draft).await;
-        let reply = session.client.plan(request.map_err(|e| e.failure(CANNOT))?).await;
-        self.plan.reply.base = reply.map_err(|e| e.failure(CANNOT))?.base.or(self.plan.reply.base);
+        let reply = session.client.plan(request.context(CANNOT)?).await;
+        self.plan.reply.base = reply.context(CANNOT)?.base.or(self.plan.reply.base);
         Ok(())
     }
 
@@ -404,7 +404,7 @@ pub async fn cancel_failed_version(
     settled.renew_base(session).await?;
 
     let ClusterSession { client, context, out } = session;
-    settled.store(client).await.map_err(|e| e.failure("cannot take the version back"))?;
+    settled.store(client).await.context("cannot take the version back")?;
     version::note_seen(client, context, *out, &settled.planner.project, None).await;
     Ok(())
 }
@@ -415,8 +415,7 @@ async fn has_open_attempt(
     status: &v1::Status,
 ) -> Result<bool, Failure> {
     let Some(number) = script_of(status, project).number else { return Ok(false) };
-    let deploy =
-        deploy::requests::read(client, project, false).await.map_err(|e| e.failure(CANNOT))?;
+    let deploy = deploy::requests::read(client, project, false).await.context(CANNOT)?;
     let versions = history::read(client, project, false).await?;
     let commit = versions
         .into_iter()

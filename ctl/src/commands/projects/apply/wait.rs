@@ -11,7 +11,13 @@ use crate::{
     provider,
     render::json,
     review::{Caller, Command},
-    terminal::{compact, message::Failure, names::shown, out::Out, progress::Progress},
+    terminal::{
+        compact,
+        message::{Failure, FailureContext as _},
+        names::shown,
+        out::Out,
+        progress::Progress,
+    },
 };
 use disco_model::{
     base::codec,
@@ -104,7 +110,7 @@ impl Sent {
 
         let is_rollback = self.planner().intent.command == Command::Rollback;
         if is_rollback {
-            let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+            let status = session.client.status(false).await.context(CANNOT)?;
             index = rollout::script_of(&status, project).version;
         }
         let status = options
@@ -128,8 +134,7 @@ impl Sent {
         let status = match &rolled {
             Ok(status) => status.clone(),
             Err(failure) => {
-                let status =
-                    async { session.client.status(false).await.map_err(|e| e.failure(CANNOT)) };
+                let status = async { session.client.status(false).await.context(CANNOT) };
                 deadline.limit(status).await.map_err(|_| failure.clone())?
             }
         };
@@ -246,11 +251,7 @@ async fn retry_ports(
         session
             .out
             .say("trying the public ports again that were in use; `disco status` shows the result");
-        session
-            .client
-            .change(project, Change::PortsRetry(v1::Done {}))
-            .await
-            .map_err(|e| e.failure(CANNOT))?;
+        session.client.change(project, Change::PortsRetry(v1::Done {})).await.context(CANNOT)?;
     }
     Ok(())
 }

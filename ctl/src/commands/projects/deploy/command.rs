@@ -10,7 +10,7 @@ use crate::{
     commands::{projects::history, session::ClusterSession},
     render::public::PublicSection,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         text::{Paint, log_text, plain},
     },
 };
@@ -59,9 +59,7 @@ pub async fn run(
             _ => None,
         };
 
-        let index = send(&mut session.client, &project, step)
-            .await
-            .map_err(|e| e.failure("cannot deploy"))?;
+        let index = send(&mut session.client, &project, step).await.context("cannot deploy")?;
         let words = format!("`disco logs --build -f --project {project}` shows the progress");
         if !wait {
             return session.changed(&v1::WriteReply { index, result: None }, words);
@@ -101,7 +99,7 @@ pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Depl
     let mut projects = vec![session.project()?];
     let is_named = !projects[0].is_first();
     if !is_named {
-        let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let status = session.client.status(false).await.context(CANNOT)?;
         projects = status
             .services
             .iter()
@@ -110,8 +108,7 @@ pub async fn find(session: &mut ClusterSession) -> Result<(ProjectName, v1::Depl
     }
     let mut found = Vec::new();
     for project in projects {
-        let deploy =
-            read(&mut session.client, &project, false).await.map_err(|e| e.failure(CANNOT))?;
+        let deploy = read(&mut session.client, &project, false).await.context(CANNOT)?;
         let is_meant = !deploy.git.is_empty() && (is_named || deploy.preview_of.is_none());
         found.extend(is_meant.then_some((project, deploy)));
     }
@@ -180,7 +177,7 @@ pub async fn until_settled(
 ) -> Result<v1::Deploy, Failure> {
     let mut watched = Instant::now();
     loop {
-        let deploy = read(client, project, false).await.map_err(|e| e.failure(CANNOT))?;
+        let deploy = read(client, project, false).await.context(CANNOT)?;
         if deploy.is_watched {
             watched = Instant::now();
         }

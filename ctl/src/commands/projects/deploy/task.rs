@@ -17,7 +17,10 @@ use crate::{
     cluster::{access::Access, client::CallError},
     commands::session::ClusterSession,
     folder::context::Context,
-    terminal::{message::Failure, out::Out},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+    },
 };
 use async_io::Timer;
 use disco_core::logic::kinds;
@@ -129,11 +132,7 @@ enum Woken {
 /// Writes the keys of the briefing for the task's processes.
 pub(super) fn prepare() -> Result<DeployOrder, Failure> {
     let briefing = briefing()?;
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(HOME)
-        .map_err(|e| Failure::error(CANNOT).caused_by(&e))?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(HOME).context(CANNOT)?;
     Access::of_briefing(&briefing).write(&Context::new(&at_home())?)?;
     Ok(briefing)
 }
@@ -265,9 +264,8 @@ impl Follower {
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
-        self.known = read(&mut self.session.client, &self.source.project(), false)
-            .await
-            .map_err(|e| e.failure(CANNOT))?;
+        self.known =
+            read(&mut self.session.client, &self.source.project(), false).await.context(CANNOT)?;
         Ok(())
     }
 
@@ -287,7 +285,7 @@ impl Follower {
     async fn report(&mut self, step: Step) -> Result<Option<u64>, Failure> {
         let index = match send(&mut self.session.client, &self.source.project(), step).await {
             Err(CallError::Refused { coded, .. }) if coded.code == "stale" => None,
-            sent => Some(sent.map_err(|e| e.failure(CANNOT))?),
+            sent => Some(sent.context(CANNOT)?),
         };
         self.refresh().await.map(|()| index)
     }
@@ -359,7 +357,7 @@ impl Follower {
         if new.len() < 2 || branches.len() <= max {
             return Ok(());
         }
-        let status = self.session.client.status(true).await.map_err(|e| e.failure(CANNOT))?;
+        let status = self.session.client.status(true).await.context(CANNOT)?;
         if status.kinds_allowed >= kinds::ENVIRONMENTS {
             let times = programs::commit_times(&self.source, &new).await;
             for branch in branches {
@@ -384,7 +382,7 @@ impl Follower {
             return Ok(());
         };
 
-        let status = self.session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let status = self.session.client.status(false).await.context(CANNOT)?;
         self.session.remember(&status).await;
         let Some(attempt) = self
             .report(Step::Begin(commit.clone()))

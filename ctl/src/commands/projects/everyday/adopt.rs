@@ -8,7 +8,12 @@ use crate::{
         context::Context,
         modules::{self, ENTRY, Modules},
     },
-    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+        prompt::ask,
+        text::plain,
+    },
 };
 use disco_compose::plain_path;
 use disco_model::{
@@ -35,7 +40,7 @@ pub(super) async fn project(
 ) -> Result<(), Failure> {
     let flags = GlobalFlags { dir: Some(home.into()), ..Default::default() };
     let mut session = ClusterSession::open(&flags, out, spawner)?;
-    let status = session.client.status(false).await.map_err(|e| e.failure(fetch::CANNOT))?;
+    let status = session.client.status(false).await.context(fetch::CANNOT)?;
     if !status.projects.iter().any(|known| known.name == project.name() && known.version > 0) {
         return Ok(());
     }

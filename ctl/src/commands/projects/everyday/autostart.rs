@@ -7,7 +7,7 @@ use crate::{
     folder::{context::Context, files::replace_file},
     terminal::{
         compact,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
     },
 };
@@ -71,8 +71,7 @@ pub fn unit_of(context: &Context) -> Option<PathBuf> {
 }
 
 fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
-    let program = std::env::current_exe()
-        .map_err(|e| Failure::error("cannot find the disco program").caused_by(&e))?;
+    let program = std::env::current_exe().context("cannot find the disco program")?;
     let words = [
         program,
         "--dir".into(),
@@ -100,8 +99,7 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
         .parent()
         .map_or(Ok(()), fs::create_dir_all)
         .and_then(|()| replace_file(unit, text.as_bytes(), 0o644));
-    written
-        .map_err(|e| Failure::error(format!("cannot write {}", unit.display())).caused_by(&e))?;
+    written.with_context(|| format!("cannot write {}", unit.display()))?;
 
     // Without lingering, a user's units run only while the user is logged in.
     let lingers =
@@ -121,8 +119,7 @@ pub fn remove(unit: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     systemctl("disable", unit)?;
-    fs::remove_file(unit)
-        .map_err(|e| Failure::error(format!("cannot remove {}", unit.display())).caused_by(&e))
+    fs::remove_file(unit).with_context(|| format!("cannot remove {}", unit.display()))
 }
 
 fn systemctl(verb: &str, unit: &Path) -> Result<(), Failure> {

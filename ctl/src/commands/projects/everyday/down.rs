@@ -7,7 +7,7 @@ use crate::{
     render::volumes,
     terminal::{
         compact,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names::shown,
         prompt::ask,
     },
@@ -108,7 +108,7 @@ pub async fn run(
         Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: false })
     }));
     let written = session.client.write_all(writes).await;
-    let reply = written.map_err(|e| e.failure("cannot remove the services"))?;
+    let reply = written.context("cannot remove the services")?;
 
     // An earlier `down` may have been interrupted.
     let is_meant = |name: &String| names.contains(name) || typed.is_empty() && project.owns(name);

@@ -6,7 +6,7 @@ use crate::{
     cluster::rollout::scope,
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names::shown,
     },
 };
@@ -63,11 +63,7 @@ async fn send(session: &mut ClusterSession, task: &str, signal: u32) -> Result<(
         ..Default::default()
     };
     let (_open, inputs) = async_channel::bounded(1);
-    let mut outputs = session
-        .client
-        .exec(Input::Start(start), inputs)
-        .await
-        .map_err(|e| e.failure(what.as_str()))?;
+    let mut outputs = session.client.exec(Input::Start(start), inputs).await.context(&what)?;
     match outputs.message().await {
         Ok(Some(v1::ExecOutput { output: Some(Output::ExitCode(0)) })) => Ok(()),
         Ok(_) => Err(Failure::negative(what)

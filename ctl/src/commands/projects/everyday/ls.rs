@@ -11,7 +11,7 @@ use crate::{
     },
     render::services::ports,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         table::Table,
     },
@@ -78,9 +78,9 @@ async fn services_here(
         answered: Duration::from_secs(15),
         unreached: Duration::from_secs(2),
     });
-    let mut services = client.status(!is_installed).await.map_err(|e| e.failure(CANNOT))?.services;
+    let mut services = client.status(!is_installed).await.context(CANNOT)?.services;
     if is_installed {
-        let node = client.machine("", None).await.map_err(|e| e.failure(CANNOT))?.node;
+        let node = client.machine("", None).await.context(CANNOT)?.node;
         for service in &mut services {
             service.tasks.retain(|task| task.node == node);
         }

@@ -20,7 +20,13 @@ use crate::{
     project::{Project, admission, take_over::ConsentFlags},
     provider::{local, site_of},
     script::hooks::Script,
-    terminal::{compact, message::Failure, meter::ProgressBar, out::Out, prompt::ask},
+    terminal::{
+        compact,
+        message::{Failure, FailureContext as _},
+        meter::ProgressBar,
+        out::Out,
+        prompt::ask,
+    },
 };
 use proto::Spawner;
 use std::{fs, io::IsTerminal as _, time::Duration};
@@ -167,9 +173,7 @@ pub fn machine_folder(global: &GlobalFlags, machine: &Machine) -> Result<Context
             text.replace("\"example\"", "\"local\"").as_bytes(),
             0o644,
         );
-        written.map_err(|e| {
-            Failure::error(format!("cannot write to {}", machine.folder.display())).caused_by(&e)
-        })?;
+        written.with_context(|| format!("cannot write to {}", machine.folder.display()))?;
     }
     Context::new(&home)
 }

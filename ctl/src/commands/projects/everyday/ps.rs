@@ -6,7 +6,7 @@ use crate::{
     commands::{cluster::status::public, session::ClusterSession},
     render::{json, services::task_list},
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         text::plain,
     },
 };
@@ -69,11 +69,7 @@ pub async fn run(session: &mut ClusterSession, args: &PsArgs) -> Result<Exit, Fa
         )?;
     } else {
         // An address depends on which other services are public.
-        let whole = session
-            .client
-            .status(stale)
-            .await
-            .map_err(|e| e.failure("cannot list the services"))?;
+        let whole = session.client.status(stale).await.context("cannot list the services")?;
         let addresses =
             public(session, &whole).await.only(&selection::names(&status)).screen(None, out.paint);
         out.data(

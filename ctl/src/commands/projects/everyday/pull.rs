@@ -11,7 +11,7 @@ use crate::{
         modules::{Draft, ENTRY, Modules},
     },
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names::shown,
         out::Out,
         text::plain,
@@ -77,7 +77,7 @@ pub async fn run(
     };
     if !pulled.images.is_empty() && selection::must_know(&status, "pull").is_ok() {
         let written = session.client.change(&project, Change::ImagesPulled(pulled)).await;
-        written.map_err(|e| e.failure("cannot keep the images for the next `disco up`"))?;
+        written.context("cannot keep the images for the next `disco up`")?;
     }
 
     let mut document = Vec::new();
@@ -148,7 +148,7 @@ async fn look_up_all(
     for v1::Service { name, image_name, .. } in services {
         if is_pulled(image_name) && !found.contains_key(name) && !failed.contains(name) {
             let cannot = format!("cannot look for a newer image of `{name}`");
-            let newest = session.client.newest_image(name).await.map_err(|e| e.failure(cannot))?;
+            let newest = session.client.newest_image(name).await.context(&cannot)?;
             found.insert(name.clone(), newest);
         }
     }
@@ -162,7 +162,7 @@ async fn is_replaced(
     name: &str,
 ) -> Result<bool, Failure> {
     let request = declared.request(&session.project()?);
-    let planned = session.client.plan(request).await.map_err(|e| e.failure("cannot pull"))?;
+    let planned = session.client.plan(request).await.context("cannot pull")?;
     Ok(planned.error.is_empty() && !planned.images.contains_key(name))
 }
 
@@ -188,6 +188,6 @@ async fn look_up(
     draft.scope.pull_policies.insert(name.into(), PullPolicy::Always);
     let cannot = format!("cannot pull {name}");
     let planned = session.client.plan(draft.request(&project)).await;
-    let mut planned = planned.map_err(|e| e.failure(cannot.as_str()))?;
+    let mut planned = planned.context(&cannot)?;
     planned.images.remove(name).ok_or_else(|| Failure::negative(cannot).because(planned.error))
 }

@@ -12,7 +12,12 @@ use crate::{
     },
     folder::modules::Draft,
     review::{Caller, Command, Intent, Plan},
-    terminal::{message::Failure, names::shown, out::Out, text::plain},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        names::shown,
+        out::Out,
+        text::plain,
+    },
 };
 use disco_compose::is_compose;
 use disco_core::logic::kinds;
@@ -96,11 +101,7 @@ impl SentEdits {
     /// Reverts the edits that would replace files written by a service, and reports which edits
     /// were delivered. Only the node can detect such a conflict, and only when the task starts.
     pub async fn finish(mut self, session: &mut ClusterSession) -> Result<(), Failure> {
-        let status = session
-            .client
-            .status(false)
-            .await
-            .map_err(|e| e.failure("cannot list the services"))?;
+        let status = session.client.status(false).await.context("cannot list the services")?;
 
         let mut withdrawn = Vec::new();
         for mut changed in self.services {

@@ -10,7 +10,7 @@ use crate::{
     },
     commands::session::ClusterSession,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
     },
 };
@@ -28,11 +28,7 @@ pub async fn stop(
     let names = selection::names(&before);
     let mut writes = selection::timeout_writes(&before, timeout)?;
     writes.extend(selection::writes(&names, Change::ServicesStop));
-    let reply = session
-        .client
-        .write_all(writes)
-        .await
-        .map_err(|e| e.failure("cannot change the services"))?;
+    let reply = session.client.write_all(writes).await.context("cannot change the services")?;
     if names.is_empty() {
         return session.changed(&reply, "the project has no services");
     }
@@ -162,8 +158,7 @@ async fn follow(
     }
 
     // Add the services that the cluster has started or restarted along with the named ones.
-    let status =
-        session.client.status(false).await.map_err(|e| e.failure("cannot list the services"))?;
+    let status = session.client.status(false).await.context("cannot list the services")?;
     let progress = Progress::new(session.out);
     let was_stopped = |name: &String| {
         before.services.iter().any(|service| service.name == *name && service.stopped)

@@ -26,7 +26,7 @@ use crate::{
     review::{Caller, Command, Intent},
     terminal::{
         compact,
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         names,
         out::Out,
         progress::Progress,
@@ -339,7 +339,7 @@ async fn until_one_ends(
         let status = watch
             .next(&mut session.client)
             .await
-            .map_err(|e| e.failure("cannot see whether the services have ended"))?;
+            .context("cannot see whether the services have ended")?;
 
         let mut codes = Vec::new();
         let mut failure = None;

@@ -12,7 +12,7 @@ use crate::{
     },
     folder::modules::Draft,
     review::{Intent, Limit, Plan, question, review},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::projects::plan_line::PlannedChange;
 use proto::v1::{self, project_write::Change, write_request::Op};
@@ -85,7 +85,7 @@ pub async fn run(
         addition = Some(planner.settle(&mut session).await?.send(&mut session).await?);
     }
 
-    session.client.write_all(writes).await.map_err(|e| e.failure("cannot start the services"))?;
+    session.client.write_all(writes).await.context("cannot start the services")?;
     if let Some(mut sent) = addition {
         sent.wait(&mut session, &mut wait).await?;
     }

@@ -18,7 +18,7 @@ use crate::{
         taken_over::{CopiedVolume, Phase, TakenOver, tag_of},
     },
     commands::projects::selection,
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::{
     base::codec,
@@ -97,7 +97,7 @@ impl Move<'_> {
         for service in &status.services {
             let query = Query::ServiceSpec(project.short_name(&service.name).into_owned());
             let reply = self.session.client.look_up(false, &project, query).await;
-            let spec = match reply.map_err(|e| e.failure(CANNOT))? {
+            let spec = match reply.context(CANNOT)? {
                 read_reply::Result::ServiceSpec(bytes) => codec::decode(&bytes).ok(),
                 _ => None,
             };

@@ -4,7 +4,10 @@ use crate::{
     folder::context::Context,
     install::{machine::Machine, ssh_config::HostConfig, target::SshTarget},
     provider,
-    terminal::{message::Failure, text::host_of},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        text::host_of,
+    },
 };
 use disco_model::base::shell::quoted;
 use disco_provider::unit;
@@ -77,7 +80,7 @@ impl Host {
         let way = "name a login that can become root there: --ssh USER@HOST";
         let connected = Machine::connect(target.clone(), Duration::ZERO).await;
         let server = connected.map_err(|e| e.failure(&cannot).hint(way))?;
-        if server.look().await.map_err(|e| e.failure(&cannot))?.node.as_ref() != Some(&node.id) {
+        if server.look().await.context(&cannot)?.node.as_ref() != Some(&node.id) {
             let why = format!("{} does not have this node", server.shown());
             return Err(Failure::negative(cannot).because(why).hint(way));
         }
@@ -91,7 +94,7 @@ impl Host {
     pub async fn log_in_again(&mut self) -> Result<(), Failure> {
         if let Some((server, target)) = &mut self.server {
             let connected = Machine::connect(target.clone(), LOG_IN_AGAIN_WITHIN).await;
-            *server = connected.map_err(|e| e.failure("cannot log in again"))?;
+            *server = connected.context("cannot log in again")?;
         }
         Ok(())
     }
@@ -119,7 +122,7 @@ impl Host {
     pub async fn run_at_once(&self, what: &str, command: String) -> Result<String, Failure> {
         let cannot = format!("cannot {what}");
         if let Some((server, _)) = &self.server {
-            return server.work_as_root(what, &command).await.map_err(|e| e.failure(cannot));
+            return server.work_as_root(what, &command).await.context(&cannot);
         }
         let run = move || Command::new("sh").args(["-c", &command]).stdin(Stdio::null()).output();
         let output =

@@ -33,7 +33,7 @@ use crate::{
     commands::{projects::apply::until_current, session::ClusterSession},
     folder::modules::Modules,
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         progress::Progress,
         prompt::ask,
         text::plain,
@@ -176,7 +176,7 @@ async fn open_host(
     let mut wanted = args.node.clone().or(of_move.map(|node| node.id.clone()));
     if session.context.socket.is_some() && args.login.is_none() {
         let own = session.client.machine("", None).await;
-        wanted = Some(own.map_err(|e| e.failure("cannot ask this machine's node"))?.node);
+        wanted = Some(own.context("cannot ask this machine's node")?.node);
     }
     let nodes: Vec<&v1::Node> = match wanted {
         Some(it) => status.nodes.iter().filter(|node| node.id == it || node.name == it).collect(),
@@ -255,7 +255,7 @@ pub async fn warn_of_older_data(session: &mut ClusterSession) {
 
 fn lock(session: &ClusterSession) -> Result<File, Failure> {
     let folder = File::open(&session.context.folder);
-    let folder = folder.map_err(|e| Failure::error("cannot open the folder").caused_by(&e))?;
+    let folder = folder.context("cannot open the folder")?;
     match folder.try_lock() {
         Err(std::fs::TryLockError::WouldBlock) => {
             Err(Failure::negative("another command is moving this stack").hint("wait for its end"))

@@ -19,7 +19,7 @@ use crate::{
     },
     folder::modules::Modules,
     terminal::{
-        message::Failure,
+        message::{Failure, FailureContext as _},
         out::Out,
         progress::Progress,
         prompt::ask,
@@ -105,13 +105,13 @@ impl Move<'_> {
 }
 
 pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
-    session.client.status(false).await.map_err(|e| e.failure("cannot look at the cluster"))
+    session.client.status(false).await.context("cannot look at the cluster")
 }
 
 pub async fn records(session: &mut ClusterSession) -> Result<Vec<TakenOver>, Failure> {
     let project = session.project()?;
     let read = taken_over::read_all(&mut session.client, &project).await;
-    read.map_err(|e| e.failure("cannot look at the project"))
+    read.context("cannot look at the project")
 }
 
 pub fn version_of(status: &v1::Status, project: &ProjectName) -> Option<u32> {

@@ -21,7 +21,7 @@ use crate::{
         modules::{self, ENTRY, Modules},
     },
     terminal::{
-        message::{Exit, Failure},
+        message::{Exit, Failure, FailureContext as _},
         out::Out,
         text::plain,
     },
@@ -127,7 +127,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
     match text {
         Some(text) if is_adapted => {
             replace_file(&context.folder.join(ENTRY), text.as_bytes(), 0o644)
-                .map_err(|e| Failure::error(format!("cannot write {ENTRY}")).caused_by(&e))?;
+                .with_context(|| format!("cannot write {ENTRY}"))?;
             out.say(format!("adapted {ENTRY}"));
         }
         Some(text) => files.push((ENTRY, text)),
@@ -175,7 +175,7 @@ fn check_is_free(context: &Context, files: &[(&str, String)]) -> Result<(), Fail
 fn first_script(context: &Context, mut given: ComposeFiles) -> Result<Option<String>, Failure> {
     if Modules::are_there(context) {
         let text = fs::read_to_string(context.folder.join(ENTRY))
-            .map_err(|e| Failure::error(format!("cannot read {ENTRY}")).caused_by(&e))?;
+            .with_context(|| format!("cannot read {ENTRY}"))?;
         let names_other_files = !given.env_files.is_empty()
             || given.merge.is_some_and(|more| !more.is_empty())
             || !given.first.is_empty()

@@ -11,7 +11,7 @@ mod variables;
 use super::eval::{CANNOT, evaluate, to_json};
 use crate::{
     commands::session::ClusterSession,
-    terminal::message::{Exit, Failure},
+    terminal::message::{Exit, Failure, FailureContext as _},
 };
 use complete::CompletionNames;
 use disco_model::projects::project::ProjectName;
@@ -30,8 +30,8 @@ const LINE_BYTES_MAX: u64 = 64 * 1024;
 
 pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let project = session.project()?;
-    session.client.must_know(&project).await.map_err(|e| e.failure(CANNOT))?;
-    let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    session.client.must_know(&project).await.context(CANNOT)?;
+    let status = session.client.status(false).await.context(CANNOT)?;
     session.remember(&status).await;
     if !io::stdin().is_terminal() {
         return batch(session, &project).await;
@@ -89,7 +89,7 @@ async fn batch(mut session: ClusterSession, project: &ProjectName) -> Result<Exi
             let read = io::stdin().lock().take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut line);
             read.map(|_| line)
         });
-        let line = read.await.map_err(|e| Failure::error("cannot read a line").caused_by(&e))?;
+        let line = read.await.context("cannot read a line")?;
         if line.is_empty() {
             return Ok(exit);
         }

@@ -17,7 +17,7 @@ use crate::{
     review::{Command, Consent, Guard, Intent, Line, Plan, guards},
     terminal::{
         compact,
-        message::{ErrorCode, Failure},
+        message::{ErrorCode, Failure, FailureContext as _},
         text::plain,
     },
 };
@@ -49,10 +49,10 @@ impl Planner {
         intent: Intent,
     ) -> Result<Planner, Failure> {
         let project = session.project()?;
-        let before = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+        let before = session.client.status(false).await.context(CANNOT)?;
         session.shorten_names(&before);
         if before.projects.is_empty() {
-            session.client.must_know(&project).await.map_err(|e| e.failure(CANNOT))?;
+            session.client.must_know(&project).await.context(CANNOT)?;
         }
         let applies = matches!(intent.command, Command::Apply | Command::Up | Command::FirstUp);
         if session.context.is_local_run && applies && !intent.is_dry_run {
@@ -214,11 +214,11 @@ impl Planner {
         loop {
             let request =
                 taken_over::request(&mut session.client, &self.project, &self.draft).await;
-            let mut request = request.map_err(|e| e.failure(CANNOT))?;
+            let mut request = request.context(CANNOT)?;
             request.rollback = self.intent.command == Command::Rollback;
             request.version = self.intent.returns_to;
             let cannot = if request.rollback { CANNOT_RETURN } else { CANNOT };
-            let reply = session.client.plan(request).await.map_err(|e| e.failure(cannot))?;
+            let reply = session.client.plan(request).await.context(cannot)?;
             // One command asks for several plans.
             if reply.output != self.output {
                 crate::commands::projects::eval::show_output(session.out, &reply.output);
@@ -251,7 +251,7 @@ impl Planner {
         }
         let set = v1::SecretSet { name: format!("registry/{registry}"), value: login.into_bytes() };
         let written = session.client.change(&self.project, Change::SecretSet(set)).await;
-        written.map(|_| true).map_err(|e| e.failure("cannot store the login"))
+        written.map(|_| true).context("cannot store the login")
     }
 
     /// Converts the leader's reply into a plan. Fails if the script failed, or if the reply does

@@ -5,7 +5,7 @@ use crate::{
     commands::{projects::selection, session::ClusterSession},
     folder::modules::Draft,
     review::{Line, Plan},
-    terminal::message::Failure,
+    terminal::message::{Failure, FailureContext as _},
 };
 use disco_compose::mounts_of;
 use disco_model::{
@@ -129,7 +129,7 @@ pub async fn move_to_trash(
         Op::VolumeRemove(v1::VolumeRemove { name: project.full_name(&it.volume), used: true })
     }));
     let written = session.client.write_all(writes).await;
-    written.map_err(|error| error.failure("cannot renew the nameless volumes"))?;
+    written.context("cannot renew the nameless volumes")?;
     let mut numbers = Vec::new();
     for record in &status.volumes {
         if renewed.iter().any(|it| project.full_name(&it.volume) == record.name) {
