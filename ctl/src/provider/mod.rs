@@ -1,6 +1,7 @@
 //! The providers as `disco` uses them: one `ProviderBackend` for each.
 
 pub mod aws;
+mod first_machine;
 pub mod host_changes;
 mod hosts;
 pub mod inventory;

@@ -2,14 +2,10 @@
 
 use super::{AwsRecord, failed, host, provider};
 use crate::{
-    folder::setup,
-    install::{
-        error::SshError,
-        machine::Machine,
-        target::{Keys, SshClient, SshTarget},
-        trust::HostKeySource,
-    },
+    folder::{context::Context, setup},
+    install::{error::SshError, machine::Machine},
     project::{Project, admission},
+    provider::first_machine::{HostKeyRecord, Login, exchange_host_key, install_node, not_started},
     terminal::message::{Failure, FailureContext as _},
 };
 use disco_model::machines::instance::{InstanceObservation, parameter as shared};
@@ -33,8 +29,7 @@ pub const ARCHITECTURES: [(&str, &str); 2] =
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     let notes = AwsRecord::read(&project.context)?;
     let Some(group) = notes.parameters.get(parameter::GROUP).cloned() else {
-        return Err(Failure::error("no instance was started yet")
-            .hint("call `await cluster.start_instance()` first"));
+        return Err(not_started());
     };
     project.begin(STEP)?;
     let installed =
@@ -109,34 +104,8 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let first = first_instance(project, &notes)?;
     let from = open(project, &aws, &notes, group, "the first node is installed")?;
     let address = reached(&aws, &notes, &first)?;
-    let target = target(&notes, address.clone());
-    let shown = target.shown();
+    let machine = log_in(project, &notes, &address, &from).await?;
 
-    // The first login replaces the host key.
-    let connected = if notes.host_key.is_some() {
-        let tell = |error: &SshError| {
-            project.progress.line(format!(
-                "{error}; trying again for up to {} s, because it may still be booting",
-                BOOT_MAX.as_secs()
-            ));
-        };
-        Machine::connect_to_new(target, BOOT_MAX, tell).await
-    } else {
-        Machine::connect(target, BOOT_MAX).await
-    };
-    let machine = connected.map_err(|e| {
-        let failure = e.failure(format!("cannot log in to {shown}"));
-        let outside = "if your SSH connections come from another address because of a proxy or \
-                       VPN, run disco without the proxy or VPN";
-        if e.may_pass() && !e.is_turned_away() {
-            failure.because(format!("port 22 is open only for {from}")).hint(outside)
-        } else {
-            failure
-        }
-    })?;
-    exchange_host_key(project, &machine).await?;
-
-    let found = machine.look().await.context("cannot find out what is installed")?;
     let site = project.settled()?;
     let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     let name = site.cluster.name.clone();
@@ -154,8 +123,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         .as_ref()
         .map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone)))
         .unwrap_or_default();
-    let config = found.cluster.is_none().then(|| config.text() + &labels);
-    let installed = machine.install(&project.context, &found, config).await?;
+    let installed = install_node(&project.context, &machine, config.text() + &labels).await?;
     let sent = installed.sent.map_or("discod was installed already".to_owned(), |(path, bytes)| {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
@@ -209,44 +177,60 @@ fn reached(
         .to_owned())
 }
 
-fn target(notes: &AwsRecord, address: String) -> SshTarget {
-    // The login user was derived from the name of the machine image (EC2 User Guide, "default user
-    // name").
-    let user = notes.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into());
-    let keys = Keys::of_this_user(notes.key.clone());
-    SshTarget {
-        host: host(&address).to_owned(),
-        port: 22,
-        user,
-        trust: HostKeySource::Given(notes.pinned.clone()),
-        keys,
-        client: SshClient::BuiltIn,
-    }
-}
-
-/// Replaces the initial host key with one that is generated on the machine. The initial key is in
-/// the user-data, which all programs on the machine can read. `disco` accepts both keys until the
-/// exchange is complete, because an interruption may leave either one in place.
-async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), Failure> {
-    if AwsRecord::read(&project.context)?.host_key.is_none() {
-        return Ok(());
-    }
-    let pin = |notes: &mut AwsRecord, new: &String| {
-        if !notes.pinned.contains(new) {
-            notes.pinned.push(new.clone());
+/// Logs in to the first machine, and replaces its initial host key. `open_to` lists the addresses
+/// to which port 22 is open.
+async fn log_in(
+    project: &Project,
+    notes: &AwsRecord,
+    address: &str,
+    open_to: &str,
+) -> Result<Machine, Failure> {
+    let has_initial_key = notes.host_key.is_some();
+    let login = Login {
+        host: host(address).to_owned(),
+        // The login user was derived from the name of the machine image (EC2 User Guide, "default
+        // user name").
+        user: notes.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into()),
+        key_file: notes.key.clone(),
+        pinned: notes.pinned.clone(),
+        has_initial_key,
+    };
+    let tell = |error: &SshError| {
+        project.progress.line(format!(
+            "{error}; trying again for up to {} s, because it may still be booting",
+            BOOT_MAX.as_secs()
+        ));
+    };
+    let explain = |failure: Failure, error: &SshError| {
+        let outside = "if your SSH connections come from another address because of a proxy or \
+                       VPN, run disco without the proxy or VPN";
+        if error.may_pass() && !error.is_turned_away() {
+            failure.because(format!("port 22 is open only for {open_to}")).hint(outside)
+        } else {
+            failure
         }
     };
-    let new = machine
-        .exchange_host_key(|new| {
-            AwsRecord::change(&project.context, |notes| pin(notes, new)).map(drop)
-        })
-        .await?;
-    AwsRecord::change(&project.context, |notes| {
-        notes.pinned = vec![new];
-        notes.host_key = None;
-    })?;
-    project.progress.line("the host key was replaced by one created on the machine");
-    Ok(())
+    let machine = login.connect(BOOT_MAX, tell, explain).await?;
+
+    if has_initial_key {
+        exchange_host_key::<AwsRecord>(&project.context, &machine).await?;
+        project.progress.line("the host key was replaced by one created on the machine");
+    }
+    Ok(machine)
+}
+
+impl HostKeyRecord for AwsRecord {
+    fn update(context: &Context, change: impl FnOnce(&mut Self)) -> Result<(), Failure> {
+        AwsRecord::change(context, change).map(drop)
+    }
+
+    fn pinned_keys(&mut self) -> &mut Vec<String> {
+        &mut self.pinned
+    }
+
+    fn forget_initial_key(&mut self) {
+        self.host_key = None;
+    }
 }
 
 /// New machines fetch `discod` from a manager. The first node has the program for its own

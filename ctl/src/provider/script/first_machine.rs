@@ -9,16 +9,12 @@ use super::{
 };
 use crate::{
     cluster::client::TimeLimits,
-    install::{
-        error::SshError,
-        host_key::HostKey,
-        machine::Machine,
-        target::{Keys, SshClient, SshTarget},
-        trust::HostKeySource,
-    },
+    folder::context::Context,
+    install::{error::SshError, host_key::HostKey, machine::Machine},
     project::{Project, admission, reached_at},
+    provider::first_machine::{HostKeyRecord, Login, exchange_host_key, install_node, not_started},
     terminal::{
-        message::{Failure, FailureContext as _},
+        message::Failure,
         text::{host_of, plain},
     },
 };
@@ -286,18 +282,13 @@ pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
 }
 
 async fn install(project: &mut Project) -> Result<(), Failure> {
-    let none = || {
-        Failure::error("no instance was started yet")
-            .hint("call `await cluster.start_instance()` first")
-    };
-    let id = CloudRecord::read(&project.context)?.first.ok_or_else(none)?;
+    let id = CloudRecord::read(&project.context)?.first.ok_or_else(not_started)?;
     let first = until_running(project, &id).await?;
     let notes = CloudRecord::change(&project.context, |notes| notes.has_ssh = true)?;
     let_us_in(project)?;
     let reached = reached_at(first.clone());
     let machine = log_in(project, notes, host_of(&reached)).await?;
 
-    let found = machine.look().await.context("cannot find out what is installed")?;
     let cluster = project.settled()?.cluster.clone();
     let config = NodeConfig {
         name: "n1",
@@ -312,9 +303,7 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
         provider: section(),
     };
     let places = project.context.places();
-    machine
-        .install(&project.context, &found, found.cluster.is_none().then(|| config.text()))
-        .await?;
+    install_node(&project.context, &machine, config.text()).await?;
     project.progress.line(format!("{id} ({}): discod is installed", machine.arch));
 
     // All machines have one architecture, so new ones fetch the program that this one runs.
@@ -326,33 +315,37 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
     admission::through(project, &machine, &id, Some(&reached), &first.address).await
 }
 
-/// The first login replaces the host key, because every program on the machine can read the one in
-/// the user data. Both keys are accepted until the exchange is complete.
+/// Logs in to the first machine, and replaces its initial host key.
 async fn log_in(project: &Project, notes: CloudRecord, host: &str) -> Result<Machine, Failure> {
-    let keys = Keys::of_this_user(notes.key.map(|(private, _)| private));
-    let target = SshTarget {
+    let has_initial_key = notes.host_key.is_some();
+    let login = Login {
         host: host.to_owned(),
-        port: 22,
         user: notes.user,
-        trust: HostKeySource::Given(notes.pinned),
-        keys,
-        client: SshClient::BuiltIn,
+        key_file: notes.key.map(|(private, _)| private),
+        pinned: notes.pinned,
+        has_initial_key,
     };
-    let cannot = format!("cannot log in to {}", target.shown());
-    if notes.host_key.is_none() {
-        return Machine::connect(target, BOOT_MAX).await.context(&cannot);
-    }
     let tell = |error: &SshError| {
         project.progress.line(format!("{error}; trying again, because it may still be booting"))
     };
-    let machine = Machine::connect_to_new(target, BOOT_MAX, tell).await.context(&cannot)?;
-    let new = machine
-        .exchange_host_key(|new| {
-            CloudRecord::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)
-        })
-        .await?;
-    CloudRecord::change(&project.context, |notes| {
-        (notes.pinned, notes.host_key) = (vec![new], None)
-    })?;
+    let machine = login.connect(BOOT_MAX, tell, |failure, _| failure).await?;
+
+    if has_initial_key {
+        exchange_host_key::<CloudRecord>(&project.context, &machine).await?;
+    }
     Ok(machine)
+}
+
+impl HostKeyRecord for CloudRecord {
+    fn update(context: &Context, change: impl FnOnce(&mut Self)) -> Result<(), Failure> {
+        CloudRecord::change(context, change).map(drop)
+    }
+
+    fn pinned_keys(&mut self) -> &mut Vec<String> {
+        &mut self.pinned
+    }
+
+    fn forget_initial_key(&mut self) {
+        self.host_key = None;
+    }
 }
