@@ -32,8 +32,7 @@ struct Mark {
 
 #[derive(Clone, Debug)]
 pub struct ClusterClock {
-    /// The cluster's time at one moment, and the monotonic time at the same moment.
-    reference: (u64, u64),
+    reference: Reference,
     /// Oldest first. The first mark records the start of the process, and the last mark records the
     /// newest entry.
     marks: Vec<Mark, MARKS_MAX>,
@@ -41,12 +40,19 @@ pub struct ClusterClock {
     set_back_at: Option<u64>,
 }
 
+/// The cluster's time at one moment, and the monotonic time at the same moment.
+#[derive(Clone, Debug)]
+struct Reference {
+    cluster_ms: u64,
+    mono: u64,
+}
+
 impl ClusterClock {
     /// Starts to measure at the monotonic time `mono`. `index` and `stamp_ms` are the log index and
     /// the stamp of the newest applied entry.
     pub fn new(index: u64, stamp_ms: u64, mono: u64) -> ClusterClock {
         ClusterClock {
-            reference: (stamp_ms, mono),
+            reference: Reference { cluster_ms: stamp_ms, mono },
             marks: [Mark { index, stamp_ms, mono }].into_iter().collect(),
             set_back_at: None,
         }
@@ -54,7 +60,7 @@ impl ClusterClock {
 
     /// The cluster's time.
     pub fn reading(&self, mono: u64) -> u64 {
-        self.reference.0 + mono.saturating_sub(self.reference.1)
+        self.reference.cluster_ms + mono.saturating_sub(self.reference.mono)
     }
 
     /// Returns the time elapsed since `stamp_ms`, for decisions that must not be made too early.
@@ -128,7 +134,7 @@ impl ClusterClock {
     /// Moves the cluster's time forward to `time_ms`, if it is behind.
     pub fn catch_up(&mut self, time_ms: u64, mono: u64) {
         if time_ms > self.reading(mono) {
-            self.reference = (time_ms, mono);
+            self.reference = Reference { cluster_ms: time_ms, mono };
         }
     }
 
@@ -138,13 +144,14 @@ impl ClusterClock {
     pub fn follow(&mut self, time_ms: u64, mono: u64) {
         let may_be_late = self.set_back_at.is_some_and(|at| mono < at + MESSAGE_LATE_MS);
         if !may_be_late || time_ms <= self.reading(mono) + CLOCK_TOLERANCE_MS {
-            self.reference = (time_ms.max(self.newest().stamp_ms), mono);
+            self.reference = Reference { cluster_ms: time_ms.max(self.newest().stamp_ms), mono };
         }
     }
 
     pub fn set_back(&mut self, by: ClockSetBack, mono: u64) {
         self.marks.iter_mut().for_each(|mark| by.correct(&mut mark.stamp_ms));
-        (self.reference, self.set_back_at) = ((by.to, mono), Some(mono));
+        self.reference = Reference { cluster_ms: by.to, mono };
+        self.set_back_at = Some(mono);
     }
 
     fn newest(&self) -> Mark {

@@ -158,6 +158,21 @@ struct Rolling {
     fetched: u8,
 }
 
+/// A call that has not been answered yet.
+#[derive(Clone, Debug)]
+struct RunningCall {
+    id: u64,
+    since: u64,
+}
+
+#[derive(Clone, Debug)]
+struct UnusedImage {
+    /// Tells the image from a later one with the same name.
+    pushed_ms: u64,
+    /// When this leader first saw that no service needs the image.
+    since: u64,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct LeaderObservations {
     /// Monotonic time at which this leader began to lead.
@@ -165,7 +180,7 @@ pub struct LeaderObservations {
     heard: BTreeMap<NodeId, u64>,
     unreachable: BTreeSet<NodeId>,
     reach: Reachability,
-    under_way: BTreeMap<CallKey, (u64, u64)>,
+    under_way: BTreeMap<CallKey, RunningCall>,
     found: BTreeMap<OperationId, ListedInstance>,
     tries: BTreeMap<CallKey, RetryBackoff>,
     added_members: BTreeSet<MemberId>,
@@ -199,9 +214,8 @@ pub struct LeaderObservations {
     voters: Vec<MemberId>,
     voters_since: u64,
     step_down_asked_at: Option<u64>,
-    /// Pushed images that no service needs: when each was pushed, and since when this leader has
-    /// seen it unused.
-    unused_images: BTreeMap<String, (u64, u64)>,
+    /// Pushed images that no service needs.
+    unused_images: BTreeMap<String, UnusedImage>,
     images_looked_at: Option<u64>,
     /// For each public name, the back-off before the next step of its certificate order.
     orders: BTreeMap<String, RetryBackoff>,
@@ -358,7 +372,7 @@ impl LeaderObservations {
     }
 
     pub fn begin(&mut self, key: CallKey, now: u64) -> u64 {
-        self.under_way.retain(|key, (_, since)| *since + key.forgotten_after_ms() > now);
+        self.under_way.retain(|key, call| call.since + key.forgotten_after_ms() > now);
         let changes_machine = matches!(
             key,
             CallKey::Launch(_)
@@ -378,19 +392,16 @@ impl LeaderObservations {
             _ => {}
         }
         self.next_call += 1;
-        self.under_way.insert(key, (self.next_call, now));
+        self.under_way.insert(key, RunningCall { id: self.next_call, since: now });
         self.next_call
     }
 
     /// Ends the call with this id. Returns its key, and when it began.
     pub fn end(&mut self, id: u64) -> Option<(CallKey, u64)> {
-        let key = self
-            .under_way
-            .iter()
-            .find(|(_, (call, _))| *call == id)
-            .map(|(key, (_, since))| (*key, *since))?;
-        self.under_way.remove(&key.0);
-        Some(key)
+        let (&key, &RunningCall { since, .. }) =
+            self.under_way.iter().find(|(_, call)| call.id == id)?;
+        self.under_way.remove(&key);
+        Some((key, since))
     }
 
     pub(crate) fn end_key(&mut self, key: CallKey) -> bool {
@@ -687,14 +698,16 @@ impl LeaderObservations {
         let before = std::mem::take(&mut self.unused_images);
         let needed = state.needed_images();
         for (name, image) in state.pushed_images().filter(|(name, _)| !needed.contains(*name)) {
-            let same = before.get(name).filter(|(pushed, _)| *pushed == image.pushed_ms);
-            self.unused_images.insert(name.to_owned(), *same.unwrap_or(&(image.pushed_ms, now)));
+            let pushed_ms = image.pushed_ms;
+            let same = before.get(name).filter(|unused| unused.pushed_ms == pushed_ms);
+            let since = same.map_or(now, |unused| unused.since);
+            self.unused_images.insert(name.to_owned(), UnusedImage { pushed_ms, since });
         }
     }
 
     /// When this leader first noticed that this pushed image is unused.
     pub(crate) fn image_unused_since(&self, name: &str) -> Option<u64> {
-        self.unused_images.get(name).map(|(_, since)| *since)
+        self.unused_images.get(name).map(|unused| unused.since)
     }
 
     fn watch_rollouts(&mut self, state: &State, now: u64) {

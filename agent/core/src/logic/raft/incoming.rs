@@ -1,7 +1,7 @@
 //! Checks messages from peers before raft-rs gets them: raft-rs trusts its peers and panics on an
 //! invalid message.
 
-use super::{RaftNode, codec::decode};
+use super::{IncomingSnapshot, RaftNode, codec::decode};
 use disco_model::{
     base::{ids::MemberId, limits::RAFT_MESSAGE_BYTES_MAX},
     io::StorageBatch,
@@ -43,13 +43,13 @@ impl RaftNode {
             return Ok(self.replacing_batch(&message, incarnation, data));
         }
         let meta = message.get_snapshot().get_metadata();
-        let position = (meta.index, meta.term);
-        let earlier = self.incoming.replace((position.0, position.1, Arc::new(data)));
+        let (index, term) = (meta.index, meta.term);
+        let earlier = self.incoming.replace(IncomingSnapshot { index, term, data: Arc::new(data) });
         self.step_checked(message);
         // If raft-rs did not accept this snapshot, an earlier one may still be waiting for its
         // data.
         let wanted = self.node.snap().map(|s| (s.get_metadata().index, s.get_metadata().term));
-        if wanted != Some(position) {
+        if wanted != Some((index, term)) {
             self.incoming = earlier;
         }
         Ok(None)

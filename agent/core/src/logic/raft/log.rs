@@ -3,10 +3,10 @@
 //! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits
 //! its size (`limits::LOG_BYTES_MAX`). A peer that needs older entries gets the snapshot instead.
 
-use disco_model::base::limits::LOG_ENTRIES_KEPT;
+use disco_model::{base::limits::LOG_ENTRIES_KEPT, query::LogPosition};
 use raft::{
     GetEntriesContext, RaftState, Storage, StorageError,
-    eraftpb::{ConfState, Entry, HardState, Snapshot},
+    eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata},
 };
 use std::{cell::Cell, collections::VecDeque, sync::Arc};
 
@@ -17,10 +17,13 @@ pub(super) struct MemoryLog {
     /// The entries after `truncated`, without gaps.
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Index and term of the last entry that is no longer in memory.
-    truncated: (u64, u64),
-    /// Index, term and membership of the newest snapshot, and the state that it contains.
-    snapshot: (u64, u64, ConfState),
+    /// The last entry that is no longer in memory.
+    truncated: LogPosition,
+    /// The last entry that the newest snapshot covers.
+    snapshot: LogPosition,
+    /// The membership at the newest snapshot.
+    snapshot_conf: ConfState,
+    /// The state that the newest snapshot contains.
     data: Arc<Vec<u8>>,
     /// True if a peer needs a snapshot and cannot use the current one.
     wants_newer: Cell<bool>,
@@ -35,8 +38,9 @@ impl MemoryLog {
         MemoryLog {
             entries: VecDeque::new(),
             bytes: 0,
-            truncated: (0, 0),
-            snapshot: (0, 0, ConfState::default()),
+            truncated: LogPosition::default(),
+            snapshot: LogPosition::default(),
+            snapshot_conf: ConfState::default(),
             data: Arc::new(Vec::new()),
             wants_newer: Cell::new(false),
             hard_state: HardState::default(),
@@ -47,9 +51,10 @@ impl MemoryLog {
     pub(super) fn restore(&mut self, index: u64, term: u64, conf: ConfState, data: Arc<Vec<u8>>) {
         self.entries.clear();
         self.bytes = 0;
-        self.truncated = (index, term);
+        self.truncated = LogPosition { index, term };
         self.conf = conf.clone();
-        self.snapshot = (index, term, conf);
+        self.snapshot = LogPosition { index, term };
+        self.snapshot_conf = conf;
         self.data = data;
         if self.hard_state.commit < index {
             self.hard_state.commit = index;
@@ -80,7 +85,8 @@ impl MemoryLog {
     /// Makes the state at `index` the snapshot, and drops most of the entries before it.
     pub(super) fn compact(&mut self, index: u64, data: Arc<Vec<u8>>) {
         let term = self.term(index).expect("compaction stays within the log");
-        self.snapshot = (index, term, self.conf.clone());
+        self.snapshot = LogPosition { index, term };
+        self.snapshot_conf = self.conf.clone();
         self.data = data;
         let mut behind: usize =
             self.entries.iter().take_while(|e| e.index <= index).map(|e| e.data.len()).sum();
@@ -93,7 +99,7 @@ impl MemoryLog {
             let dropped = self.entries.pop_front().expect("just seen");
             behind -= dropped.data.len();
             self.bytes -= dropped.data.len() + dropped.context.len();
-            self.truncated = (dropped.index, dropped.term);
+            self.truncated = LogPosition { index: dropped.index, term: dropped.term };
         }
         self.entries.shrink_to(self.entries.len() * 2);
     }
@@ -103,7 +109,7 @@ impl MemoryLog {
     }
 
     pub(super) fn last(&self) -> u64 {
-        self.entries.back().map_or(self.truncated.0, |e| e.index)
+        self.entries.back().map_or(self.truncated.index, |e| e.index)
     }
 
     /// Whether a peer has needed a newer snapshot since the last call of this function.
@@ -112,11 +118,12 @@ impl MemoryLog {
     }
 
     pub(super) fn snapshot_index(&self) -> u64 {
-        self.snapshot.0
+        self.snapshot.index
     }
 
-    pub(super) fn snapshot_meta(&self) -> (u64, u64, &ConfState) {
-        (self.snapshot.0, self.snapshot.1, &self.snapshot.2)
+    pub(super) fn snapshot_meta(&self) -> SnapshotMetadata {
+        let LogPosition { index, term } = self.snapshot;
+        SnapshotMetadata { index, term, conf_state: Some(self.snapshot_conf.clone()) }
     }
 
     pub(super) fn snapshot_data(&self) -> Arc<Vec<u8>> {
@@ -136,35 +143,35 @@ impl Storage for MemoryLog {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
-        if low <= self.truncated.0 {
+        if low <= self.truncated.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        let from = (low - self.truncated.0 - 1) as usize;
-        let to = (high - self.truncated.0 - 1) as usize;
+        let from = (low - self.truncated.index - 1) as usize;
+        let to = (high - self.truncated.index - 1) as usize;
         let mut found: Vec<Entry> = self.entries.range(from..to).cloned().collect();
         raft::util::limit_size(&mut found, max_size.into());
         Ok(found)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.truncated.0 {
-            return Ok(self.truncated.1);
+        if index == self.truncated.index {
+            return Ok(self.truncated.term);
         }
-        if index == self.snapshot.0 {
-            return Ok(self.snapshot.1);
+        if index == self.snapshot.index {
+            return Ok(self.snapshot.term);
         }
-        if index < self.truncated.0 {
+        if index < self.truncated.index {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
-        let at = (index - self.truncated.0 - 1) as usize;
+        let at = (index - self.truncated.index - 1) as usize;
         self.entries.get(at).map(|e| e.term).ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.truncated.0 + 1)
+        Ok(self.truncated.index + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -174,22 +181,19 @@ impl Storage for MemoryLog {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         // A new member ignores a snapshot that does not list it as a member. If it were sent such a
         // snapshot, it would wait for ever.
-        let conf = &self.snapshot.2;
+        let conf = &self.snapshot_conf;
         let contains_peer =
             [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next]
                 .iter()
                 .any(|set| set.contains(&to));
-        if !contains_peer || self.snapshot.0 < request_index {
+        if !contains_peer || self.snapshot.index < request_index {
             self.wants_newer.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         // The data is sent separately from the message, which contains only the snapshot's
         // position.
         let mut snapshot = Snapshot::default();
-        let meta = snapshot.mut_metadata();
-        meta.index = self.snapshot.0;
-        meta.term = self.snapshot.1;
-        meta.conf_state = Some(self.snapshot.2.clone());
+        *snapshot.mut_metadata() = self.snapshot_meta();
         Ok(snapshot)
     }
 }

@@ -117,6 +117,13 @@ struct Outstanding {
     snapshot: Option<u64>,
 }
 
+/// A snapshot from the leader. Its data travels beside the Raft message.
+struct IncomingSnapshot {
+    index: u64,
+    term: u64,
+    data: Arc<Vec<u8>>,
+}
+
 pub struct RaftNode {
     node: RawNode<MemoryLog>,
     member: MemberId,
@@ -131,9 +138,8 @@ pub struct RaftNode {
     unsent_bytes: usize,
     /// A locally made snapshot that the next batch must store.
     compaction: Option<SnapshotRecord>,
-    /// Holds an incoming snapshot (index, term and data) until raft-rs has processed the
-    /// accompanying message.
-    incoming: Option<(u64, u64, Arc<Vec<u8>>)>,
+    /// Holds an incoming snapshot until raft-rs has processed the accompanying message.
+    incoming: Option<IncomingSnapshot>,
     /// True if the commit index on disk is older than the one in `hard_state`.
     unsaved_commit: bool,
     /// Log index of the newest applied membership change, or of a snapshot that contains this
@@ -375,9 +381,9 @@ impl RaftNode {
             return;
         }
         memory.compact(applied, state.clone());
-        let (index, term, conf) = memory.snapshot_meta();
-        let meta = encode(&snapshot_meta(index, term, conf));
-        self.compaction = Some(SnapshotRecord { index, meta, data: state, reset_log: false });
+        let meta = encode(&memory.snapshot_meta());
+        self.compaction =
+            Some(SnapshotRecord { index: applied, meta, data: state, reset_log: false });
     }
 
     /// Whether a peer needs a newer snapshot than the current one. Calling this function clears the
@@ -420,7 +426,7 @@ impl RaftNode {
 
         if !ready.snapshot().is_empty() {
             let meta = ready.snapshot().get_metadata().clone();
-            let (index, term, data) = self
+            let IncomingSnapshot { index, term, data } = self
                 .incoming
                 .take()
                 .ok_or_else(|| RaftError::Raft("a snapshot without data".into()))?;
@@ -588,8 +594,7 @@ impl RaftNode {
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 // A newer snapshot may have been made since raft-rs wrote the message. Update the
                 // message to match the data that is sent.
-                let (index, term, conf) = self.node.store().snapshot_meta();
-                *message.mut_snapshot().mut_metadata() = snapshot_meta(index, term, conf);
+                *message.mut_snapshot().mut_metadata() = self.node.store().snapshot_meta();
                 out.push(OutgoingMessage::Snapshot {
                     to,
                     message: encode(&message),

@@ -4,6 +4,13 @@ use super::{Membership, RaftNode};
 use disco_model::base::{ids::MemberId, limits::TICK_MS};
 use raft::{GetEntriesContext, ProgressState, StateRole, eraftpb::EntryType};
 
+/// A log entry that holds an encoded command.
+pub(crate) struct LoggedCommand {
+    pub index: u64,
+    pub term: u64,
+    pub bytes: Vec<u8>,
+}
+
 impl RaftNode {
     /// The number of the newest batch.
     pub fn number(&self) -> u64 {
@@ -42,8 +49,8 @@ impl RaftNode {
         self.node.raft.raft_log.last_term()
     }
 
-    /// Every command in the log after `index`, committed or not: its index, term and bytes.
-    pub(crate) fn commands_after(&self, index: u64) -> Vec<(u64, u64, Vec<u8>)> {
+    /// Every command in the log after `index`, committed or not.
+    pub(crate) fn commands_after(&self, index: u64) -> Vec<LoggedCommand> {
         let entries = self
             .node
             .raft
@@ -53,7 +60,9 @@ impl RaftNode {
         let commands = entries
             .into_iter()
             .filter(|e| e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty());
-        commands.map(|e| (e.index, e.term, e.data.to_vec())).collect()
+        commands
+            .map(|e| LoggedCommand { index: e.index, term: e.term, bytes: e.data.to_vec() })
+            .collect()
     }
 
     /// Milliseconds since this member last received a message from a leader, measured in ticks.

@@ -35,12 +35,20 @@ impl Read {
     }
 }
 
+/// A request that the other members confirm this node's leadership.
+#[derive(Clone, Copy, Debug)]
+struct ConfirmationRequest {
+    /// The number by which raft-rs identifies the request in its answer.
+    context: u64,
+    asked_at: u64,
+}
+
 #[derive(Default)]
 pub(super) struct PendingReads {
     /// Reads for which no confirmation has been requested yet.
     waiting: Vec<Read>,
-    /// The context of the confirmation that is under way, and when it was requested.
-    asked: Option<(u64, u64)>,
+    /// The confirmation that is under way.
+    asked: Option<ConfirmationRequest>,
     confirming: Vec<Read>,
     /// Batches of confirmed reads, each with a log index. A batch is answered once its index is
     /// applied.
@@ -81,7 +89,7 @@ impl PendingReads {
     /// the newest are ignored.
     pub(super) fn confirmed(&mut self, states: Vec<(u64, u64)>) {
         for (context, index) in states {
-            if self.asked.take_if(|(asked, _)| *asked == context).is_some() {
+            if self.asked.take_if(|request| request.context == context).is_some() {
                 self.confirmed.push((index, std::mem::take(&mut self.confirming)));
             }
         }
@@ -91,7 +99,7 @@ impl PendingReads {
         // If raft-rs has not accepted the request for a confirmation yet, no deadline is needed:
         // `ask` tries again after each input, and the next input comes with this leader's next
         // heartbeat at the latest.
-        self.asked.map(|(_, at)| at + ASK_AGAIN_MS)
+        self.asked.map(|request| request.asked_at + ASK_AGAIN_MS)
     }
 
     fn take_all(&mut self) -> Vec<Read> {
@@ -113,7 +121,7 @@ impl PendingReads {
     /// Requests a confirmation if reads are waiting and no confirmation is under way. Returns true
     /// if raft has new output.
     pub(super) fn ask(&mut self, config: &Config, seat: &mut OwnSeat, now: u64) -> bool {
-        if self.asked.is_some_and(|(_, at)| at + ASK_AGAIN_MS <= now) {
+        if self.asked.is_some_and(|request| request.asked_at + ASK_AGAIN_MS <= now) {
             self.asked = None;
             let mut confirming = std::mem::take(&mut self.confirming);
             confirming.append(&mut self.waiting);
@@ -130,7 +138,7 @@ impl PendingReads {
             return false;
         }
         self.contexts += 1;
-        self.asked = Some((context, now));
+        self.asked = Some(ConfirmationRequest { context, asked_at: now });
         self.confirming = std::mem::take(&mut self.waiting);
         true
     }

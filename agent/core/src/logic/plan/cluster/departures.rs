@@ -10,15 +10,24 @@ const GATHERS_MS: u64 = 500;
 /// again.
 const COUNTS_MS: u64 = 20_000;
 
-/// For each node, when it first and last announced that it is about to stop.
+/// The nodes that have announced that they are about to stop.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Departures(BTreeMap<NodeId, (u64, u64)>);
+pub(crate) struct Departures(BTreeMap<NodeId, Announcements>);
+
+/// When a node first and last announced its departure.
+#[derive(Clone, Debug)]
+struct Announcements {
+    first_at: u64,
+    last_at: u64,
+}
 
 impl Departures {
     pub(crate) fn hear(&mut self, node: NodeId, departs: bool, now: u64) {
-        self.0.retain(|other, (_, last)| *last + COUNTS_MS > now && (departs || *other != node));
+        self.0
+            .retain(|other, heard| heard.last_at + COUNTS_MS > now && (departs || *other != node));
         if departs {
-            self.0.entry(node).or_insert((now, now)).1 = now;
+            self.0.entry(node).or_insert(Announcements { first_at: now, last_at: now }).last_at =
+                now;
         }
     }
 
@@ -28,7 +37,7 @@ impl Departures {
 
     /// When this leader first heard that the node departs.
     pub(in crate::logic::plan) fn since(&self, node: NodeId) -> Option<u64> {
-        self.0.get(&node).map(|(first, _)| *first)
+        self.0.get(&node).map(|heard| heard.first_at)
     }
 
     pub(in crate::logic::plan) fn is_empty(&self) -> bool {
@@ -36,6 +45,10 @@ impl Departures {
     }
 
     pub(super) fn are_gathering(&self, now: u64) -> bool {
-        self.0.values().map(|(first, _)| *first).max().is_some_and(|first| first + GATHERS_MS > now)
+        self.0
+            .values()
+            .map(|heard| heard.first_at)
+            .max()
+            .is_some_and(|first| first + GATHERS_MS > now)
     }
 }

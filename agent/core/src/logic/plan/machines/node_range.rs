@@ -107,11 +107,13 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
 
     // Scale down if even the recent peak needed fewer machines.
     let needed = &input.observed.machines_needed;
-    let (looked_at, _, open) = needed.known?;
+    let look = needed.known?;
+
     let is_calm = state.nodes.values().all(|node| !state.is_leaving(node) || !input.is_alive(node));
-    (looked_at == input.now.mono && is_calm && needed.peak.highest() < open)
-        .then(retire)?
-        .map(LoadChange::Retire)
+    if look.at != input.now.mono || !is_calm || needed.peak.highest() >= look.open_machines {
+        return None;
+    }
+    retire().map(LoadChange::Retire)
 }
 
 fn finish_retiring(

@@ -22,26 +22,33 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct MachinesNeeded {
     pub(in crate::logic::plan) peak: RecentPeak,
-    /// When the state was last looked at, and its range and its number of machines that took tasks
-    /// then.
-    pub(in crate::logic::plan) known: Option<(u64, NodeRange, u32)>,
+    pub(in crate::logic::plan) known: Option<LastLook>,
+}
+
+/// What the state had when [`MachinesNeeded::watch`] last searched it for spare machines.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::logic::plan) struct LastLook {
+    pub(in crate::logic::plan) at: u64,
+    range: NodeRange,
+    /// The number of machines that took tasks.
+    pub(in crate::logic::plan) open_machines: u32,
 }
 
 impl MachinesNeeded {
     pub(in crate::logic::plan) fn watch(&mut self, state: &State, now: u64) {
         let Some(range) = state.settings.nodes else { return *self = MachinesNeeded::default() };
         let count = open_machines(state).count() as u32;
-        let before = self.known.filter(|(_, old, machines)| *old == range && *machines >= count);
+        let before = self.known.filter(|look| look.range == range && look.open_machines >= count);
         // The search places all tasks once more.
-        if before.is_some_and(|(at, _, machines)| {
-            machines == count && now < at + (range.down_after_ms / 10).min(10_000)
+        if before.is_some_and(|look| {
+            look.open_machines == count && now < look.at + (range.down_after_ms / 10).min(10_000)
         }) {
             return;
         }
         let may_shrink = before.is_some() && state.nodes.len() > range.min as usize;
         let spare = if may_shrink { spare_nodes(state, |_| true).len() as u32 } else { 0 };
         self.peak.record(count - spare, now, range.down_after_ms);
-        self.known = Some((now, range, count));
+        self.known = Some(LastLook { at: now, range, open_machines: count });
     }
 }
 

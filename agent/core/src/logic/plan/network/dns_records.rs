@@ -16,12 +16,17 @@ const REPEAT_MS: u64 = 3_600_000;
 #[derive(Clone, Debug, Default)]
 pub struct DnsRecords {
     by_name: BTreeMap<String, NameRecords>,
-    made: Made,
+    made_with: Configuration,
 }
 
-/// The configuration that was used to set the records: the provider, the version of cluster.js, and
-/// the login.
-type Made = (Option<DnsProvider>, u64, Option<String>);
+/// The configuration that was used to set the records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Configuration {
+    provider: Option<DnsProvider>,
+    /// The version of cluster.js.
+    version: u64,
+    login: Option<String>,
+}
 
 #[derive(Clone, Debug, Default)]
 struct NameRecords {
@@ -43,13 +48,14 @@ impl DnsRecords {
             ROUTE53
         };
         let login = state.source_of(&SecretName::new(ProjectName::FIRST, secret));
-        let made = (state.settings.dns, state.script.applied, login);
-        let is_same = self.made == made;
+        let current =
+            Configuration { provider: state.settings.dns, version: state.script.applied, login };
+        let is_same = self.made_with == current;
         let is_known =
             |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));
         self.by_name
             .retain(|name, _| is_same && (is_known(name) || state.is_published_by_function(name)));
-        self.made = made;
+        self.made_with = current;
         is_same
     }
 

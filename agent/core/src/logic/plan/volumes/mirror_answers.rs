@@ -29,8 +29,8 @@ pub struct MirrorAnswers {
 
 #[derive(Clone, Debug, Default)]
 struct NodeAnswers {
-    /// The step and the turn of the newest order, and when it was sent.
-    asked: Option<(MirrorStep, u64, u64)>,
+    /// The newest order.
+    asked: Option<SentOrder>,
     /// Whether that order asks for checksums.
     is_comparing: bool,
     /// `None`: the newest order has got no answer.
@@ -43,13 +43,26 @@ struct NodeAnswers {
     /// Since when it has been writing without a connection, in this pairing.
     alone_since: u64,
     pairing: u64,
-    /// The turn in which the node has begun to listen, and when.
-    listens: Option<(u64, u64)>,
+    listens: Option<Listening>,
     failure: Option<(MirrorStep, String)>,
     retries: RetryBackoff,
     /// The pause between two connections, also if the last one came about.
     connects: RetryBackoff,
     images_due_at: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentOrder {
+    step: MirrorStep,
+    turn: u64,
+    sent_at: u64,
+}
+
+/// A node has begun to listen for its peer.
+#[derive(Clone, Copy, Debug)]
+struct Listening {
+    turn: u64,
+    since: u64,
 }
 
 impl MirrorAnswers {
@@ -60,7 +73,7 @@ impl MirrorAnswers {
         if known.pairing != pairing {
             (known.pairing, known.alone_since) = (pairing, now);
         }
-        known.asked = Some((step, turn, now));
+        known.asked = Some(SentOrder { step, turn, sent_at: now });
         known.is_comparing = order.checksums_at.is_some();
         if step == MirrorStep::Connect {
             self.nodes
@@ -85,7 +98,7 @@ impl MirrorAnswers {
         now: u64,
     ) -> bool {
         let Some(known) = self.nodes.get_mut(&(number, node)) else { return false };
-        let Some((step, turn, _)) = known.asked else { return false };
+        let Some(SentOrder { step, turn, .. }) = known.asked else { return false };
 
         // Pass checksums to the comparison in progress.
         let mut reads_on = false;
@@ -126,7 +139,9 @@ impl MirrorAnswers {
         }
 
         match step {
-            MirrorStep::Listen if failure.is_none() => known.listens = Some((turn, now)),
+            MirrorStep::Listen if failure.is_none() => {
+                known.listens = Some(Listening { turn, since: now })
+            }
             MirrorStep::Connect => {
                 known.connects.not_before = now + known.connects.fail(BACKOFF_MAX_MS)
             }
@@ -185,7 +200,7 @@ impl MirrorAnswers {
     /// Like `status`, of any turn. It also counts while a step takes its time.
     pub(super) fn last_status(&self, number: u64, node: NodeId, now: u64) -> Option<&MirrorStatus> {
         let known = self.nodes.get(&(number, node))?;
-        let works = known.asked.is_some_and(|(step, ..)| step != MirrorStep::Look);
+        let works = known.asked.is_some_and(|order| order.step != MirrorStep::Look);
         if works || now < known.answered_at + STATUS_COUNTS_MS {
             known.status.as_ref()
         } else {
@@ -210,15 +225,16 @@ impl MirrorAnswers {
 
     pub(super) fn listens(&self, number: u64, node: NodeId, now: u64) -> bool {
         self.nodes.get(&(number, node)).is_some_and(|known| {
-            let is_fresh =
-                |(turn, at)| turn == known.status_turn && now < at + MIRROR_LISTENS_MS / 2;
+            let is_fresh = |Listening { turn, since }| {
+                turn == known.status_turn && now < since + MIRROR_LISTENS_MS / 2
+            };
             known.listens.is_some_and(is_fresh)
         })
     }
 
     pub(super) fn is_look_due(&self, number: u64, node: NodeId, turn: u64, now: u64) -> bool {
         let asked = self.nodes.get(&(number, node)).and_then(|known| known.asked);
-        asked.is_none_or(|(_, asked_turn, at)| asked_turn != turn || now >= at + LOOK_EVERY_MS)
+        asked.is_none_or(|order| order.turn != turn || now >= order.sent_at + LOOK_EVERY_MS)
     }
 
     pub(super) fn may_try(&self, number: u64, node: NodeId, step: MirrorStep, now: u64) -> bool {

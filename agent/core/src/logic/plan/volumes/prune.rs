@@ -26,8 +26,9 @@ pub(in crate::logic::plan) fn decide(
     let observed = input.observed;
     let now = input.now.mono;
     // A repository gets no backups while it moves, so the move does not wait for a node.
-    for (_, backups, to) in input.state.moving_backups() {
-        let nodes = [Some(backups), input.state.repository(to)].into_iter().flatten();
+    for moving in input.state.moving_backups() {
+        let to = moving.successor;
+        let nodes = [Some(moving.repository), input.state.repository(to)].into_iter().flatten();
         if let Some(node) = nodes.filter_map(Repository::node).find(|node| !input.has_alive(*node))
         {
             let problem = Some(format!("the move needs {}", input.state.why_not_there(node)));

@@ -71,7 +71,14 @@ struct Upload {
 #[derive(Default)]
 pub(in crate::logic::replica) struct BackupUploads {
     finished: Vec<Upload>,
-    under_way: Option<(u64, UploadTarget, Marks)>,
+    under_way: Option<RunningUpload>,
+}
+
+struct RunningUpload {
+    /// The id of the effect, which the answer repeats.
+    id: u64,
+    target: UploadTarget,
+    marks: Marks,
 }
 
 impl BackupUploads {
@@ -94,7 +101,9 @@ impl BackupUploads {
         now: u64,
         outbox: &mut Outbox,
     ) {
-        let Some((_, target, marks)) = self.under_way.take_if(|(call, ..)| *call == id) else {
+        let Some(RunningUpload { target, marks, .. }) =
+            self.under_way.take_if(|upload| upload.id == id)
+        else {
             return;
         };
         let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
@@ -281,7 +290,7 @@ impl Replica {
             return;
         };
         let backup = PlainBackup { is_daily: marks.day.is_some() && !has_daily, ..backup };
-        leading.uploads.under_way = Some((id, target, marks));
+        leading.uploads.under_way = Some(RunningUpload { id, target, marks });
         self.outbox.push(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
     }
 

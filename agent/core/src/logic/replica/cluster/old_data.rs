@@ -24,28 +24,49 @@ const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(in crate::logic::replica) struct OutdatedNodes {
-    /// The member most recently found to have lost acknowledged entries, the log index that it must
-    /// reach again, and when the leader found out.
-    forgetful: Option<(MemberId, u64, u64)>,
-    /// A node that reported a log index beyond the end of this leader's log, that index, and the
-    /// time of the report.
-    ahead: Option<(NodeId, u64, u64)>,
-    /// Other nodes that claim to be the leader, each with the times of its first and its last
-    /// claim.
-    leaders: BTreeMap<NodeId, (u64, u64)>,
+    /// The member that the leader has most recently found to lack entries.
+    forgetful: Option<ForgetfulMember>,
+    ahead: Option<NodeAhead>,
+    /// Other nodes that claim to be the leader.
+    leaders: BTreeMap<NodeId, LeaderClaims>,
+}
+
+/// A member that has lost entries which it had acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct ForgetfulMember {
+    member: MemberId,
+    /// The log index that the member must reach again.
+    needed_index: u64,
+    found_at: u64,
+}
+
+/// A node that has reported a log index beyond the end of this leader's log.
+#[derive(Clone, Copy, Debug)]
+struct NodeAhead {
+    node: NodeId,
+    index: u64,
+    reported_at: u64,
+}
+
+/// When another node first and last claimed to be the leader.
+#[derive(Debug)]
+struct LeaderClaims {
+    first_at: u64,
+    last_at: u64,
 }
 
 impl OutdatedNodes {
     pub(super) fn hear_other_leader(&mut self, node: NodeId, now: u64) {
-        self.leaders.retain(|_, (_, last)| *last + OTHER_LEADER_MS > now);
-        self.leaders.entry(node).or_insert((now, now)).1 = now;
+        self.leaders.retain(|_, claims| claims.last_at + OTHER_LEADER_MS > now);
+        self.leaders.entry(node).or_insert(LeaderClaims { first_at: now, last_at: now }).last_at =
+            now;
     }
 
     /// The name of the member that lacked entries, and whether it has them again.
     fn forgetful<'a>(&self, state: &'a State, seat: &OwnSeat, now: u64) -> Option<(&'a str, bool)> {
-        let (member, needed, at) = self.forgetful?;
-        let is_mended = seat.consensus()?.acknowledged_by(member)? >= needed;
-        (!is_mended || at + NAMED_MS > now)
+        let ForgetfulMember { member, needed_index, found_at } = self.forgetful?;
+        let is_mended = seat.consensus()?.acknowledged_by(member)? >= needed_index;
+        (!is_mended || found_at + NAMED_MS > now)
             .then_some((&state.node_of_member(member)?.name, is_mended))
     }
 
@@ -73,13 +94,14 @@ impl OutdatedNodes {
         if let Some((name, false)) = self.forgetful(state, seat, now) {
             problems.push(Problem::NodeHasOldData { node: name.to_owned() });
         }
-        if let Some((node, index, _)) = self.ahead.filter(|(.., at)| at + NAMED_MS > now)
+        if let Some(NodeAhead { node, index, reported_at }) = self.ahead
+            && reported_at + NAMED_MS > now
             && let Some(name) = name(node)
         {
             problems.push(Problem::WritesLost { node: name.clone(), index });
         }
-        let lasting = self.leaders.iter().filter(|(_, (first, last))| {
-            first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now
+        let lasting = self.leaders.iter().filter(|(_, LeaderClaims { first_at, last_at })| {
+            first_at + STEPS_DOWN_WITHIN_MS < *last_at && last_at + OTHER_LEADER_MS > now
         });
         for name in lasting.filter_map(|(node, _)| name(*node)) {
             problems.push(Problem::SecondLeader { node: name.clone() });
@@ -98,7 +120,11 @@ impl Replica {
             return;
         };
         if let Some(leading) = &mut self.leading {
-            leading.old_data.forgetful = Some((member, self.applied.index(), self.now.mono));
+            leading.old_data.forgetful = Some(ForgetfulMember {
+                member,
+                needed_index: self.applied.index(),
+                found_at: self.now.mono,
+            });
         } else {
             // This can happen without a restart of the process: a virtual machine can be reverted
             // to a snapshot that includes its memory.
@@ -121,7 +147,11 @@ impl Replica {
         // A member that takes part in the comparison of states is named there.
         let is_compared = report.state.is_some() && compares(&self.state, &self.config);
         if report.applied > consensus.last_index() && !is_compared {
-            leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
+            leading.old_data.ahead = Some(NodeAhead {
+                node: report.node,
+                index: report.applied,
+                reported_at: self.now.mono,
+            });
         }
         // If the node reports an older seat or none, its data predates its current seat, so give it
         // that seat again. If the report is merely outdated, the call changes nothing.

@@ -193,7 +193,7 @@ impl OwnSeat {
         let is_one = |bytes: &[u8]| {
             codec::decode::<Proposal>(bytes).is_ok_and(|proposal| is_wanted(&proposal.command))
         };
-        ahead.into_iter().rev().find(|(_, _, bytes)| is_one(bytes)).map(|(index, _, _)| index)
+        ahead.into_iter().rev().find(|entry| is_one(&entry.bytes)).map(|entry| entry.index)
     }
 
     pub(in crate::logic::replica) fn log_facts(&self, state: &State) -> LogFacts {

@@ -95,9 +95,12 @@ impl Replica {
     fn recover(&mut self, ticket: RequestTicket, lost: &[NodeId], last_index: u64) {
         let Some(consensus) = self.seat.consensus() else { return };
         let mut state = self.state.clone();
-        for (index, term, bytes) in consensus.commands_after(self.applied.index()) {
-            match self.config.build.read(&bytes) {
-                Ok(proposal) => drop((self.config.build.apply)(&mut state, index, term, proposal)),
+        for entry in consensus.commands_after(self.applied.index()) {
+            let index = entry.index;
+            match self.config.build.read(&entry.bytes) {
+                Ok(proposal) => {
+                    drop((self.config.build.apply)(&mut state, index, entry.term, proposal))
+                }
                 Err(error) => {
                     return self.outbox.refuse(
                         ticket,

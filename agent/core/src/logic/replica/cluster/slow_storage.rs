@@ -22,8 +22,14 @@ pub(in crate::logic::replica) struct DiskLatencies {
     /// milliseconds.
     slowest: [u64; 2],
     window_since: u64,
-    /// The slowest write of each other manager, and when it has said so.
-    heard: BTreeMap<NodeId, (u64, u64)>,
+    /// The slowest write of each other manager.
+    heard: BTreeMap<NodeId, ReportedLatency>,
+}
+
+#[derive(Debug)]
+struct ReportedLatency {
+    slowest_ms: u64,
+    heard_at: u64,
 }
 
 impl DiskLatencies {
@@ -63,8 +69,8 @@ impl DiskLatencies {
         let others = self
             .heard
             .iter()
-            .filter(|(_, (_, at))| leads && now - at < HEARD_WITHIN_MS)
-            .map(|(node, (ms, _))| (*node, *ms));
+            .filter(|(_, latency)| leads && now - latency.heard_at < HEARD_WITHIN_MS)
+            .map(|(node, latency)| (*node, latency.slowest_ms));
         let slow = others
             .chain(seat.is_member().then(|| (config.node, self.slowest_ms(now))))
             .filter(|(_, ms)| *ms >= max_ms);
@@ -87,7 +93,7 @@ impl DiskLatencies {
     ) {
         if state.nodes.contains_key(&node) {
             self.heard.retain(|node, _| state.nodes.contains_key(node));
-            self.heard.insert(node, (slowest_ms, now));
+            self.heard.insert(node, ReportedLatency { slowest_ms, heard_at: now });
         }
     }
 }

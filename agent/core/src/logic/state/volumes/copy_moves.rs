@@ -10,11 +10,20 @@ use disco_model::{
     volumes::copies::{Repository, RepositoryLocation},
 };
 
+/// A repository whose backups are moving to another node.
+pub(crate) struct BackupMove<'a> {
+    pub number: u64,
+    pub repository: &'a Repository,
+    /// The number of the repository that receives the backups.
+    pub successor: u64,
+}
+
 impl State {
-    /// The repositories that move, each with its number and that of its successor.
-    pub(crate) fn moving_backups(&self) -> impl Iterator<Item = (u64, &Repository, u64)> {
-        self.repositories()
-            .filter_map(|(number, repository)| Some((number, repository, repository.moves_to?)))
+    /// The repositories that move.
+    pub(crate) fn moving_backups(&self) -> impl Iterator<Item = BackupMove<'_>> {
+        self.repositories().filter_map(|(number, repository)| {
+            Some(BackupMove { number, repository, successor: repository.moves_to? })
+        })
     }
 
     pub(super) fn move_backups(&mut self, number: u64, to: NodeId) -> CommandOutcome {
@@ -53,8 +62,9 @@ impl State {
     }
 
     pub(super) fn backups_moved(&mut self, to: u64, problem: Option<&str>) -> CommandOutcome {
-        let source = self.moving_backups().find(|(.., new)| *new == to);
-        let Some((number, old)) = source.map(|(number, old, _)| (number, old.clone())) else {
+        let source = self.moving_backups().find(|moving| moving.successor == to);
+        let Some((number, old)) = source.map(|moving| (moving.number, moving.repository.clone()))
+        else {
             return CommandOutcome::Done;
         };
         match (problem, self.repository(to).map(|new| new.keeper.clone())) {
@@ -73,13 +83,13 @@ impl State {
 
     /// Cancels the moves that have lost one of their repositories.
     pub(super) fn check_backup_moves(&mut self) {
-        let broken = self
-            .moving_backups()
-            .filter(|(_, old, new)| old.is_over || self.repository(*new).is_none());
-        for number in broken.map(|(number, ..)| number).collect::<Vec<_>>() {
+        let broken = self.moving_backups().filter(|moving| {
+            moving.repository.is_over || self.repository(moving.successor).is_none()
+        });
+        for number in broken.map(|moving| moving.number).collect::<Vec<_>>() {
             self.end_backup_move(number, "they were deleted, or the new node was removed");
         }
-        let awaited: Vec<u64> = self.moving_backups().map(|(.., new)| new).collect();
+        let awaited: Vec<u64> = self.moving_backups().map(|moving| moving.successor).collect();
         for (number, repository) in self.volumes.iter_mut().flat_map(|all| &mut all.repositories) {
             repository.is_over |= repository.name.is_empty() && !awaited.contains(number);
         }
