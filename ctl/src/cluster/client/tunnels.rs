@@ -110,7 +110,9 @@ pub(super) struct SshAccess {
 impl SshAccess {
     /// `None`: the cluster is on this machine or in a cloud.
     pub(super) fn of(context: &Context) -> Option<SshAccess> {
-        context.remote_cluster().filter(|cluster| !cluster.is_elsewhere())?;
+        if context.remote_cluster()?.is_elsewhere() {
+            return None;
+        }
         let expects_tunnel = context.file(MARK).exists();
         Some(SshAccess { context: context.clone(), servers: None, expects_tunnel })
     }

@@ -489,7 +489,9 @@ impl<'a> KeptData<'a> {
         if !container.volumes().any(|used| used == volume) {
             return Some(format!("it no longer uses the volume `{short}`, which has its {path}"));
         }
-        same.filter(|mount| is_file(mount) != is_file(old))?;
+        if is_file(same?) == is_file(old) {
+            return None;
+        }
         Some(format!(
             "{path} changes between file and folder, so it no longer sees what it has there in \
              the volume `{short}`"

@@ -59,7 +59,9 @@ pub(in crate::logic::plan) fn failure(
     input: &PlanInput,
     service: &ServiceRecord,
 ) -> Option<String> {
-    service.migration.filter(|step| *step == Migration::Running)?;
+    if service.migration != Some(Migration::Running) {
+        return None;
+    }
     let job = migration_name(&service.name);
     let why = input
         .state

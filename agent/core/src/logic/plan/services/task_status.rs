@@ -46,7 +46,9 @@ pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
         });
     }
     // The search is long, and matters only for a task that would have to move.
-    state.nodes.get(&task.node).filter(|node| !state.takes_tasks(node))?;
+    if state.takes_tasks(state.nodes.get(&task.node)?) {
+        return None;
+    }
     let (other, tie) =
         state.sharing_with(task).find_map(|other| Some((&other.service, tie_of(other)?)))?;
     let node = state.why_not_there(task.node);

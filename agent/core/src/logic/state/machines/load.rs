@@ -23,14 +23,12 @@ impl State {
     fn try_follow_load(&mut self, change: LoadChange) -> Option<CommandOutcome> {
         match change {
             LoadChange::Replicas { service: name, count, why } => {
-                let service = self
-                    .services
-                    .get_mut(&name)
-                    .filter(|service| service.replicas_by_hand.is_none())?;
-                let range = service
-                    .spec()
-                    .replica_range()
-                    .filter(|range| (range.min..=range.max).contains(&count))?;
+                let service = self.services.get_mut(&name)?;
+                let range = service.spec().replica_range()?;
+                if service.replicas_by_hand.is_some() || !(range.min..=range.max).contains(&count) {
+                    return None;
+                }
+
                 let before = service.replicas_for_load.replace(count).unwrap_or(range.min);
                 self.event(
                     "service.updated",
@@ -39,16 +37,17 @@ impl State {
                 );
             }
             LoadChange::Nodes { from, to, why } => {
-                self.settings.nodes.filter(|range| {
-                    from == self.desired_nodes && (range.min..=range.max.max(from)).contains(&to)
-                })?;
+                let range = self.settings.nodes?;
+                if from != self.desired_nodes || !(range.min..=range.max.max(from)).contains(&to) {
+                    return None;
+                }
                 self.desired_nodes = to;
                 self.event("cluster.scaled", "", &format!("keeps {to} nodes: {why}"));
             }
             LoadChange::Retire(node) => {
-                self.nodes
-                    .get(&node)
-                    .filter(|node| self.takes_tasks(node) && self.retiring.is_none())?;
+                if !self.takes_tasks(self.nodes.get(&node)?) || self.retiring.is_some() {
+                    return None;
+                }
                 self.node_drain(node, true);
                 self.retiring = Some(node);
             }
@@ -57,10 +56,14 @@ impl State {
                 self.node_drain(node, false);
             }
             LoadChange::End(nodes) => {
-                let node = self.retiring.filter(|node| self.anchor(*node).is_none())?;
-                self.settings
-                    .nodes
-                    .filter(|range| range.min <= nodes && nodes + 1 >= self.desired_nodes)?;
+                let node = self.retiring?;
+                let range = self.settings.nodes?;
+                if self.anchor(node).is_some()
+                    || nodes < range.min
+                    || nodes + 1 < self.desired_nodes
+                {
+                    return None;
+                }
 
                 let machine = self
                     .instances

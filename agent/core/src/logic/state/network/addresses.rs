@@ -166,7 +166,10 @@ impl State {
     /// Chooses a new task's Compose ordinal: an unused number, or else that of a task being
     /// replaced.
     fn next_ordinal_for(&self, new: &TaskRecord) -> Option<u16> {
-        self.spec_of(new).filter(|spec| spec.is_of_compose())?;
+        if !self.spec_of(new)?.is_of_compose() {
+            return None;
+        }
+
         let others =
             || self.tasks_of(&new.service).filter(|task| task.wanted && task.address.is_some());
         let stays = |task: &&TaskRecord| {

@@ -138,7 +138,10 @@ impl State {
         &self,
         service: &'a ServiceRecord,
     ) -> Option<(&'a str, String)> {
-        service.halt.filter(|halt| *halt == ManualStop::Starting)?;
+        if service.halt != Some(ManualStop::Starting) {
+            return None;
+        }
+
         // A held task has started once, which is enough for an update.
         let is_held = |name: &&str| {
             service.roll == Rollout::Done

@@ -91,8 +91,13 @@ impl<'a> Pair<'a> {
         let is_connected = |one: &&MirrorStatus| {
             one.link == MirrorLink::Connected && one.pairing == self.record.pairing
         };
-        self.writer.filter(is_connected).filter(|writer| writer.is_peer_up_to_date)?;
-        self.mirror.filter(is_connected).filter(|one| one.disk == MirrorDisk::UpToDate)?.attachment
+        let writer = self.writer.filter(is_connected)?;
+        let mirror = self.mirror.filter(is_connected)?;
+        if writer.is_peer_up_to_date && mirror.disk == MirrorDisk::UpToDate {
+            mirror.attachment
+        } else {
+            None
+        }
     }
 
     /// Returns the comparison's result so far. Until the upgrade is finished, only the leader knows
@@ -291,7 +296,9 @@ fn takes_over_in_ms(input: &PlanInput, pair: &Pair) -> Option<u64> {
         input.observed.heard_at(node)
     } else {
         // Its daemon runs and stops the tasks when it is told, but nothing resumes its writes.
-        pair.mirror.filter(|mirror| mirror.link != MirrorLink::Connected)?;
+        if pair.mirror?.link == MirrorLink::Connected {
+            return None;
+        }
         0
     };
     let silent_since = input.observed.mirrors.silent_since(pair.number, node)?;

@@ -295,7 +295,9 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
             let verb = if record.stage == MirrorStage::Starting { "gets" } else { "loses" };
             format!("it {verb} its mirror or changes its size, for which its services restart")
         } else {
-            pair.writer.filter(|writer| !writer.may_write())?;
+            if pair.writer?.may_write() {
+                return None;
+            }
             format!("{writer} is about to go on alone")
         },
     )
