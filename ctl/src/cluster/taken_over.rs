@@ -190,7 +190,7 @@ pub async fn kept_paths(
         let services = stacks.flat_map(|stack| &stack.services);
         let all = Vec::from_iter(services.flat_map(|(_, options)| mounts(options)));
         for path in record.folders.keys().filter(|path| path.starts_with("./")) {
-            let inside = || all.iter().filter(|(source, ..)| contains(path, source));
+            let inside = || all.iter().filter(|mount| contains(path, mount.source));
             let own = context.folder.join(path);
             if let Some(there) = record.folder_for(path)
                 && inside().next().is_some()
@@ -200,7 +200,7 @@ pub async fn kept_paths(
                 lines.push(PlannedChange::PathKept {
                     path: path.clone(),
                     on_node: there.display().to_string(),
-                    is_written: inside().any(|(.., is_written)| *is_written),
+                    is_written: inside().any(|mount| mount.is_writable),
                 });
             }
         }
@@ -351,11 +351,11 @@ impl TakenOver {
         let mut kept = self.clone();
         kept.release(&draft.sent_paths);
         for (name, options) in &mut stack.services {
-            let own = mounts(options).filter(|(source, ..)| source.starts_with("./"));
-            for (source, _, is_written) in own {
+            let own = mounts(options).filter(|mount| mount.source.starts_with("./"));
+            for DeclaredMount { source, is_writable, .. } in own {
                 let Some(there) = kept.folder_for(source) else { continue };
                 let there = there.display().to_string();
-                if is_written && self.backs_up {
+                if is_writable && self.backs_up {
                     draft.files.backed_up.insert(there.clone());
                 }
                 draft.files.moved.insert(source.into(), there);
@@ -419,7 +419,7 @@ impl TakenService {
             options.insert("image".into(), json!(image));
         }
         let is_free = |mount: &&String| {
-            mounts(options).all(|(_, target, _)| mount.split(':').nth(1) != Some(target))
+            mounts(options).all(|declared| mount.split(':').nth(1) != Some(declared.target))
         };
         let more = self.mounts.iter().filter(is_free).map(|mount| json!(mount)).collect();
         extend(options, "volumes", more);
@@ -444,13 +444,24 @@ pub fn portable(source: &str) -> String {
     }
 }
 
-/// The source and the target of each volume and bind mount, and whether it is writable.
-pub fn mounts(options: &Map<String, Value>) -> impl Iterator<Item = (&str, &str, bool)> {
+/// A volume or a bind mount in a service's options.
+#[derive(Clone, Copy, Debug)]
+pub struct DeclaredMount<'a> {
+    /// The name of the volume, or the path of the folder.
+    pub source: &'a str,
+    /// The path in the container.
+    pub target: &'a str,
+    pub is_writable: bool,
+}
+
+/// The volumes and bind mounts in a service's options.
+pub fn mounts(options: &Map<String, Value>) -> impl Iterator<Item = DeclaredMount<'_>> {
     list(options.get("volumes")).iter().filter_map(|mount| {
         let mut parts = mount.as_str()?.split(':');
         let source = parts.next()?;
         let target = parts.next()?.trim_end_matches('/');
-        Some((source, target, parts.flat_map(|flags| flags.split(',')).all(|flag| flag != "ro")))
+        let is_writable = parts.flat_map(|flags| flags.split(',')).all(|flag| flag != "ro");
+        Some(DeclaredMount { source, target, is_writable })
     })
 }
 

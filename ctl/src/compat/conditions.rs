@@ -83,12 +83,22 @@ pub fn condition(service: &v1::Service, nodes: &[v1::Node]) -> Condition {
 /// The time limit of one wait.
 #[derive(Default)]
 pub struct Patience {
-    /// Each (service, healthy tasks, all tasks, percent of its download) that was seen. Only a new
-    /// one is progress, so a crash loop does not extend the wait.
-    reached: BTreeSet<(String, u32, usize, Option<u32>)>,
+    /// Each stage that was seen. Only a new stage is progress, so a crash loop does not extend the
+    /// wait.
+    reached: BTreeSet<ServiceStage>,
     /// A service that has run and now restarts must not delay the news about the others.
     have_run: BTreeSet<String>,
     moved: Option<Instant>,
+}
+
+/// How far a service has come at one moment.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ServiceStage {
+    service: String,
+    healthy_tasks: u32,
+    tasks: usize,
+    /// The progress of the slowest image download.
+    fetched_percent: Option<u32>,
 }
 
 impl Patience {
@@ -106,8 +116,13 @@ impl Patience {
         let mut late = Vec::new();
         for service in services {
             let name = &service.name;
-            let fetched = service.tasks.iter().filter_map(|task| task.fetched).min();
-            if self.reached.insert((name.clone(), service.healthy, service.tasks.len(), fetched)) {
+            let stage = ServiceStage {
+                service: name.clone(),
+                healthy_tasks: service.healthy,
+                tasks: service.tasks.len(),
+                fetched_percent: service.tasks.iter().filter_map(|task| task.fetched).min(),
+            };
+            if self.reached.insert(stage) {
                 self.moved = Some(now);
             }
             match service.condition().phase() {

@@ -14,9 +14,16 @@ use std::net::SocketAddr;
 /// The addresses of the public services, and any problems of the nodes that serve them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublicSection {
-    /// For each service: its name, the URL to open in a browser, and its other public names.
-    addresses: Vec<(String, String, Vec<String>)>,
+    addresses: Vec<PublicAddress>,
     nodes: Vec<(String, v1::PublicPorts)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PublicAddress {
+    service: String,
+    /// The URL to open in a browser.
+    url: String,
+    other_names: Vec<String>,
 }
 
 impl PublicSection {
@@ -82,22 +89,24 @@ impl PublicSection {
             }
         };
 
-        let shown = |service: &&v1::Service| {
-            (service.name.clone(), address(&service.public[0]), service.public[1..].to_vec())
+        let shown = |service: &&v1::Service| PublicAddress {
+            service: service.name.clone(),
+            url: address(&service.public[0]),
+            other_names: service.public[1..].to_vec(),
         };
         let nodes = ports().map(|(node, ports)| (node.name.clone(), ports.clone())).collect();
         PublicSection { addresses: services.iter().map(shown).collect(), nodes }
     }
 
     pub fn only(mut self, services: &[String]) -> PublicSection {
-        self.addresses.retain(|(service, ..)| services.contains(service));
+        self.addresses.retain(|address| services.contains(&address.service));
         self
     }
 
     pub fn addresses_of(&self, project: &str) -> String {
         let all = self.addresses.iter();
-        let own = all.filter(|(service, ..)| ProjectName::of(service).name() == project);
-        own.map(|(_, address, _)| address.as_str()).collect::<Vec<_>>().join(" ")
+        let own = all.filter(|address| ProjectName::of(&address.service).name() == project);
+        own.map(|address| address.url.as_str()).collect::<Vec<_>>().join(" ")
     }
 
     /// Renders the section. `traffic` has each service's traffic, or is `None` if that was not
@@ -105,9 +114,9 @@ impl PublicSection {
     pub fn screen(&self, traffic: Option<&BTreeMap<String, Traffic>>, paint: Paint) -> String {
         let mut text = String::new();
         if compact::is_on() {
-            for (service, address, others) in &self.addresses {
+            for PublicAddress { service, url, other_names } in &self.addresses {
                 let line =
-                    format!("{} is public: {address} {}", names::shown(service), others.join(" "));
+                    format!("{} is public: {url} {}", names::shown(service), other_names.join(" "));
                 let _ = writeln!(text, "{}", plain(line.trim_end()));
             }
         } else if !self.addresses.is_empty() {
@@ -116,10 +125,10 @@ impl PublicSection {
             let columns: Vec<usize> = (0..headings.len()).filter(shown).collect();
             let mut table =
                 Table::new(&columns.iter().map(|column| headings[*column]).collect::<Vec<_>>());
-            for (service, address, others) in &self.addresses {
+            for PublicAddress { service, url, other_names } in &self.addresses {
                 let [requests, errors] =
                     traffic.and_then(|all| all.get(service)).copied().unwrap_or_default().cells();
-                let cells = [address, service, &requests, &errors, &others.join(" ")];
+                let cells = [url, service, &requests, &errors, &other_names.join(" ")];
                 table
                     .row(&columns.iter().map(|column| cells[*column].as_str()).collect::<Vec<_>>());
             }
@@ -136,7 +145,7 @@ impl PublicSection {
     }
 
     pub fn to_json(&self) -> Value {
-        let address = |(service, address, _): &(String, String, Vec<String>)| json!({ "service": service, "address": address });
+        let address = |it: &PublicAddress| json!({ "service": it.service, "address": it.url });
         let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let node = |(node, ports): &(String, v1::PublicPorts)| json!({ "node": node, "http": some(&ports.http), "https": some(&ports.https), "problem": some(&ports.problem) });
         json!({
@@ -173,7 +182,7 @@ mod tests {
         PublicSection::new(&status, &v1::UsageReply { nodes: vec![node] })
             .addresses
             .into_iter()
-            .map(|(_, address, _)| address)
+            .map(|address| address.url)
             .collect()
     }
 
@@ -212,13 +221,17 @@ mod tests {
             ..Default::default()
         };
         let usage = v1::UsageReply { nodes: status.nodes.iter().rev().map(usage).collect() };
-        assert_eq!(PublicSection::new(&status, &usage).addresses[0].1, "http://127.80.3.1");
+        assert_eq!(PublicSection::new(&status, &usage).addresses[0].url, "http://127.80.3.1");
     }
 
     #[test]
     fn traffic_has_its_columns_only_when_it_is_measured() {
         let public = PublicSection {
-            addresses: vec![("web".into(), "https://a.org".into(), vec!["b.org".into()])],
+            addresses: vec![PublicAddress {
+                service: "web".into(),
+                url: "https://a.org".into(),
+                other_names: vec!["b.org".into()],
+            }],
             nodes: Vec::new(),
         };
         assert_eq!(

@@ -176,7 +176,7 @@ async fn is_mounted(session: &mut ClusterSession, name: &str) -> Result<bool, Fa
             source == short || source.starts_with('.') && volume_name(source) == short
         };
         short.starts_with(&format!("{service}--"))
-            || mounts(options).any(|(source, ..)| is_it(source))
+            || mounts(options).any(|mount| is_it(mount.source))
     });
     let volumes = session.client.status(false).await.map(|it| it.volumes).unwrap_or_default();
     Ok(is_declared || volumes.iter().any(|it| it.name == name && !it.used_by.is_empty()))

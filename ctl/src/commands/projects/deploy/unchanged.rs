@@ -82,7 +82,7 @@ fn over_http(source: &DeploySource, request: &str) -> Option<String> {
 async fn over_ssh(source: &DeploySource, request: String) -> Option<String> {
     // sshd blocks an address that keeps connecting without a login.
     login::load(Path::new(SSH_KEY)).ok()?;
-    let (user, host, port, path) = ssh_parts(&source.git)?;
+    let SshUrl { user, host, port, path } = ssh_parts(&source.git)?;
     let keys = source.host_keys.lines().filter(|key| !key.starts_with("ssh-rsa"));
     let target = SshTarget {
         host: host.into(),
@@ -101,9 +101,17 @@ async fn over_ssh(source: &DeploySource, request: String) -> Option<String> {
     Some(output.ok()?.stdout)
 }
 
+#[derive(Debug, PartialEq, Eq)]
+struct SshUrl<'a> {
+    user: &'a str,
+    host: &'a str,
+    port: u16,
+    path: &'a str,
+}
+
 /// Splits an SSH URL into user, host, port and path. Returns `None` for the rare forms that need
 /// git's own quoting.
-fn ssh_parts(url: &str) -> Option<(&str, &str, u16, &str)> {
+fn ssh_parts(url: &str) -> Option<SshUrl<'_>> {
     let (server, port, path) = match url.strip_prefix("ssh://") {
         Some(rest) => {
             let (server, path) = rest.split_at(rest.find('/')?);
@@ -113,7 +121,7 @@ fn ssh_parts(url: &str) -> Option<(&str, &str, u16, &str)> {
         None => url.split_once(':').map(|(server, path)| (server, 22, path))?,
     };
     let (user, host) = server.split_once('@').unwrap_or(("root", server));
-    (!url.contains(['\'', '!', '%', '['])).then_some((user, host, port, path))
+    (!url.contains(['\'', '!', '%', '['])).then_some(SshUrl { user, host, port, path })
 }
 
 #[cfg(test)]
@@ -137,6 +145,8 @@ mod tests {
             ("ssh://git@[::1]:22/b", None),
             ("git@a.org:it's", None),
         ] {
+            let expected =
+                expected.map(|(user, host, port, path)| SshUrl { user, host, port, path });
             assert_eq!(ssh_parts(url), expected, "{url}");
         }
     }

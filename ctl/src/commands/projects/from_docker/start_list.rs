@@ -206,7 +206,7 @@ fn is_shared_in_disco(pair: [(&Container, &str); 2], deployed: &Deployed) -> boo
     let [one, other] = pair.map(|(container, target)| {
         let name = service_of(container, deployed);
         let options = deployed.options(&name)?;
-        let source = mounts(options).find(|(_, path, _)| *path == target).map(|(it, ..)| it);
+        let source = mounts(options).find(|mount| mount.target == target).map(|mount| mount.source);
         let counts = if deployed.is_off(&name) {
             is_wanted_by_file(&name, deployed)
         } else {

@@ -23,7 +23,7 @@ pub fn check_kept_paths(modules: &Modules, args: &DockerArgs) -> Result<(), Fail
     for path in args.kept_paths.iter().map(|typed| as_mounted(typed)) {
         let services = modules.stacks.iter().flat_map(|stack| &stack.services);
         let mut all = services.flat_map(|(_, options)| mounts(options));
-        if !all.any(|(source, ..)| contains(&path, source)) {
+        if !all.any(|mount| contains(&path, mount.source)) {
             return Err(Failure::negative(format!("--keep-path: no service mounts {path}")));
         }
     }
@@ -47,7 +47,7 @@ impl Move<'_> {
         for source in own {
             let there = folders[&source].clone();
             let written = self.stack.services.iter().flat_map(|(_, options)| mounts(options));
-            let mut written = written.filter(|(.., is_written)| *is_written).map(|(it, ..)| it);
+            let mut written = written.filter(|mount| mount.is_writable).map(|mount| mount.source);
             let is_written = written.any(|it| contains(it, &source) || contains(&source, it));
             let why = if is_written {
                 Some("a service writes there".into())

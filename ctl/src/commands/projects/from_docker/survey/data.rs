@@ -2,7 +2,7 @@
 
 use super::{ANCHOR, CREATE, Options, Survey, file_of};
 use crate::{
-    cluster::taken_over::{CopiedVolume, TakenService, list, mounts, portable},
+    cluster::taken_over::{CopiedVolume, DeclaredMount, TakenService, list, mounts, portable},
     commands::projects::from_docker::{
         deployed::{Deployed, UploadVolume},
         inventory::{Container, Origin, PathContent, is_plain, label, text},
@@ -24,7 +24,7 @@ impl<'a> Survey<'a> {
     ) {
         let all = self.docker.mounts(container);
         for (&target, &origin) in &all {
-            let declared = mounts(options).find(|(_, path, _)| *path == target);
+            let declared = mounts(options).find(|mount| mount.target == target);
             let is_borrowed = options.contains_key("volumes_from")
                 && self.groups.iter().flatten().any(|other| {
                     other.label("service") != container.label("service")
@@ -35,12 +35,16 @@ impl<'a> Survey<'a> {
             // Check that the service and the container would see the same files at this target.
             let is_placed = match (origin, declared) {
                 _ if !origin.may_have_data() => true,
-                (Origin::Folder(path), Some((source, _, is_written))) if is_path(source) => {
-                    self.written.extend(is_written.then_some(path));
+                (Origin::Folder(path), Some(DeclaredMount { source, is_writable, .. }))
+                    if is_path(source) =>
+                {
+                    self.written.extend(is_writable.then_some(path));
                     let source = source.strip_suffix(container.subpath(target)).unwrap_or(source);
                     self.add_folder(source, path, name, target)
                 }
-                (Origin::Volume(volume), Some((source, ..))) if !is_path(source) => {
+                (Origin::Volume(volume), Some(DeclaredMount { source, .. }))
+                    if !is_path(source) =>
+                {
                     self.add_volume(source, volume, name, target)
                         && Path::new(subpath(options, target))
                             == Path::new(container.subpath(target))
@@ -67,7 +71,7 @@ impl<'a> Survey<'a> {
                     }
                     (Some(_), declared) => format!(
                         "{container} has {from} at {target}, where {name} has {}; {CREATE}",
-                        declared.map_or("no mount", |(source, ..)| source)
+                        declared.map_or("no mount", |mount| mount.source)
                     ),
                 };
                 self.differences.add("data", what);
@@ -76,7 +80,8 @@ impl<'a> Survey<'a> {
 
         // A service gets the mounts that its file has gained, but a container does not.
         if self.deployed().is_some() {
-            for (source, target, _) in mounts(options).filter(|(_, it, _)| !all.contains_key(it)) {
+            let gained = mounts(options).filter(|mount| !all.contains_key(mount.target));
+            for DeclaredMount { source, target, .. } in gained {
                 if target != ANCHOR && Origin::Folder(source).may_have_data() {
                     let what = format!("{} lacks {source} at {target}; {CREATE}", container.name());
                     self.differences.add("data", what);
@@ -121,7 +126,7 @@ impl<'a> Survey<'a> {
         };
         let Some(root) = root else { return false };
         // The copy replaces all that is there.
-        let sources = self.stack.services.iter().flat_map(|(_, it)| mounts(it)).map(|(it, ..)| it);
+        let sources = self.stack.services.iter().flat_map(|(_, it)| mounts(it)).map(|it| it.source);
         let projects = self.docker.containers.iter().map(|it| it.label("project.working_dir"));
         let other = sources.chain(projects).find(|other| contains(root, other));
         if let Some(other) = other {
@@ -165,14 +170,15 @@ impl<'a> Survey<'a> {
     /// Handles the service's mounts that no container has, as after `docker compose down`.
     pub(super) fn add_unmounted(&mut self, name: &str, options: &Options) {
         let deployed = self.deployed();
-        for (source, target, is_written) in mounts(options).filter(|(_, it, _)| *it != ANCHOR) {
+        let declared = mounts(options).filter(|mount| mount.target != ANCHOR);
+        for DeclaredMount { source, target, is_writable } in declared {
             if let Some(volume) = deployed.and_then(|it| it.uploads.get(source)) {
                 if self.record.volumes.iter().all(|it| it.name != volume.name) {
                     self.differences.add("data", format!("Docker would not get {source}"));
                 }
             } else if is_path(source) {
                 let is_known = self.record.is_local || self.record.folder_for(source).is_some();
-                if is_written && !is_known && !portable(source).starts_with('/') {
+                if is_writable && !is_known && !portable(source).starts_with('/') {
                     let what = format!(
                         "no container shows where the server has {} of {name}; `docker compose \
                          create` there makes one",

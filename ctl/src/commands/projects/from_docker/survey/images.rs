@@ -74,7 +74,7 @@ impl<'a> Survey<'a> {
         };
         self.lines.insert((format!("image of {name}"), fate));
 
-        let has_data = mounts(options).any(|(.., is_written)| is_written)
+        let has_data = mounts(options).any(|mount| mount.is_writable)
             || image["Config"]["Volumes"].as_object().is_some_and(|all| !all.is_empty());
         if has_data {
             let what = format!(

@@ -119,8 +119,7 @@ impl<'a> Survey<'a> {
         if text(options.get("user").unwrap_or(&usual["User"])) != text(&present["User"]) {
             differing.push("user");
         }
-        if mounts(options).any(|(_, target, is_written)| is_written && !container.may_write(target))
-        {
+        if mounts(options).any(|mount| mount.is_writable && !container.may_write(mount.target)) {
             differing.push("right to write");
         }
 
