@@ -63,7 +63,7 @@ pub async fn run(
     if !others.is_empty() {
         services.extend(selection::status(&mut session, &others, false).await?.services);
     }
-    let (found, exit) = look_up_all(&mut session, &declared, &services).await?;
+    let (found, exit) = look_up_all(&mut session, &status.cluster, &declared, &services).await?;
 
     // A deploy certificate may not release the images of `disco from-docker`. Try that first, so
     // that the refusal changes nothing.
@@ -108,6 +108,7 @@ pub async fn run(
 /// continue and the exit code reports the failure.
 async fn look_up_all(
     session: &mut ClusterSession,
+    cluster: &str,
     declared: &Draft,
     services: &[v1::Service],
 ) -> Result<(BTreeMap<String, v1::NewestImageReply>, Exit), Failure> {
@@ -126,7 +127,7 @@ async fn look_up_all(
         else {
             continue;
         };
-        match look_up(session, &image.service, name).await {
+        match look_up(session, cluster, &image.service, name).await {
             Ok(digest) => {
                 _ = found
                     .insert(full, v1::NewestImageReply { name: name.clone(), digest, is_new: true })
@@ -170,6 +171,7 @@ async fn is_replaced(
 /// the lookup uses the project's registry login and is unaffected by other errors in the folder.
 async fn look_up(
     session: &mut ClusterSession,
+    cluster: &str,
     service: &str,
     name: &str,
 ) -> Result<String, Failure> {
@@ -180,9 +182,20 @@ async fn look_up(
         json!({ "image": name, "image_volumes": false })
     );
     let mut script = format!("export function configure(cluster) {{ {call} }}\n");
-    if !project.is_first() {
+    if project.is_first() {
+        // The first project needs an init() that returns this cluster. Any provider will do,
+        // because the plan is never applied.
+        script += &format!(
+            "export async function init() {{
+               const provider = await LocalProvider.init({{ name: 'local' }});
+               return new Cluster({{ name: {}, provider }});
+             }}\n",
+            json!(cluster)
+        );
+    } else {
         script += &format!("export const project = \"{project}\";\n");
     }
+
     let mut draft = Draft::default();
     draft.modules.texts.insert(ENTRY.into(), script);
     draft.scope.pull_policies.insert(name.into(), PullPolicy::Always);
