@@ -42,7 +42,7 @@ pub use env_file::read_env_file;
 pub use files::ReadFile;
 pub use load::{DEFAULTS, OVERRIDES, is_override, plain_path};
 pub use secrets::secrets_of;
-pub use service::{NamelessVolume, ServiceImage, WatchRule, full_name, mounts_of};
+pub use service::{AnonymousVolume, ServiceImage, WatchRule, full_name, mounts_of};
 pub use stored::PROJECT_NAME;
 
 use budget::{SizeBudget, VALUE_BYTES};
@@ -92,7 +92,7 @@ pub struct Stack {
     /// Maps the names that Docker would give to containers to their services in the project.
     pub container_names: BTreeMap<String, String>,
     pub watched: Vec<WatchRule>,
-    pub nameless_volumes: Vec<NamelessVolume>,
+    pub anonymous_volumes: Vec<AnonymousVolume>,
     /// Whether a service has a `restart` with which Docker starts it at boot.
     pub restarts: bool,
     pub runs_traefik: bool,
@@ -305,8 +305,8 @@ fn read_with(
         declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
     let volumes = declared.iter().flat_map(|service| service.volume_options.clone()).collect();
     let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
-    let nameless_volumes =
-        declared.iter().flat_map(|service| service.nameless_volumes.clone()).collect();
+    let anonymous_volumes =
+        declared.iter().flat_map(|service| service.anonymous_volumes.clone()).collect();
     let descriptions =
         services.0.iter().map(|entry| (full_name(&name, &entry.name), describe(entry))).collect();
     let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
@@ -339,7 +339,7 @@ fn read_with(
         images,
         container_names,
         watched,
-        nameless_volumes,
+        anonymous_volumes,
         restarts,
         runs_traefik,
         ingress_has_port_80: reading.ingress_has_port_80,

@@ -49,7 +49,7 @@ use std::{
 pub(crate) use check::order as check_order;
 pub use develop::WatchRule;
 pub use image::ServiceImage;
-pub use mounts::{NamelessVolume, mounts_of};
+pub use mounts::{AnonymousVolume, mounts_of};
 
 /// How Disco treats a field of a Compose service.
 enum Effect {
@@ -205,7 +205,7 @@ pub(crate) struct Service<'a> {
     /// One of its networks that is `external` or has a `name`.
     named_network: Option<String>,
     pub watched: Vec<WatchRule>,
-    pub nameless_volumes: Vec<NamelessVolume>,
+    pub anonymous_volumes: Vec<AnonymousVolume>,
     pub at_port_of_image: bool,
     pub image: ServiceImage,
 }
@@ -299,7 +299,7 @@ impl<'a> Service<'a> {
             volume_options: Vec::new(),
             named_network: None,
             watched: Vec::new(),
-            nameless_volumes: Vec::new(),
+            anonymous_volumes: Vec::new(),
             at_port_of_image: false,
         })
     }

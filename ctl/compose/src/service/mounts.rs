@@ -35,7 +35,7 @@ struct Mount {
 
 /// An entry of `volumes` with only a path in the container. The names are those in the project.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NamelessVolume {
+pub struct AnonymousVolume {
     pub service: String,
     pub name: String,
     /// Where it gets the image's files from. `None`: it has `nocopy`.
@@ -116,7 +116,7 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
             "" => {
                 let owner = full_name(service.shared.stack, service.name);
                 let name = fitting(format!("{owner}{}", plain_name(&mount.target)));
-                service.nameless_volumes.push(NamelessVolume {
+                service.anonymous_volumes.push(AnonymousVolume {
                     service: owner,
                     name: name.clone(),
                     filled_from: (!mount.no_copy).then(|| mount.target.clone()),

@@ -357,7 +357,7 @@ pub const SPECS: &[Spec] = &[
                 short: Some('V'),
                 ..switch(
                     "renew-anon-volumes",
-                    "make new containers with new nameless volumes; the old ones go to the trash",
+                    "make new containers with new anonymous volumes; the old ones go to the trash",
                 )
             },
             switch("no-recreate", "only add and start services; those that exist stay as they are"),

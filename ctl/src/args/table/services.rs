@@ -284,7 +284,7 @@ without its query, the status, and the time until the answer began.",
         ],
         summary: "run a program in the environment of a task (default: a shell)",
         about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
-environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` ends with the program's exit code.
+environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` exits with the program's exit code.
 What the program starts in the background stays until the task ends. Flags of `disco` go before TASK.",
         parse: exec,
     },
@@ -368,7 +368,7 @@ to another place in the cluster, they keep their owners.",
         ],
         summary: "run a program in a new task of a service, and remove the task",
         about: "The task has the image, environment, secrets, volumes and links of SERVICE, and its public ports only with -P. COMMAND
-takes the place of the service's command; the entrypoint, if any, is kept. `disco` ends with the program's exit code.
+takes the place of the service's command; the entrypoint, if any, is kept. `disco` exits with the program's exit code.
 A service of a Compose file is taken from the file as it is now, and needs no `up`: the services that it depends on start,
 and its own tasks stay as they are. Flags of `disco` go before SERVICE.",
         parse: run,

@@ -33,7 +33,7 @@ pub struct Draft {
     pub sent_paths: Vec<String>,
     /// `Some`: a person asks for the builds, so they go to the builder even if no file has changed.
     pub asked_build: Option<BuildFlags>,
-    /// The services that get new nameless volumes.
+    /// The services that get new anonymous volumes.
     pub renewed: BTreeSet<String>,
     /// Filled in just before the version is sent.
     pub origin: Origin,

@@ -2,7 +2,7 @@
 //! since.
 
 use super::{
-    gather::{CANNOT_RETURN, Planner, nameless_volumes},
+    gather::{CANNOT_RETURN, Planner, anonymous_volumes},
     origin,
 };
 use crate::{
@@ -281,7 +281,7 @@ impl Settled {
         session: &mut ClusterSession,
     ) -> Result<u64, Failure> {
         let Planner { before, renewed, .. } = &mut self.planner;
-        let trashed = nameless_volumes::move_to_trash(session, before, renewed).await?;
+        let trashed = anonymous_volumes::move_to_trash(session, before, renewed).await?;
         for service in &mut before.services {
             service.stopped |= trashed.stopped.contains(&service.name);
         }

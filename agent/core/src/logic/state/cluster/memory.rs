@@ -71,7 +71,7 @@ fn after(last_ms: Option<u64>, kills: &[MemoryKill]) -> &[MemoryKill] {
 
 fn describe(kill: &MemoryKill) -> String {
     let what = match kill.workers {
-        0 => "it was ended".into(),
+        0 => "it was stopped".into(),
         1 => "one of its processes was killed".into(),
         many => format!("{many} of its processes were killed"),
     };

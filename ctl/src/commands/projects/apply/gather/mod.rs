@@ -1,7 +1,7 @@
 //! Builds a plan by querying the leader, the nodes and the provider. It also uploads the images
 //! that the leader needs to complete the plan.
 
-pub(super) mod nameless_volumes;
+pub(super) mod anonymous_volumes;
 
 use super::origin;
 use crate::{
@@ -37,7 +37,7 @@ pub struct Planner {
     /// The status from before the change.
     pub before: v1::Status,
     /// The volumes that the last plan renews.
-    pub(super) renewed: Vec<nameless_volumes::Found>,
+    pub(super) renewed: Vec<anonymous_volumes::Found>,
     /// What the script has printed for the last plan.
     output: String,
 }
@@ -80,7 +80,7 @@ impl Planner {
         }
         if is_up {
             let is_own = is_own_machine(&session.context);
-            self.renewed = nameless_volumes::add_to_plan(
+            self.renewed = anonymous_volumes::add_to_plan(
                 &self.project,
                 &self.draft,
                 &self.before,

@@ -219,7 +219,7 @@ impl<'a> Survey<'a> {
         service: &mut TakenService,
     ) {
         if containers.is_empty() {
-            let fate = "has no container in Docker, so its nameless volumes begin empty";
+            let fate = "has no container in Docker, so its anonymous volumes begin empty";
             self.lines.insert((format!("service {name}"), fate.into()));
         }
         let replicas = options.get("replicas").and_then(Value::as_u64).unwrap_or(1);
@@ -318,7 +318,7 @@ impl<'a> Survey<'a> {
 
 pub fn check_may_stop(container: &Container) -> Result<(), Failure> {
     let why = if container.json["HostConfig"]["AutoRemove"] == true {
-        "it has `--rm`, so a stop would delete it with its nameless volumes"
+        "it has `--rm`, so a stop would delete it with its anonymous volumes"
     } else if container.is_of_run() {
         "it is of `docker compose run`, and could not go on afterwards"
     } else {

@@ -55,7 +55,7 @@ pub fn add_to_plan(
             && has_new_image
         {
             plan.reply.warnings.push(format!(
-                "{service} keeps its nameless volume {volume}, which hides {hidden} of the new \
+                "{service} keeps its anonymous volume {volume}, which hides {hidden} of the new \
                  image; `disco up -V {service}` moves it to the trash, and fills a new one"
             ));
         }
@@ -78,9 +78,9 @@ fn owner_of(
     if mounted > 1 || modules.private_volumes.iter().any(|name| name == volume) {
         return None;
     }
-    let mut declared = modules.stacks.iter().flat_map(|stack| &stack.nameless_volumes);
-    if let Some(nameless) = declared.find(|it| it.name == volume) {
-        return Some((nameless.service.clone(), nameless.filled_from.clone()));
+    let mut declared = modules.stacks.iter().flat_map(|stack| &stack.anonymous_volumes);
+    if let Some(anonymous) = declared.find(|it| it.name == volume) {
+        return Some((anonymous.service.clone(), anonymous.filled_from.clone()));
     }
     // See `image_volumes::volume_name`, which ends a long name with a digest.
     let service = users.find(|user| {
@@ -129,7 +129,7 @@ pub async fn move_to_trash(
         Op::VolumeRemove(v1::VolumeRemove { name: project.full_name(&it.volume), used: true })
     }));
     let written = session.client.write_all(writes).await;
-    written.context("cannot renew the nameless volumes")?;
+    written.context("cannot renew the anonymous volumes")?;
     let mut numbers = Vec::new();
     for record in &status.volumes {
         if renewed.iter().any(|it| project.full_name(&it.volume) == record.name) {
@@ -158,13 +158,13 @@ impl Trashed {
             // Even a stopped service gets a new volume at once.
             let restore = v1::VolumeRestore { number, replace: true, import: None };
             session.client.write(Op::VolumeRestore(restore)).await.map_err(|error| {
-                error.failure("cannot bring the nameless volumes back").hint(
+                error.failure("cannot bring the anonymous volumes back").hint(
                     "`disco up` starts their services on new ones; to keep the old ones, first \
                      run the `disco volume restore` commands above",
                 )
             })?;
         }
-        session.out.say("the nameless volumes are back");
+        session.out.say("the anonymous volumes are back");
         selection::change(session, &self.stopped, Change::ServicesStart).await.map(drop)
     }
 }
