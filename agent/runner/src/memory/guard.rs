@@ -29,11 +29,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The pauses between two looks: at the ceiling or while a victim ends, when memory is tight and
-/// something happens, while a task grows, and if the daemon does not ask.
+/// The pause between two measurements at the ceiling, or while a victim exits.
 const URGENT_MS: u64 = 100;
+/// The pause during a stall, or while a task grows on a tight machine.
 const TIGHT_MS: u64 = 500;
+/// The pause while a task grows.
 const CHANGING_MS: u64 = 2_000;
+/// The pause at other times, if the daemon does not ask for a report sooner.
 const IDLE_MS: u64 = SELF_TEST_EVERY_MS * 3 / 2;
 /// The guard looks more often for this long after a task has started or grown.
 const WATCHFUL_MS: u64 = 5_000;
@@ -126,7 +128,7 @@ impl Guard {
         let is_changing = self.sample.at_ms < self.watchful_until_ms;
         if self.ending.is_some() {
             URGENT_MS
-        } else if self.sample.is_tight() && (is_changing || !self.stall.is_over()) {
+        } else if !self.stall.is_over() || (is_changing && self.sample.is_tight()) {
             TIGHT_MS
         } else if is_changing {
             CHANGING_MS

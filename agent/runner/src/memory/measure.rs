@@ -42,6 +42,7 @@ pub(super) fn sample(at_ms: u64) -> Sample {
         anonymous: bytes(&["Active(anon):", "Inactive(anon):", "Unevictable:"]) + swapped,
         major_faults: sum(&vmstat, &["pgmajfault"]),
         refaults: sum(&vmstat, &refaults),
+        swap_ins: sum(&vmstat, &["pswpin"]),
         // The kernel books most of a stall as a wait for the disk.
         waited_ms: waited_ms("memory").zip(waited_ms("io")).map(|(memory, io)| memory + io),
         kernel_kills: sum(&vmstat, &["oom_kill"]),

@@ -10,6 +10,10 @@
 //! | 80 MiB available | tight | a stall counts, and the ceiling rises slowly |
 //! | 13 MiB of headroom | exhausted | the largest task is stopped without waiting for a stall |
 //! | 8 MiB of headroom | at its end | a victim is killed if the use of memory still grows |
+//!
+//! With swap, the kernel may keep much page cache while programs wait for their heaps, so the
+//! machine need not become tight. A wait for swap therefore counts as soon as less than a third of
+//! the memory is available.
 
 use disco_model::cluster::memory::{MachineMemory, reserve};
 
@@ -21,6 +25,8 @@ const STEP_MS_MAX: u64 = 2_000;
 const STALL_LIMIT_MS: u64 = 10_000;
 /// The same while swap is left. A burst of swapping usually passes by itself.
 const SWAPPING_LIMIT_MS: u64 = 60_000;
+/// Even the slowest disk reads more pages a second than this, so fewer cannot cause a stall.
+const SWAP_INS_PER_SECOND_MIN: u64 = 50;
 /// A stall of this length is reported, for `REPORTED_FOR_MS`.
 const REPORTED_FROM_MS: u64 = 5_000;
 const REPORTED_FOR_MS: u64 = 30_000;
@@ -37,6 +43,8 @@ pub(super) struct Sample {
     pub major_faults: u64,
     /// Pages that were read again after the kernel had dropped them.
     pub refaults: u64,
+    /// Pages that were read from swap. Since Linux 5.9, they are a part of `refaults`.
+    pub swap_ins: u64,
     /// How long some program has waited for memory or a disk. `None`: the kernel has no PSI.
     pub waited_ms: Option<u64>,
     pub kernel_kills: u64,
@@ -67,10 +75,21 @@ impl Sample {
         self.memory.total > 0 && self.memory.available < 2 * self.reserve()
     }
 
+    /// Returns whether so little is available that the machine as a whole may be swapping. With
+    /// more, it is a single task that swaps at its own limit.
+    fn is_mostly_used(&self) -> bool {
+        self.memory.available < self.memory.total / 3
+    }
+
     /// Whether the guard must act, after a stall that has lasted `stall_ms`.
     pub(super) fn is_out_of_memory(&self, stall_ms: u64) -> bool {
         let limit_ms = if self.has_swap_left() { SWAPPING_LIMIT_MS } else { STALL_LIMIT_MS };
-        self.is_tight() && (self.is_exhausted() || stall_ms >= limit_ms)
+
+        if self.is_tight() {
+            self.is_exhausted() || stall_ms >= limit_ms
+        } else {
+            self.is_mostly_used() && stall_ms >= limit_ms
+        }
     }
 
     /// Whether free swap makes up for the memory that a tight machine lacks.
@@ -127,7 +146,13 @@ impl Sample {
             Some((now, then)) => faults >= 5 && per_second(now, then) >= waited_ms_min,
             None => faults >= 25,
         };
-        self.is_tight() && waits && per_second(self.refaults, before.refaults) >= 100
+
+        // A backup also reads some pages from swap, but it mostly waits for files.
+        let refaults = per_second(self.refaults, before.refaults);
+        let swap_ins = per_second(self.swap_ins, before.swap_ins);
+        let is_for_swap = swap_ins >= SWAP_INS_PER_SECOND_MIN.max(refaults / 2);
+
+        waits && ((self.is_tight() && refaults >= 100) || (self.is_mostly_used() && is_for_swap))
     }
 }
 

@@ -49,6 +49,11 @@ struct Play {
     app_score: i16,
     others: Curve,
     swap_free: u64,
+    /// The page cache that the kernel keeps while it swaps. This memory counts as available.
+    kept_cache: u64,
+    /// The pages that are read again in each second of a stall, and those of them that are in swap.
+    refaults: u64,
+    swap_ins: u64,
     /// The machine stalls with less available than this.
     stalls_below: u64,
     /// How long programs wait in each second of a stall.
@@ -64,9 +69,16 @@ const CALM: Play = Play {
     app_score: 0,
     others: |_| 80,
     swap_free: 0,
+    kept_cache: 0,
+    refaults: 1300,
+    swap_ins: 0,
     stalls_below: 40,
     waits_ms: 900,
 };
+
+/// The figures of a real machine whose swap file is on a disk with 250 reads a second.
+const SWAPPING: Play =
+    Play { swap_free: 300, kept_cache: 85, refaults: 280, swap_ins: 250, ..CALM };
 
 /// What the kernel and the guard have counted during a play.
 #[derive(Default)]
@@ -86,10 +98,11 @@ impl Play {
         let mut sample = Sample {
             at_ms: second * 1000,
             anonymous: used * MIB,
+            swap_ins: counters.stalled_seconds * self.swap_ins,
             major_faults: counters.stalled_seconds * 40,
-            refaults: counters.stalled_seconds * 1300,
+            refaults: counters.stalled_seconds * self.refaults,
             waited_ms: Some(counters.stalled_seconds * self.waits_ms),
-            ..machine(available)
+            ..machine(available.max(self.kept_cache))
         };
         sample.memory.total = self.total * MIB;
         sample.memory.swap_free = self.swap_free * MIB;
@@ -123,6 +136,16 @@ fn the_largest_task_is_stopped_when_memory_runs_out() {
         ("a query after an old leak", Play { db: |s| 150 + step(s, 40), ..old_leak }, ("app", 1)),
         ("visitors after an old leak", Play { stalls_below: 50, ..old_leak }, ("app", 10)),
         ("a lasting stall with swap", Play { swap_free: 900, ..leak }, ("app", 115)),
+        (
+            "swapping beside much cache",
+            Play { app: |s| 24 + step(s, 440), ..SWAPPING },
+            ("app", 60),
+        ),
+        (
+            "a very slow disk",
+            Play { app: |s| 24 + step(s, 440), refaults: 70, swap_ins: 70, ..SWAPPING },
+            ("app", 60),
+        ),
         ("the swap is nearly full", Play { swap_free: 20, ..leak }, ("app", 65)),
         ("the database leaks", Play { db: |s| 150 + 2 * since(s), ..CALM }, ("db", 65)),
         ("a high score", Play { app_score: 500, ..site_leaks }, ("app", 65)),
@@ -180,6 +203,18 @@ fn nothing_is_stopped_while_the_machine_responds_or_for_memory_that_cannot_be_fr
             Play { app: |s| if s % 300 < 45 { 400 } else { 100 }, swap_free: 900, ..CALM },
         ),
         ("steady, light swapping", Play { swap_free: 900, waits_ms: 400, ..full }),
+        (
+            "bursts of swapping beside much cache",
+            Play { app: |s| if s % 300 < 45 { 400 } else { 100 }, ..SWAPPING },
+        ),
+        (
+            "a dump while idle memory is in swap",
+            Play { app: |_| 400, refaults: 1300, swap_ins: 100, ..SWAPPING },
+        ),
+        (
+            "a task swaps at its own limit, with memory to spare",
+            Play { app: |_| 400, kept_cache: 200, ..SWAPPING },
+        ),
         ("another program bursts", Play { others: |s| 80 + step(s, 140), ..CALM }),
         ("another program leaks", Play { others: |s| 80 + since(s) / 60, ..CALM }),
         (
@@ -191,6 +226,11 @@ fn nothing_is_stopped_while_the_machine_responds_or_for_memory_that_cannot_be_fr
     ] {
         assert_eq!(play.victim(), None, "{name}");
     }
+}
+
+#[test]
+fn a_long_stall_counts_no_more_once_a_program_has_freed_its_memory() {
+    assert_eq!([30, 300].map(|left| machine(left).is_out_of_memory(60_000)), [true, false]);
 }
 
 #[test]
