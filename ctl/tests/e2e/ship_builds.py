@@ -80,10 +80,6 @@ def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     same("it builds again", "building on" in s.disco("apply", "--yes", **bare), False)
     s.host("rm .disco/images; touch -d 2020-01-01 . index.html")
     says(s.disco("apply", "--yes", **bare), "building on", "nothing to change")
-    # Unlike `up`, `apply` asks even on this machine's node, but not before a build that it only repeats.
-    s.host("sed -i 's/build: app,/build: app, pull_policy: build,/' compose.yaml")
-    says(s.disco("apply", DISCO_BUILD_ON="cluster"), "building on", "nothing to change")
-    s.host("sed -i 's/ pull_policy: build,//' compose.yaml")
     s.files({"index.html": "two"})
     same("the cached step runs", "step-42" in apply_at_a_terminal(), False)
     same("the page", inside(s, "cat /app/index.html"), "two")
@@ -181,6 +177,10 @@ def a_build_that_a_person_asks_for_reaches_the_service(s: Ship) -> None:
     publish_base("old")
     first = after("up -d")
     says(s.disco("up", "-d", "--build", DISCO_BUILD_ON="cluster"), "building on", "nothing to change")
+    # Unlike `up`, `apply` asks even on this machine's node, but not before a build that it only repeats.
+    s.host("sed -i 's/build: app,/build: app, pull_policy: build,/' compose.yaml")
+    says(s.disco("apply", DISCO_BUILD_ON="cluster"), "building on", "nothing to change")
+    s.host("sed -i 's/ pull_policy: build,//' compose.yaml")
     publish_base("patched")
     patched = after("build --pull", "up -d")
     same("the bases", (first[0], patched[0]), ("old", "patched"))
