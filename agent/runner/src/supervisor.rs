@@ -761,6 +761,7 @@ impl Supervisor {
         };
         let messages = self.messages.clone();
         let is_service = !self.ends_idle;
+        let on_exit = self.exit_reporter(number);
 
         let watch = async move {
             if let Some(building) = building {
@@ -796,7 +797,8 @@ impl Supervisor {
                 std::future::pending().await
             };
 
-            let (event, is_in_doubt) = watched.until_ended(process).or(shorten).or(look).await;
+            let (event, is_in_doubt) =
+                watched.until_ended(process, on_exit).or(shorten).or(look).await;
             if is_in_doubt {
                 async_io::Timer::after(shutdown::SIGNALS_APART).await;
                 if is_service && shutdown::has_begun().await {
@@ -813,6 +815,20 @@ impl Supervisor {
         };
 
         self.spawner.spawn(watch.or(lapse)).detach();
+    }
+
+    /// Returns a function that tells the current daemon that the task's program has exited. It
+    /// bypasses the supervisor's loop, which may be waiting for a disk while the task's grace period
+    /// runs out.
+    fn exit_reporter(&self, number: TaskNumber) -> impl FnOnce() + use<> {
+        let daemon = self.daemon.as_ref().filter(|daemon| daemon.node.knows_exiting);
+        // A strong sender would keep the connection open for as long as the task runs.
+        let replies = daemon.map(|daemon| daemon.replies.downgrade());
+        move || {
+            if let Some(replies) = replies.and_then(|replies| replies.upgrade()) {
+                let _ = replies.try_send(Reply::Task { number, event: TaskEvent::Exiting });
+            }
+        }
     }
 
     async fn stop(&mut self, number: TaskNumber, request: StopRequest) {

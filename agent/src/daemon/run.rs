@@ -670,6 +670,7 @@ fn runtime(
         cluster: identity.cluster,
         volumes_device,
         has_memory_guard: config.has_memory_guard,
+        knows_exiting: true,
         share: config.share,
     };
     // Use /proc/self/exe, not the program's path: another program may have replaced the file before

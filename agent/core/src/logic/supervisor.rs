@@ -262,6 +262,7 @@ impl TaskSupervisor {
                 entry.held_files = Some(files).filter(|files| !files.is_empty())
             }
             TaskEvent::Building => entry.phase = TaskPhase::Starting,
+            TaskEvent::Exiting => entry.is_exiting = true,
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
             TaskEvent::Checked { failure } => entry.checked(failure.as_deref(), now),
             // Each of the next three events can arrive late, after the orders have changed. Then it
@@ -553,6 +554,7 @@ impl TaskSupervisor {
                         _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
                             Ok(secrets) => {
                                 entry.phase = TaskPhase::Starting;
+                                entry.is_exiting = false;
                                 calls.push(TaskCall::Start {
                                     order: Box::new(order.clone()),
                                     restarts: entry.restarts,

@@ -26,6 +26,8 @@ pub(super) struct SupervisedTask {
     /// Consecutive failed attempts to fetch the image.
     pub failed_fetches: u32,
     pub pid: u32,
+    /// The program has exited since the task's last start, even if the phase is still `Up`.
+    pub is_exiting: bool,
     /// The task is stopped only temporarily, because too few nodes are alive.
     pub held: bool,
     /// Whether the processes are paused; `None` if that is unknown, because the task was already
@@ -91,6 +93,7 @@ impl SupervisedTask {
             recent_restarts: 0,
             failed_fetches: 0,
             pid: 0,
+            is_exiting: false,
             held: false,
             paused: Some(false),
             ports: BTreeMap::new(),
@@ -249,7 +252,7 @@ impl SupervisedTask {
     pub(crate) fn ready_at(&self) -> Option<u64> {
         match self.phase {
             TaskPhase::Up { since, ready: false }
-                if !self.health.is_checked() && !self.health.awaits_ports() =>
+                if !self.is_exiting && !self.health.is_checked() && !self.health.awaits_ports() =>
             {
                 Some(since + self.spec().grace_ms)
             }

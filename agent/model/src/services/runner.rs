@@ -65,6 +65,11 @@ pub struct NodeInfo {
     #[n(15)]
     #[cbor(default)]
     pub has_memory_guard: bool,
+    /// Whether the daemon understands `TaskEvent::Exiting`. An older daemon closes the connection
+    /// if it receives that event.
+    #[n(16)]
+    #[cbor(default)]
+    pub knows_exiting: bool,
 }
 
 /// A program to run in the environment of a task.

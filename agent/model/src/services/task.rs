@@ -506,6 +506,10 @@ pub enum TaskEvent {
     /// runner has cleaned up.
     #[n(22)]
     Building,
+    /// The task's first process has exited. `Ended` or `Failed` follows after the cleanup, which
+    /// can take seconds on a busy disk. If the program exits at once, this may come before `Up`.
+    #[n(23)]
+    Exiting,
 }
 
 /// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver

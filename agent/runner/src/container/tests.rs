@@ -57,6 +57,7 @@ fn plan(
         cluster: ClusterId(1),
         volumes_device: None,
         has_memory_guard: false,
+        knows_exiting: false,
         share: Default::default(),
     };
     ContainerPlan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")

@@ -133,8 +133,12 @@ pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
 impl WatchedTask {
     /// Waits until the task has exited. `process` is its first process, or `None` if that has
     /// already exited. Returns the event to report, and whether a shutdown may have caused the exit
-    /// (see `shutdown.rs`).
-    pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> (TaskEvent, bool) {
+    /// (see `shutdown.rs`). Calls `on_exit` as soon as the first process exits.
+    pub(crate) async fn until_ended(
+        mut self,
+        process: Option<ProcessHandle>,
+        on_exit: impl FnOnce(),
+    ) -> (TaskEvent, bool) {
         let has_run = process.is_some();
         let mut stop = Stop::resume(self.task.stopping, self.task.failure.clone());
         let mut exit = None;
@@ -142,6 +146,7 @@ impl WatchedTask {
             match Async::new_nonblocking(process) {
                 Ok(process) => {
                     self.first_process(&process, &mut stop).await;
+                    on_exit();
                     exit =
                         if self.is_child { None } else { exit_of_other(process.get_ref()).await };
                 }

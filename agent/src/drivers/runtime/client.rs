@@ -422,6 +422,7 @@ impl Client {
             TaskEvent::OutputLost { .. }
             | TaskEvent::Checked { .. }
             | TaskEvent::LacksSecrets
+            | TaskEvent::Exiting
             | TaskEvent::Listening(_) => {}
             TaskEvent::HeldFiles(_) => {}
             TaskEvent::Building => {

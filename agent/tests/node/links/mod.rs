@@ -81,6 +81,7 @@ impl End {
             cluster: ClusterId(1),
             volumes_device: None,
             has_memory_guard: false,
+            knows_exiting: false,
             share: Default::default(),
         };
         let place = RunnerLocation {

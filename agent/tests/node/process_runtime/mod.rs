@@ -53,6 +53,25 @@ fn the_reported_end_of_a_task_is_correct() {
 }
 
 #[test]
+fn the_exit_of_a_program_is_reported_before_the_cleanup_is_over() {
+    on_a_node(async |rig, _| {
+        // The child ignores its stop signal, so the cleanup lasts until the child is killed.
+        let mut order = shell(1, "trap '' TERM; sleep 1000 & exit 5");
+        order.spec.stop_timeout_ms = 1_000_000;
+        rig.start(order).await;
+
+        let late = async {
+            async_io::Timer::after(BOUND).await;
+            panic!("the exit was not reported within {BOUND:?}");
+        };
+        smol::future::or(rig.exits.recv(), late).await.expect("the runtime lives");
+
+        assert!(rig.inputs.is_empty(), "the task has not ended yet");
+        assert_eq!(rig.stop(1, 9, 0).await, ProcessExit::Code(5));
+    });
+}
+
+#[test]
 fn a_task_has_exactly_the_documented_environment() {
     on_a_node(async |rig, folder| {
         let mut wanted = shell(

@@ -37,6 +37,8 @@ use testkit::wait::{BOUND, until};
 pub struct Rig {
     pub runtime: TaskRuntime,
     pub inputs: Receiver<Input>,
+    /// The events `TaskEvent::Exiting`. They are kept apart, because they may overtake other events.
+    pub exits: Receiver<Input>,
     /// The folder with the records of the node's tasks.
     pub tasks: PathBuf,
     pub logs: PathBuf,
@@ -61,6 +63,7 @@ pub fn fresh_node() -> NodeId {
 impl Rig {
     pub fn open(folder: &Path, node: NodeId, spawner: &Spawner) -> Rig {
         let (report, inputs) = async_channel::unbounded();
+        let (report_exit, exits) = async_channel::unbounded();
         let here = NodeInfo {
             node,
             name: "n1".into(),
@@ -68,10 +71,13 @@ impl Rig {
             cluster: ClusterId(1),
             volumes_device: None,
             has_memory_guard: false,
+            knows_exiting: true,
             share: Default::default(),
         };
-        let report =
-            Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
+        let report = Arc::new(move |input: Input| match input {
+            Input::Task { event: TaskEvent::Exiting, .. } => _ = report_exit.try_send(input),
+            _ => report.try_send(input).expect("the channel is unbounded"),
+        });
         let place = place(folder);
         let tasks = place.tasks.clone();
         let logs = place.logs.clone();
@@ -85,7 +91,7 @@ impl Rig {
         let images = Images::open(setting).expect("the folder can be made");
         let runtime = TaskRuntime::start(place, here, images, spawner, report)
             .expect("the folder can be made");
-        Rig { runtime, inputs, tasks, logs }
+        Rig { runtime, inputs, exits, tasks, logs }
     }
 
     pub async fn next(&self) -> Input {

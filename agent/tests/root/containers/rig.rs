@@ -294,6 +294,7 @@ impl Ground {
             cluster,
             volumes_device,
             has_memory_guard: false,
+            knows_exiting: false,
             share: Default::default(),
         }));
         while let Reply::Found { order, event } = rig.receive() {

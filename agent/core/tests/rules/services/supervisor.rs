@@ -199,6 +199,23 @@ fn no_task_starts_before_the_disk_was_read_and_a_leader_has_answered() {
 }
 
 #[test]
+fn a_program_that_has_exited_does_not_become_ready_during_a_slow_cleanup() {
+    for events in [[up(false), TaskEvent::Exiting], [TaskEvent::Exiting, up(false)]] {
+        let mut supervisor = supervisor(vec![restarting(RestartPolicy::Always, None)]);
+        calls(&mut supervisor, 0);
+        events.into_iter().for_each(|event| supervisor.handle(FIRST, event, 10));
+        calls(&mut supervisor, 3_000);
+        assert_eq!(state(&supervisor, 1), TaskState::Starting);
+
+        supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(5)), 3_000);
+        assert_eq!(calls(&mut supervisor, 4_000), ["start 1"]);
+        supervisor.handle(FIRST, up(false), 4_000);
+        calls(&mut supervisor, 5_000);
+        assert_eq!(state(&supervisor, 1), TaskState::Running, "the next run stays up");
+    }
+}
+
+#[test]
 fn a_task_that_ended_while_the_daemon_did_not_run_is_restarted() {
     let mut supervisor = TaskSupervisor::new();
     supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Unknown), 0);
