@@ -15,9 +15,10 @@ updates:
         patterns: ["*"]
         update-types: [minor, patch]
     ignore:
-      # After `disco upgrade --back`, the earlier release must still open the node's store.
+      # After `disco upgrade --back`, the earlier release must still open the node's store. And 4.6 is slower on some servers: see
+      # docs/decisions/0004-redb-as-the-store.md.
       - dependency-name: redb
-        update-types: ["version-update:semver-major"]
+        versions: [">= 4.6"]
       # proto/raft replaces protobuf-build with code that was generated for this version of raft.
       - dependency-name: raft
       - dependency-name: raft-proto
