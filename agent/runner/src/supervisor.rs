@@ -817,9 +817,9 @@ impl Supervisor {
         self.spawner.spawn(watch.or(lapse)).detach();
     }
 
-    /// Returns a function that tells the current daemon that the task's program has exited. It
-    /// bypasses the supervisor's loop, which may be waiting for a disk while the task's grace period
-    /// runs out.
+    /// Returns a function that reports the exit of the task's program to the daemon that is
+    /// connected now. The function bypasses the supervisor's loop, which may be waiting for a disk
+    /// while the task's grace period runs out.
     fn exit_reporter(&self, number: TaskNumber) -> impl FnOnce() + use<> {
         let daemon = self.daemon.as_ref().filter(|daemon| daemon.node.knows_exiting);
         // A strong sender would keep the connection open for as long as the task runs.

@@ -211,6 +211,9 @@ impl TaskSupervisor {
             return self.early.push((number, event));
         }
         let Some(entry) = self.entries.get_mut(&number) else { return };
+        if matches!(event, TaskEvent::Ended(_) | TaskEvent::Failed { .. }) {
+            entry.is_exiting = false;
+        }
 
         match event {
             TaskEvent::Up { pid, ports, ready, limits, attachment } => {
@@ -554,7 +557,6 @@ impl TaskSupervisor {
                         _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
                             Ok(secrets) => {
                                 entry.phase = TaskPhase::Starting;
-                                entry.is_exiting = false;
                                 calls.push(TaskCall::Start {
                                     order: Box::new(order.clone()),
                                     restarts: entry.restarts,

@@ -26,7 +26,7 @@ pub(super) struct SupervisedTask {
     /// Consecutive failed attempts to fetch the image.
     pub failed_fetches: u32,
     pub pid: u32,
-    /// The program has exited since the task's last start, even if the phase is still `Up`.
+    /// The program has exited, and the task's end is not reported yet. It must not become ready.
     pub is_exiting: bool,
     /// The task is stopped only temporarily, because too few nodes are alive.
     pub held: bool,
@@ -248,7 +248,8 @@ impl SupervisedTask {
 
     /// Returns the time at which the task's grace period ends. The task then counts as running,
     /// even if the runtime has not reported it as ready. Returns `None` if the task already counts
-    /// as running, if it has a health check, if it waits for its ports, or if no process runs.
+    /// as running, if it has a health check, if it waits for its ports, or if its program does
+    /// not run.
     pub(crate) fn ready_at(&self) -> Option<u64> {
         match self.phase {
             TaskPhase::Up { since, ready: false }
@@ -292,7 +293,7 @@ impl SupervisedTask {
             return;
         }
         self.health.handle(failure, since, now);
-        if failure.is_none() && !ready && self.health.is_checked() {
+        if failure.is_none() && !ready && !self.is_exiting && self.health.is_checked() {
             self.become_ready(since);
         }
     }

@@ -508,6 +508,7 @@ pub enum TaskEvent {
     Building,
     /// The task's first process has exited. `Ended` or `Failed` follows after the cleanup, which
     /// can take seconds on a busy disk. If the program exits at once, this may come before `Up`.
+    /// Only the connection that has started the task gets this event.
     #[n(23)]
     Exiting,
 }

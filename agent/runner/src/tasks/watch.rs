@@ -133,7 +133,7 @@ pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
 impl WatchedTask {
     /// Waits until the task has exited. `process` is its first process, or `None` if that has
     /// already exited. Returns the event to report, and whether a shutdown may have caused the exit
-    /// (see `shutdown.rs`). Calls `on_exit` as soon as the first process exits.
+    /// (see `shutdown.rs`). Calls `on_exit` as soon as it sees the first process exit.
     pub(crate) async fn until_ended(
         mut self,
         process: Option<ProcessHandle>,

@@ -37,7 +37,7 @@ use testkit::wait::{BOUND, until};
 pub struct Rig {
     pub runtime: TaskRuntime,
     pub inputs: Receiver<Input>,
-    /// The events `TaskEvent::Exiting`. They are kept apart, because they may overtake other events.
+    /// `TaskEvent::Exiting` is kept apart, because it may overtake other events.
     pub exits: Receiver<Input>,
     /// The folder with the records of the node's tasks.
     pub tasks: PathBuf,

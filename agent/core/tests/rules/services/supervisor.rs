@@ -643,6 +643,16 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
 }
 
 #[test]
+fn a_check_that_passes_after_the_exit_of_the_program_does_not_count() {
+    let mut supervisor = supervisor(vec![restarting(RestartPolicy::Always, None)]);
+    calls(&mut supervisor, 0);
+    for event in [checked(false), TaskEvent::Exiting, PASSES] {
+        supervisor.handle(FIRST, event, 10);
+    }
+    assert_eq!(state(&supervisor, 1), TaskState::Starting);
+}
+
+#[test]
 fn a_task_whose_check_never_passes_is_stopped_after_its_grace() {
     let mut supervisor = supervisor(vec![restarting(RestartPolicy::Never, None)]);
     calls(&mut supervisor, 0);
