@@ -224,8 +224,8 @@ const USAGE: &str = "discod --data-dir DIR [--config FILE] [flags]";
 const SOURCES: &str = "Every flag is also a key of FILE (--heartbeat-interval: heartbeat_interval; --provider-kind: kind in
 [provider]) and a variable (DISCO_HEARTBEAT_INTERVAL). A flag wins over a variable, a variable over FILE.
 Paths in FILE are relative to its folder.";
-const SIGNALS: &str = "SIGTERM transfers leadership and ends discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads `log`
-again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.";
+const SIGNALS: &str = "SIGTERM transfers leadership and stops discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads
+`log` again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.";
 const OTHER_FLAGS: [(&str, &str); 6] = [
     ("--config FILE", "the file to read (DISCO_CONFIG)"),
     ("--check", "print the version and the log commands that this program knows"),

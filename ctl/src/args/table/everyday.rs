@@ -339,7 +339,7 @@ pub const SPECS: &[Spec] = &[
         flags: &[
             Flag {
                 short: Some('d'),
-                ..switch("detach", "end when the services run, instead of following their logs")
+                ..switch("detach", "exit when the services run, instead of following their logs")
             },
             FILE,
             ENV_FILE,
@@ -370,9 +370,9 @@ pub const SPECS: &[Spec] = &[
             valued(
                 "exit-code-from",
                 "SERVICE",
-                "follow the logs until this service ends, stop all, and end with its exit code",
+                "follow the logs until this service exits, stop all, and exit with its code",
             ),
-            switch("abort-on-container-exit", "the same for the first service that ends"),
+            switch("abort-on-container-exit", "the same for the first service that exits"),
             Flag { short: Some('w'), ..switch("watch", "send each edit to the services") },
             switch(
                 "build",
@@ -482,7 +482,7 @@ Ctrl-C leaves the services running.",
                 ..switch("volumes", "accepted: only `down -v` removes volumes")
             },
         ],
-        summary: "remove stopped and ended services",
+        summary: "remove stopped and exited services",
         about: "",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Rm {
@@ -497,7 +497,7 @@ Ctrl-C leaves the services running.",
         operands: &[SERVICES],
         flags: &[Flag { short: Some('s'), ..valued("signal", "SIGNAL", "default: KILL") }],
         summary: "send a signal to services",
-        about: "After KILL, they stay stopped. A task that ends at another signal starts again as \
+        about: "After KILL, they stay stopped. A task that exits on another signal starts again as \
                 its `restart` says.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Kill {
@@ -574,7 +574,7 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
             Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks that have not stopped") },
             Flag {
                 short: Some('a'),
-                ..switch("all", "with -q: also the stopped and ended tasks")
+                ..switch("all", "with -q: also the stopped and exited tasks")
             },
             switch("services", "print only the names of the services"),
             valued("filter", "status=STATE...", "the same as --status"),
@@ -615,7 +615,7 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[NO_WAIT, TIMEOUT],
         summary: "stop services, and keep all their files",
-        about: "A service ends before those that it depends on. It stays stopped until `disco \
+        about: "A service stops before its dependencies. It stays stopped until `disco \
                 start`, `disco up` or `disco apply`.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Stop {

@@ -209,7 +209,7 @@ Without a terminal, --yes is not enough for this: add --take-over with the clust
         flags: &[switch("watch", "update the display at every change"), STALE],
         summary: "show problems, public addresses, nodes, services and last events",
         about: "The exit status is 1 if the cluster cannot be reached, has a problem, or is still \
-                starting or ending a machine.",
+                launching or terminating a machine.",
         parse: |w| Ok(Command::Status { watch: w.switch("watch"), stale: w.switch("stale") }),
     },
     Spec {
@@ -330,7 +330,7 @@ The exit status is 1 if something is missing, or a service does not run.",
         words: &["destroy"],
         operands: &[],
         flags: &[YES],
-        summary: "end the cluster, and delete every instance and all data",
+        summary: "shut down the cluster, and delete every instance and all data",
         about: "Runs destroy(cluster) of client.js first, if client.js exports it. Does not \
                 delete your own files.
 On the node that Compose folders share, it removes only this folder's project, unless that is the last one.",

@@ -86,7 +86,7 @@ The word `add` may be left out. To keep a link, declare it in cluster.js with `l
         summary: "make a port of a service reachable at 127.0.0.1 on this machine",
         about: "For example, `disco forward db 5432` lets programs on this machine connect to 127.0.0.1:5432, and
 `disco forward db 5432:6000` to 127.0.0.1:6000 (port 6000 of this machine). Other machines cannot use these ports.
-SERVICE may also be one task, like db.3. Ctrl-C ends `disco`.",
+SERVICE may also be one task, like db.3. Ctrl-C quits.",
         parse: forward,
     },
 ];

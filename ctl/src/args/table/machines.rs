@@ -217,9 +217,9 @@ pub const SPECS: &[Spec] = &[
             YES,
         ],
         summary: "move a node's tasks to other nodes, and give it no new ones",
-        about: "The node stays in the cluster. Waits until its last task has ended.
+        about: "The node stays in the cluster. Waits until its last task has stopped.
 A task with a volume stays with its data, unless the volume has a mirror or a `disk`.
-With --volumes, everything moves, and the command ends when the services run.",
+With --volumes, everything moves, and the command exits when the services run.",
         parse: |w| {
             let to = w.value("to").map(str::to_owned);
             if w.switch("volumes") && (w.switch("off") || w.switch("no-wait")) {
@@ -444,7 +444,7 @@ features yet. --finish skips the rest of that hour.",
         words: &["instance", "terminate"],
         operands: &[needs("INSTANCE")],
         flags: &[YES],
-        summary: "end an instance and delete its data",
+        summary: "terminate an instance and delete its data",
         about: "The cluster launches another one if it then has too few nodes.",
         parse: |w| instance(w, InstanceDesired::Terminated),
     },

@@ -14,7 +14,7 @@ pub const SPECS: &[Spec] = &[
         ],
         summary: "show your projects and the cluster in your browser",
         about: "Shows each project with its deploys, services, logs and graphs, and the nodes. The page comes from this machine, and only
-programs that know the printed address can read it. Nothing on it changes the cluster: it shows commands to copy. Ctrl-C ends `disco`.",
+programs that know the printed address can read it. Nothing on it changes the cluster: it shows commands to copy. Ctrl-C quits.",
         parse: |w| match w.value("port").map_or(Ok(0), str::parse) {
             Ok(port) => Ok(Command::Ui { port, open: !w.switch("no-open") }),
             Err(_) => Err(Failure::error("--port must be a number up to 65535")),

@@ -258,7 +258,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
         about: "Without SERVICE, shows all services of the project. The lines of each service are in order of time.
 The logs of replaced tasks are among them, for up to 30 days. `disco logs cluster.js` shows what hooks have printed.
 Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
-could not be read. With -f, the command ends when the service is removed. With --requests, a line has the method, the path
+could not be read. With -f, the command exits when the service is removed. With --requests, a line has the method, the path
 without its query, the status, and the time until the answer began.",
         parse: logs,
     },
@@ -285,7 +285,7 @@ without its query, the status, and the time until the answer began.",
         summary: "run a program in the environment of a task (default: a shell)",
         about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
 environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` exits with the program's exit code.
-What the program starts in the background stays until the task ends. Flags of `disco` go before TASK.",
+What the program starts in the background stays until the task stops. Flags of `disco` go before TASK.",
         parse: exec,
     },
     Spec {
@@ -390,7 +390,7 @@ exports. If the result is a promise, `disco` waits for its value. An EXPR that b
         about: "Each line is an expression as for `disco eval`, or declares variables for the next lines, like
 `let nodes = await cluster.nodes()`. Changes inside a value (`nodes.pop()`) are not kept.
 Without a terminal, `disco` reads lines from standard input. The history does not keep a line that begins with a space.
-Ctrl-D ends `disco`.",
+Ctrl-D quits.",
         parse: |_| Ok(Command::Repl),
     },
 ];

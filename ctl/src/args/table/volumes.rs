@@ -190,10 +190,10 @@ Services are not paused: stop a database first, or export its backup.",
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "put a volume into the trash; its data is deleted after 7 days",
-        about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never ends
-its machine, until you remove these volumes. `disco volume restore` brings a volume back as long as its data or backups exist.
+        about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never
+terminates its machine, until you remove these volumes. `disco volume restore` brings a volume back as long as its data or backups exist.
 To delete the data of a volume in the trash at once, name it as NAME.NUMBER, as `disco volume ls` shows it.
-A volume with `disk` does not keep its machine from ending. AWS charges for the disk until its data is deleted.",
+A volume with `disk` does not keep its machine from being terminated. AWS charges for the disk until its data is deleted.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
         },
@@ -328,7 +328,7 @@ A volume that has the new name already goes into the trash, as by `disco volume 
     Spec {
         words: &["volume", "password"],
         operands: &[needs("NAME")],
-        flags: &[switch("saved", "you keep it outside of the cluster: end the status's problem")],
+        flags: &[switch("saved", "you keep it outside of the cluster: clear the problem")],
         summary: "show the password of a volume's backups, for the program `restic`",
         about: "The backups are in the folder copies/NUMBER in the data dir of the node that \
                 keeps them, or in a bucket.\nThe password stays the same for all later backups of \
@@ -343,7 +343,7 @@ A volume that has the new name already goes into the trash, as by `disco volume 
         operands: &[may_have("NAME")],
         flags: &[switch("failover", "all volumes that `on_loss` has restored, in place of NAME")],
         summary: "say that you have seen that a volume has lost data",
-        about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, \
+        about: "This clears the problem in `disco status`. Data that `on_loss` has set aside stays, \
                 and held backups expire as usual.\nAfter `disco restore`, NAME can be a host path that \
                 is missing: its services then start with what is there. \
                 For a read-only bind mount, its unequal copies then count as whole.",
