@@ -17,6 +17,13 @@ from rig.world import MACHINE, PATIENCE, Failed, eventually, run, start
 STRANGER, SERVER = "203.0.113.1", "203.0.113.10"
 PC, DEBIAN = TOOLS / "pc", TOOLS / "debian13"
 BOOT_SECONDS = 600
+# The start of a cluster.js for this server.
+HEAD = f"""import {{ hosts }} from "./hosts.js";
+export async function init() {{
+  const provider = await HostsProvider.init({{ name: "home", hosts }});
+  return new Cluster({{ name: "home", provider, certificates: "https://{MACHINE}:14000/dir" }});
+}}
+"""
 # These would only take CPU time. Without udev, a getty waits for its device in vain.
 MASKED = "apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer fstrim.timer e2scrub_all.timer e2scrub_reap.service getty.target"
 MASKED += " serial-getty@ttyS0.service ldconfig.service systemd-journal-catalog-update.service"
@@ -54,6 +61,13 @@ def lay_wire() -> None:
     run("ip", "tuntap", "add", "wire", "mode", "tap")
     run("ip", "address", "add", f"{STRANGER}/24", "dev", "wire")
     run("ip", "link", "set", "wire", "up")
+
+
+def make_site_certificate(folder: Path) -> None:
+    """Writes site.pem and site.key for *.example.org. Call it before the boot, because the server's clock falls behind."""
+    request = """req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 90 -subj /CN=example.org -keyout site.key
+        -out site.pem -addext subjectAltName=DNS:*.example.org -addext basicConstraints=critical,CA:FALSE"""
+    run("openssl", *request.split(), cwd=folder)
 
 
 class Server:
