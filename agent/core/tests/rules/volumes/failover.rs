@@ -87,6 +87,24 @@ fn volumes_that_were_together_stay_together_if_they_fit() {
     }
 }
 
+#[test]
+fn a_backup_that_fails_with_its_node_changes_neither_the_time_nor_the_target_of_the_failover() {
+    // After a failed restore, the time of the failure chooses the node. So try two times.
+    for timeout_ms in [3_000, 3_001] {
+        let mut cluster = stack(1024);
+        let repository = cluster.state.repositories_of(1).next().expect("`rows` has a backup").0;
+        cluster.mark_lost(1);
+        cluster.advance(timeout_ms);
+        let failed =
+            CopyFailed { repository, volume: None, why: "no answer".into(), is_full: false };
+        cluster.apply(Command::Volume(failed));
+
+        fill(&mut cluster, AFTER_MS - timeout_ms);
+        fill(&mut cluster, 0);
+        assert_eq!(nodes(&cluster), [3, 3]);
+    }
+}
+
 /// The standby of `rows` has begun to move from n3 to n2, which has got more memory.
 fn uniting() -> Cluster {
     let mut cluster = stack(500);

@@ -132,18 +132,18 @@ pub(in crate::logic::plan) fn restore(
     // A long silence can also mean that the leader itself was paused. So also require that the node
     // has been marked as lost for half of the waiting time. That gives the node a chance to report.
     let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
-    let left_ms =
-        loss.after_ms.saturating_sub(silent_ms).max((loss.after_ms / 2).saturating_sub(lost_ms));
+    let lost_min_ms = loss.after_ms / 2;
+    let left_ms = loss.after_ms.saturating_sub(silent_ms).max(lost_min_ms.saturating_sub(lost_ms));
     if left_ms > 0 {
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
 
+    // Look for a failed restore. An error from before a restore could begin belongs to a backup.
+    // The backup that was running when the node crashed may time out after the node is marked lost.
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
-    // Look for a failed restore. Ignore errors from before the node was lost, because those come
-    // from failed attempts to make a backup.
-    let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
+    let earliest_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms) + lost_min_ms;
     let failed = repositories()
-        .filter(|backups| !backups.problem.is_empty() && backups.changed_ms >= lost_since_ms)
+        .filter(|backups| !backups.problem.is_empty() && backups.changed_ms >= earliest_ms)
         .max_by_key(|backups| backups.changed_ms);
     if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms)
     {
