@@ -334,7 +334,7 @@ impl Images {
                 }
                 self.config(digest)
                     .await
-                    .ok_or_else(|| "some of its files are missing after the download".into())
+                    .ok_or_else(|| "the image is incomplete after the download".into())
             }
         };
 

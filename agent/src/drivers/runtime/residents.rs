@@ -61,7 +61,7 @@ impl Renewals {
     /// knows the commands up to `kinds_known`.
     pub(crate) async fn prepare_for(&self, kinds_known: u32) {
         if let Err(error) = self.residents.lock().await.prepare_for(kinds_known).await {
-            log::warn!("cannot prepare the process for links for an earlier release: {error}");
+            log::warn!("cannot prepare `discod links` for the downgrade of this node: {error}");
         }
     }
 
