@@ -247,7 +247,10 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/reference/containers.md": {
         "keys.sock": Rule(given=WITH_CURL, swap={"curl": "disco exec app -- curl"}, then="disco kv get colour | grep -x green"),
     },
-    "docs/contributors/contributing.md": {"": Rule("parsed", "starts builds and tests")},
+    "docs/contributors/contributing.md": {
+        "NodeLabelsRefused": Rule("text", "a part of a Rust macro"),
+        "": Rule("parsed", "starts builds and tests"),
+    },
     "docs/reference/deploy.md": {
         "shop-staging": Rule(
             repository=WEB,
@@ -259,6 +262,7 @@ RULES: dict[str, dict[str, Rule]] = {
         "disco logs": Rule(until={"logs": "blog"}),
     },
     "docs/reference/everyday.md": {
+        "restart nginx": Rule(given='cluster.service("nginx", { image: "nginx" });'),
         "develop:": Rule(files={"src/app": "", "package.json": "{}"}, swap={"develop:": "web:\n image: shop\n develop:"}),
         "node_modules": Rule(swap={"volumes:": "web:\n image: shop\n volumes:"}),
         "-V web": Rule(before="disco exec web touch /app/node_modules/old", then="disco exec web test ! -e /app/node_modules/old"),
