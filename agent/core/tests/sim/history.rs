@@ -11,6 +11,7 @@ use crate::{
     counts::{Count, Counts},
     epilogue,
     network::authority::RENEWED_SOON_MS,
+    projects::scripts::UPDATE_DEADLINE_MS,
     services::containers::machines_with_data,
     world::{World, node::Process},
 };
@@ -164,6 +165,9 @@ pub fn settle(world: &mut World) {
         if world.now > healed + STRANDED_MS {
             world.give_seeds_to_stranded_nodes();
             world.remove_gone_nodes();
+        }
+        if world.now > healed + UPDATE_DEADLINE_MS {
+            world.repeat_failed_apply();
         }
         let missing = world.missing();
         world.trace.line(world.now, || format!("not at rest because: {missing:?}"));

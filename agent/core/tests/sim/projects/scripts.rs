@@ -37,6 +37,8 @@ use std::{collections::BTreeMap, rc::Rc};
 pub const FENCED: &str = "term";
 /// The key that a script declares; its value is the script's own text.
 pub const DECLARED: &str = "declared";
+/// The `update.deadline` of most services, and of all services in the final modules.
+pub const UPDATE_DEADLINE_MS: u64 = 300_000;
 /// A service that is not in any declaration: only hooks create it.
 const EXTRA: &str = "extra";
 /// In the text of a script, this word means that the service has no container, and runs a program
@@ -83,7 +85,7 @@ fn write(
             if name == "all" { 0 } else { *rng.pick(&[0, 0, 300, 700]).expect("not empty") };
         let zone =
             if name == "db" { *rng.pick(&["-", "-", "a", "b"]).expect("not empty") } else { "-" };
-        let deadline_s = if wild && rng.chance(200) { 5 } else { 300 };
+        let deadline_s = if wild && rng.chance(200) { 5 } else { UPDATE_DEADLINE_MS / 1000 };
         let order = rng.below(2);
         let parallel = rng.between(1, 3);
         let rollback = rng.below(2);

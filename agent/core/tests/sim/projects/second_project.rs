@@ -124,12 +124,24 @@ impl World {
 
     fn apply_in(&mut self, project: ProjectName) {
         let files = self.write_modules(false, &project);
-        let op = match project.is_first() {
-            true => WriteOp::Command(Command::ModulesPut(files.clone())),
-            false => change(ProjectChange::ModulesPut(files.clone())),
-        };
-        self.workload.admin.todo.push_back(op);
+        self.workload.admin.todo.push_back(put_modules(&project, files.clone()));
         self.workload.folders.insert(project, files);
+    }
+
+    /// Applies a project's folder again if the cluster has rolled the last apply back. An update
+    /// that waits for a suitable node is rolled back at its deadline, and the cluster may wait
+    /// longer than that for a new machine.
+    pub fn repeat_failed_apply(&mut self) {
+        let leader = self.leader().and_then(|host| self.replica(host));
+        let Some(leader) = leader.filter(|_| self.workload.admin_is_idle()) else { return };
+
+        let has_failed = |project: &ProjectName| {
+            leader.state().script_of(project).is_some_and(|script| script.failed.is_some())
+        };
+        let failed = self.workload.folders.iter().filter(|(project, _)| has_failed(project));
+        let applies: Vec<_> =
+            failed.map(|(project, files)| put_modules(project, files.clone())).collect();
+        self.workload.admin.todo.extend(applies);
     }
 
     /// Describes a project that does not exist, or that has not yet run the modules that the user
@@ -159,6 +171,13 @@ impl World {
             );
         }
         None
+    }
+}
+
+fn put_modules(project: &ProjectName, files: BTreeMap<String, String>) -> WriteOp {
+    match project.is_first() {
+        true => WriteOp::Command(Command::ModulesPut(files)),
+        false => change(ProjectChange::ModulesPut(files)),
     }
 }
 
