@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 import struct
@@ -11,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from rig.sites import TOOLS
-from rig.world import MACHINE, PATIENCE, Failed, eventually, run, start
+from rig.world import MACHINE, PATIENCE, Failed, eventually, programs, run, start
 
 # Both are in a range for documentation, which is not private.
 STRANGER, SERVER = "203.0.113.1", "203.0.113.10"
@@ -57,6 +58,13 @@ SO_RCVBUFFORCE = 33
 BATCH = 200
 
 
+def isolate_environment(folder: Path) -> None:
+    """Keeps `disco` away from this machine's SSH agent, settings, cache and Docker."""
+    for name in ("SSH_AUTH_SOCK", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
+        os.environ.pop(name, None)
+    os.environ["DOCKER_HOST"] = f"unix://{folder}/no-docker"
+
+
 def lay_wire() -> None:
     run("ip", "tuntap", "add", "wire", "mode", "tap")
     run("ip", "address", "add", f"{STRANGER}/24", "dev", "wire")
@@ -68,6 +76,18 @@ def make_site_certificate(folder: Path) -> None:
     request = """req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 90 -subj /CN=example.org -keyout site.key
         -out site.pem -addext subjectAltName=DNS:*.example.org -addext basicConstraints=critical,CA:FALSE"""
     run("openssl", *request.split(), cwd=folder)
+
+
+def set_site_secret(folder: Path, project: Path) -> None:
+    """Stores the certificate and key from `make_site_certificate` as the project's secret `site`."""
+    pem = (folder / "site.pem").read_bytes() + (folder / "site.key").read_bytes()
+    run(programs() / "disco", "secret", "set", "site", cwd=project, stdin=pem)
+
+
+def fetch_page(folder: Path, site: str, path: str) -> str:
+    """Returns a page of SITE.example.org on the server, which must present the certificate in `folder`."""
+    host = f"{site}.example.org"
+    return run("curl", "-fsS", "--cacert", folder / "site.pem", "--resolve", f"{host}:443:{SERVER}", f"https://{host}{path}").strip()
 
 
 class Server:
@@ -106,6 +126,11 @@ class Server:
     def sh(self, script: str) -> str:
         """Runs a script as root."""
         return run(*self.login, "sudo sh -e", stdin=script.encode()).strip()
+
+    def available_kib(self) -> int:
+        """Returns MemAvailable plus the free pages in the kernel's per-CPU lists, which MemAvailable omits."""
+        script = "awk '/^MemAvailable/ { kib += $2 } / count:/ { kib += 4 * $2 } END { print kib }' /proc/meminfo /proc/zoneinfo"
+        return int(self.sh(script))
 
     def wait_for_boot(self) -> None:
         def is_new() -> bool:
