@@ -301,7 +301,7 @@ impl ComposeInvocation {
                 plain(&file),
                 plain(&name)
             ));
-            failure.hint("choose another name with -p: it has small letters, digits, `-` and `_`")
+            failure.hint("choose another name with -p: use lowercase letters, digits, `-` and `_`")
         })?;
         if has_cluster && script.is_none() && flags.name.is_none() && context.project.is_none() {
             return Err(Failure::negative("this folder has a cluster, but no cluster.js")

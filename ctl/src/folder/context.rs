@@ -218,12 +218,12 @@ impl Context {
         let beside = own_folder().map(|folder| folder.join("discod"));
         let Some(path) = self.discod.clone().or(beside) else {
             return Err(Failure::error("cannot find the folder of the disco program")
-                .hint("name the daemon with --discod PATH"));
+                .hint("give the daemon's path with --discod PATH"));
         };
         fs::canonicalize(&path).map_err(|e| {
             Failure::error(format!("there is no discod at {}", path.display()))
                 .caused_by(&e)
-                .hint("name it with --discod PATH or DISCO_DISCOD")
+                .hint("give its path with --discod PATH or DISCO_DISCOD")
         })
     }
 
@@ -450,7 +450,7 @@ impl Context {
                         "{who} is already working on this cluster"
                     ))
                     .because(format!("it has locked {}", path.display()))
-                    .hint("wait until it has ended, or end it; then run this again"));
+                    .hint("wait for that process to finish, or stop it; then run this again"));
                 }
                 Err(LockError::File(error)) => return Err(broken(&error)),
             };

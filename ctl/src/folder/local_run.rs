@@ -109,7 +109,7 @@ pub fn adopt(folder: &Path, paths: &[String]) -> Result<(), Failure> {
 }
 
 fn failed(error: io::Error) -> Failure {
-    Failure::error("cannot note which files a local run has written")
+    Failure::error("cannot record which files a local run has written")
         .caused_by(&error)
         .hint(format!("without {OWN}/{HOME}, all files count as yours"))
 }

@@ -101,7 +101,7 @@ impl Machine {
         let written = written
             .and_then(|json| replace_file(&self.folder.join(OWNERS).join(project), &json, 0o600));
         written.with_context(|| {
-            format!("cannot note project `{project}` in {}", self.folder.display())
+            format!("cannot record project `{project}` in {}", self.folder.display())
         })
     }
 

@@ -22,15 +22,17 @@ pub fn read(context: &Context, given: &str) -> Result<String, Failure> {
         fs::read_to_string(context.place(given)).map_err(|error| cannot().caused_by(&error))?;
     if script.len() > SETUP_BYTES_MAX {
         let why = format!(
-            "it has {} bytes, but a cloud's user data has room for {SETUP_BYTES_MAX}",
+            "it has {} bytes, but a cloud's user data allows at most {SETUP_BYTES_MAX}",
             script.len()
         );
-        return Err(cannot().because(why).hint("let it download the larger part"));
+        return Err(cannot()
+            .because(why)
+            .hint("shorten the script, and have it download the rest"));
     }
     if script.contains(['\r', '\0']) {
         return Err(cannot()
             .because("it has a carriage return or a NUL")
-            .hint("save it as text with the line ends of Unix"));
+            .hint("save it as text with Unix line endings"));
     }
     // Earlier releases would ignore this launch parameter. They refuse it if it is this long.
     Ok(format!("{script:\n<0$}", LAUNCH_PARAMETER_BYTES_MAX + 1))

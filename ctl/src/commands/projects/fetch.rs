@@ -201,27 +201,27 @@ impl Fetched {
         // Mounted files and the sources of images are not part of the stored text.
         let sent =
             mounted.found.into_iter().filter(|(_, it)| *it != LocalPathContent::Folder(None));
-        found.missing.extend(
-            sent.map(|(path, _)| (path, "containers mount it, and `disco cp` copies it from one")),
-        );
+        found.missing.extend(sent.map(|(path, _)| {
+            (path, "containers mount it; copy it from one of them with `disco cp`")
+        }));
         found.missing.extend(
             mounted.on_node.into_keys().map(|path| (path, "containers mount it from this machine")),
         );
         let prefix = project.image_name("./");
         for path in stored.images.iter().filter_map(|name| name.strip_prefix(&prefix)) {
-            found.missing.insert(format!("./{path}"), "an image is made from it");
+            found.missing.insert(format!("./{path}"), "an image is built from it");
         }
 
         // Record how the version was applied.
         variables.extend(exports.lines().filter_map(|line| Some(line.split(' ').nth(2)?.into())));
-        found.note("it took these variables from the shell:", variables, ", ");
-        found.note("it was applied with", flags, " ");
-        found.note("it was applied only for", scope.only, ", ");
-        found.note("it kept these services without declaring them:", scope.stay, ", ");
+        found.note("this version took these variables from the shell:", variables, ", ");
+        found.note("this version was applied with", flags, " ");
+        found.note("this version was applied only for", scope.only, ", ");
+        found.note("this version kept these services without declaring them:", scope.stay, ", ");
         if let Some(name) = named.filter(|name| name != folder) {
             found.notes.push(format!(
-                "the stack `{name}` had the name of its folder: end its import in cluster.js with \
-                 `with {{ name: \"{name}\" }}`"
+                "the stack `{name}` was named after its folder: to keep the name, end its import \
+                 in cluster.js with `with {{ name: \"{name}\" }}`"
             ));
         }
         found
@@ -257,7 +257,10 @@ fn check_inside(folder: &Path, name: &str) -> io::Result<()> {
     let path = folder.join(name);
     let mut around = path.ancestors().skip(1).take(name.split('/').count());
     match around.find(|part| part.exists()).map(|part| guard::outside(folder, part)).transpose()? {
-        Some(Some(real)) => Err(io::Error::other(format!("a link leads to {}", real.display()))),
+        Some(Some(real)) => Err(io::Error::other(format!(
+            "a symbolic link leads outside the folder, to {}",
+            real.display()
+        ))),
         _ => Ok(()),
     }
 }

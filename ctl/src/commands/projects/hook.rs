@@ -26,7 +26,8 @@ pub async fn run(mut session: ClusterSession, command: HookCommand) -> Result<Ex
     let reply = session.client.eval(list).await.context(CANNOT)?;
     let hooks: Option<Vec<HookView>> = reply.hooks.and_then(|bytes| codec::decode(&bytes).ok());
     let hooks = hooks.ok_or_else(|| {
-        let failure = Failure::negative(CANNOT).because("the cluster has an earlier release");
+        let failure =
+            Failure::negative(CANNOT).because("the cluster runs an older release of Disco");
         failure.hint("run `disco upgrade`")
     })?;
 

@@ -138,8 +138,8 @@ pub fn write(
     if let Some(there) = paths.iter().find(|p| p.symlink_metadata().is_ok()) {
         if context.node.is_some() {
             return Err(Failure::negative(format!("{} exists already", there.display()))
-                .because("the folder runs on this machine")
-                .hint("`disco init --host USER@HOST` adds a server, and keeps that run"));
+                .because("this folder's project already runs on this machine")
+                .hint("`disco init --host USER@HOST` adds a server, and keeps the local project"));
         }
         let all: Vec<&str> = files
             .iter()

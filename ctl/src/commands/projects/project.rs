@@ -75,7 +75,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .change(&project, Change::Remove(v1::ProjectRemove {}))
         .await
         .context(&cannot)?;
-    session.changed(&reply, format!("project {project} is removed; its tasks end"))
+    session.changed(&reply, format!("project {project} is removed; its tasks are stopping"))
 }
 
 /// Says what the removal of the project does to its secrets.

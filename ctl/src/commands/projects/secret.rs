@@ -62,7 +62,7 @@ async fn set_all(session: ClusterSession, path: &str, wait: bool) -> Result<Exit
     let mut values = read_env_file(&text.map_err(|e| cannot().caused_by(&e))?)
         .map_err(|why| cannot().because(why))?;
     for (name, _) in values.extract_if(.., |_, value| value.is_empty()) {
-        session.out.say(format!("warning: {name} is left out, because it has no value"));
+        session.out.say(format!("warning: {name} is skipped, because it has no value"));
     }
     if values.is_empty() {
         return Err(Failure::negative(format!("{path} has no line like NAME=VALUE")));

@@ -245,9 +245,11 @@ async fn until_replaced(
         awaited.contains(&service.name) && !service.roll_problem.is_empty()
     };
     match status.services.iter().find(went_back) {
-        Some(service) => Err(Failure::negative(format!("service `{}` went back", service.name))
-            .because(&service.roll_problem)
-            .hint(hint)),
+        Some(service) => {
+            Err(Failure::negative(format!("the update of service `{}` has failed", service.name))
+                .because(&service.roll_problem)
+                .hint(hint))
+        }
         None => Ok(()),
     }
 }
@@ -317,13 +319,13 @@ async fn overcome(
         return until_deployed(client, out, project).await;
     }
     let (why, hint) = match obstacle {
-        Obstacle::Unset => ("the running version has no place for its value", "run `disco up`"),
+        Obstacle::Unset => ("the running version does not refer to this secret", "run `disco up`"),
         Obstacle::Nested => (
             "a file with variables builds another value from it",
             "run `disco up` in a folder that has this file",
         ),
         Obstacle::NoSecret => (
-            "it is used where no secret can be, as in an image, a port or a build",
+            "it is used where secrets are not supported, such as an image, a port or a build",
             "change it where the deploy reads it, as in .env, and deploy again",
         ),
     };

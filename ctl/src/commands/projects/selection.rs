@@ -162,7 +162,7 @@ pub async fn until_ended(
         let status = watch
             .next(&mut session.client)
             .await
-            .context("cannot see whether the tasks have ended")?;
+            .context("cannot check whether the tasks have stopped")?;
         if let left @ 1.. = left(status) {
             if left < fewest {
                 fewest = left;
@@ -171,7 +171,7 @@ pub async fn until_ended(
             // A task may take that time to drain, and again after its signal.
             if moved.elapsed() > 2 * Duration::from_millis(status.stop_timeout_ms) + STILL_MAX {
                 return Err(Failure::negative(
-                    "not all tasks have ended within their `stop.timeout`",
+                    "not all tasks have stopped within their `stop.timeout`",
                 )
                 .hint("`disco status` shows the problems of their nodes"));
             }

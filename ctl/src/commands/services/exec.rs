@@ -136,7 +136,7 @@ pub async fn attach(
         Err(CallError::Refused { code: Code::InvalidArgument, .. }) if has_user => {
             return Err(Failure::negative(what)
                 .because("a node's release is too old for `--user`")
-                .hint("`disco upgrade` replaces it"));
+                .hint("run `disco upgrade`"));
         }
         Err(error) => {
             let failure = error.failure(what).with_shown_names();
@@ -176,7 +176,7 @@ pub async fn attach(
                     }
                 }
                 Ok(_) => {
-                    return Err(Failure::negative("the program ended with an unknown exit code"));
+                    return Err(Failure::negative("the program exited with an unknown exit code"));
                 }
                 Err(status) => {
                     return Err(

@@ -224,8 +224,8 @@ fn no_output(request: &v1::LogsRequest, nodes: &[v1::Node]) -> String {
         format!("there is no output of {what} since the requested time")
     } else {
         format!(
-            "there is no output of {what}: it has printed nothing, or its logs are deleted (those \
-             of ended tasks stay for up to {} days)",
+            "there is no output of {what}: it has printed nothing, or its logs are deleted (logs \
+             of exited tasks are kept for up to {} days)",
             TASK_LOGS_KEPT_MS / DAY_MS
         )
     };

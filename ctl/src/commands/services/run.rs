@@ -173,8 +173,8 @@ async fn declared(
     };
     if !has_flags && !session.client.plan(probe).await.is_ok_and(|reply| reply.knows_scopes) {
         out.say(format!(
-            "warning: {name} runs as it was applied, not as its file is now: that needs `disco \
-             upgrade --finish`"
+            "warning: {name} runs as it was applied, without later changes to its Compose file: \
+             using those needs `disco upgrade --finish`"
         ));
         return Ok(None);
     }
@@ -307,7 +307,7 @@ async fn until_started(
                 return Ok(());
             }
             return Err(Failure::negative(cannot).because(if told.is_empty() {
-                "its task has ended".to_owned()
+                "its task no longer exists".to_owned()
             } else {
                 told
             }));

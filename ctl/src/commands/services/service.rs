@@ -147,7 +147,7 @@ async fn update(
             if service.image_name.is_empty() {
                 let failure = Failure::negative(format!("service `{}` has no image", service.name));
                 return Err(failure
-                    .because("its program is on the nodes")
+                    .because("it runs a program that is installed on the nodes")
                     .hint("`disco service restart` starts the program again"));
             }
             vec![service.name.clone()]
@@ -173,7 +173,10 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     known(&mut session, &name, &cannot).await?;
     let change = Change::ServicesAccept(v1::ServiceNames { names: vec![name.clone()] });
     let reply = session.client.change(&ProjectName::of(&name), change).await.context(&cannot)?;
-    session.changed(&reply, format!("service {name} need not listen where its earlier tasks did"))
+    session.changed(
+        &reply,
+        format!("service {name} no longer has to listen on the ports of its earlier tasks"),
+    )
 }
 
 async fn rollback(mut session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
@@ -251,7 +254,7 @@ async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<
     }
     let op = write_request::Op::ServiceRemove(v1::ServiceName { name: name.clone() });
     let reply = session.client.write(op).await.context(&cannot)?;
-    session.changed(&reply, format!("service {name} is removed; its tasks end"))
+    session.changed(&reply, format!("service {name} is removed; its tasks are stopping"))
 }
 
 /// In compact output, replaces a node's "no such task" error with a spelling suggestion if the

@@ -37,7 +37,9 @@ pub async fn run(
     match proto::with_timeout(CLUSTER_BACKUP_MAX, stored).await {
         Some(Ok(())) => {}
         Some(Err(failure)) => session.out.say(format!("warning: {}", failure.in_one_line())),
-        None => session.out.say("warning: the cluster backup that lists it is still on its way"),
+        None => session
+            .out
+            .say("warning: the cluster backup that lists this volume backup is not stored yet"),
     }
     session.changed(&reply, words)
 }
@@ -166,9 +168,9 @@ pub async fn make(
         }
 
         let own = if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, done)) {
-            "; that is its own node, so this backup does not survive the disk"
+            "; that is its own node, so this backup is lost if that node's disk fails"
         } else if done.unverified_ms > 0 {
-            "; it is NOT verified, because the bucket did not give it back"
+            "; it is NOT verified, because it could not be read back from the bucket"
         } else {
             ""
         };
@@ -457,8 +459,8 @@ pub(super) async fn fill(
                     volumes::numbered(new).rsplit('/').next().unwrap_or_default()
                 );
                 let hint = format!(
-                    "the file {list} on {} lists them, beside the folder that `disco volume \
-                     inspect {name}` shows",
+                    "the file {list} on {} lists the affected files; it is next to the folder \
+                     that `disco volume inspect {name}` shows",
                     node.name
                 );
                 return Err(Failure::negative(format!(
@@ -491,9 +493,9 @@ pub(super) async fn fill(
             ""
         };
         let other = if is_chosen {
-            "`--at TIME` takes another backup"
+            "`--at TIME` selects another backup"
         } else {
-            "no older backup could take its place"
+            "no older backup could be used instead"
         };
         return Err(if is_damaged { failure.hint(format!("{other}{salvage}")) } else { failure });
     }

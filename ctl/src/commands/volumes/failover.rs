@@ -19,10 +19,10 @@ use proto::{
 };
 use std::collections::BTreeSet;
 
-const WAYS_OUT: &str = "bring the node back, or mend the cause and repeat this command. `disco \
-                        volume restore NAME` restores a volume even if an image is missing, `disco \
-                        volume rm NAME` lets it begin empty, and `disco status` has the steps for \
-                        a mirror";
+const WAYS_OUT: &str = "bring the node back, or fix the cause and repeat this command. `disco \
+                        volume restore NAME` restores a volume even if an image is missing, \
+                        `disco volume rm NAME` lets it begin empty, and `disco status` has the \
+                        steps for a mirror";
 
 /// `disco node restore`: restores a lost node's volumes from their backups on other nodes. It
 /// handles only the volumes still assigned to that node, so an interrupted command can be repeated.
@@ -35,9 +35,11 @@ pub(in crate::commands) async fn restore(
     let name = &node.name;
     let what = format!("cannot restore the volumes of node `{name}`");
     if !node.is(NodeState::Lost) {
-        return Err(Failure::negative(what)
-            .because(format!("it is {}", node.state))
-            .hint(format!("`disco node drain {name} --volumes` moves them with every write")));
+        return Err(Failure::negative(what).because(format!("it is {}", node.state)).hint(
+            format!(
+                "`disco node drain {name} --volumes` moves the volumes without losing any writes"
+            ),
+        ));
     }
 
     // Choose a backup and a target node for each volume, from the leader's forecast.
@@ -68,9 +70,10 @@ pub(in crate::commands) async fn restore(
 
     for (volume, (backup, is_chosen), target) in &restores {
         let old = age(now_ms(), backup.at_ms);
-        session
-            .out
-            .say(format!("{}: its backup is {old} old, and goes to {}", volume.name, target.name));
+        session.out.say(format!(
+            "{}: its backup is {old} old, and will be restored on {}",
+            volume.name, target.name
+        ));
         if !is_chosen && let Some(warning) = volumes::doubt(volume) {
             session.out.say(warning);
         }
@@ -80,7 +83,7 @@ pub(in crate::commands) async fn restore(
         session.out.say(format!("warning: {obstacle}"));
     }
     let question = format!(
-        "Later writes stay on {name}, and its services go on writing there unless its machine is \
+        "Later writes stay on {name}, and its services keep writing there unless its machine is \
          off. Continue with these backups (or older ones, if they are damaged)?"
     );
     if !restores.is_empty() && !ask(session.out, yes, &question).await? {
@@ -121,7 +124,7 @@ pub(in crate::commands) async fn restore(
             .because(obstacles.join("; "))
             .hint(WAYS_OUT));
     }
-    let done = format!("no volume waits for node {name}");
+    let done = format!("no volume is left to restore from node {name}");
 
     // The tasks of a lost node stay listed, so a repeated command waits for the same services.
     // Services on other nodes count if they repeat a migration.
@@ -148,7 +151,7 @@ async fn until_untied_run(
     mut services: Vec<String>,
     node: &str,
 ) -> Result<(), Failure> {
-    let status = session.client.status(false).await.context("cannot look at them")?;
+    let status = session.client.status(false).await.context("cannot check the services")?;
     let mut tied = Vec::new();
     for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
         if let Problem::ServiceWaitsForVolume { service, .. } = &problem
@@ -186,7 +189,7 @@ fn versions_of(status: &v1::Status, names: &[String]) -> Vec<u64> {
 /// Fails if one of these services has a split or incomplete bind mount. A failover does not restore
 /// bind mounts, so the service may have started on another node's files.
 async fn check_folders(session: &mut ClusterSession, services: &[String]) -> Result<(), Failure> {
-    let status = fresh_status(&mut session.client).await.context("cannot look at them")?;
+    let status = fresh_status(&mut session.client).await.context("cannot check the services")?;
     for problem in status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into())) {
         if let Problem::FolderSplit { service, .. } | Problem::FolderIncomplete { service, .. } =
             &problem

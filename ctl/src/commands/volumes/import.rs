@@ -59,8 +59,8 @@ pub async fn run(
 
     if let Some(writer) = writer_of(from) {
         session.out.say(plain(&format!(
-            "warning: {writer} writes to {from}, so the copy may be damaged; stop that, and run \
-             `disco volume restore {typed} --from {from}`"
+            "warning: {writer} writes to {from}, so the copy may be damaged; stop the writer, and \
+             run `disco volume restore {typed} --from {from}`"
         )));
     }
     if from.starts_with(DOCKER) {
@@ -118,7 +118,7 @@ pub async fn run(
                 let replacing = format!("`disco volume restore {typed} --from {from}` replaces it");
                 let why = reply.map_or_else(
                     |status| status.message().to_owned(),
-                    |_| "the node has ended the connection".into(),
+                    |_| "the node closed the connection".into(),
                 );
                 // If packing failed, the node knows only that the data ended early. So prefer the
                 // error of the packing program.
@@ -140,8 +140,8 @@ pub async fn run(
         super::users::until_used(&mut session, &name, &words).await?;
     } else if !is_mounted(&mut session, &name).await? {
         session.out.say(format!(
-            "warning: no service uses volume {typed} yet; `disco plan` names the volumes that \
-             would begin empty, and `disco volume rename` gives this one such a name"
+            "warning: no service uses volume {typed} yet; `disco plan` lists the volumes that \
+             would begin empty; give this volume one of those names with `disco volume rename`"
         ));
     }
 
@@ -244,7 +244,9 @@ impl Packer {
     /// Sends the archive. Only if the packing program succeeds does this function tell the node
     /// that the archive is complete. This prevents the node from keeping incomplete data.
     fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), ProgramError> {
-        let mut output = self.program.stdout.take().ok_or_else(|| "it has no output".to_owned())?;
+        let mut output = self.program.stdout.take().ok_or_else(|| {
+            "cannot read the output of the program that packs the data".to_owned()
+        })?;
         // How many zeros the archive ends with so far.
         let mut zeros = 0;
         loop {

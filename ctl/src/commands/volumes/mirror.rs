@@ -22,7 +22,7 @@ pub(super) async fn promote(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let name = &volume.name;
-    let what = format!("cannot let {node} go on with volume `{name}`");
+    let what = format!("cannot promote volume `{name}` on {node}");
     let node = node_named(status, node)?;
     let Some(mirror) = &volume.mirror else {
         return Err(Failure::negative(what).because("it has no `mirrors`"));
@@ -44,13 +44,13 @@ pub(super) async fn promote(
     };
     let other = name_of(if is_writer { &mirror.node } else { &volume.node }, &status.nodes);
     let when = if differs {
-        "as soon as possible, also that of its services' other volumes"
+        "as soon as possible, along with that of its services' other volumes"
     } else {
         "when that node is back"
     };
     let question = format!(
-        "{lost} may be LOST, because the data on {other} is overwritten {when}. Go on with volume \
-         {} as it is on {}?",
+        "{lost} may be LOST, because the data on {other} is overwritten {when}. Continue with \
+         volume {} as it is on {}?",
         volume.name, node.name
     );
     if differs && !mirror.why.is_empty() {
@@ -62,7 +62,7 @@ pub(super) async fn promote(
 
     let op = Op::VolumePromote(v1::VolumeMove { name: volume.name.clone(), node: node.id.clone() });
     let reply = session.client.write(op).await.context(&what)?;
-    let words = format!("volume {} goes on with its data on {}", volume.name, node.name);
+    let words = format!("volume {} now uses its data on {}", volume.name, node.name);
     until_used(&mut session, &volume.name, &words).await?;
     session.changed(&reply, words)
 }

@@ -61,7 +61,7 @@ impl ClusterSession {
 
         // A stack that was moved from Docker keeps its folders on the server.
         let records = taken_over::read_all(&mut self.client, &project).await;
-        let mut records = records.context("cannot look at the project")?;
+        let mut records = records.context("cannot inspect the project")?;
         let declared = self.declared();
         records.retain(|record| declared.stack_services.values().any(|it| *it == record.stack));
         if let Some(there) = records.iter().find_map(|record| record.folder_for(path)) {
@@ -79,7 +79,7 @@ impl ClusterSession {
     }
 
     async fn volume_status(&mut self) -> Result<v1::Status, Failure> {
-        self.client.status(false).await.context("cannot look at the volumes")
+        self.client.status(false).await.context("cannot list the volumes")
     }
 }
 

@@ -66,7 +66,7 @@ pub(in crate::commands) async fn run(
     }
     for volume in status.volumes.iter().filter(|volume| volumes::has_only_own_disk(volume)) {
         session.out.say(format!(
-            "warning: the backups of volume {} do not survive its disk: add a node or a bucket",
+            "warning: the backups of volume {} are lost if its disk fails: add a node or a bucket",
             volume.name
         ));
     }
@@ -157,8 +157,8 @@ fn check_nodes(status: &v1::Status, node: &v1::Node, to: Option<&v1::Node>) -> R
     let has_data = volumes::on(status, &node.id).next().is_some()
         || volumes::backups_on(status, &node.id).next().is_some();
     if has_data && !is_alive(node) {
-        let hint =
-            "wait for it, or go on with the backups of its volumes: `disco node restore NODE`";
+        let hint = "wait for the node to come back, or restore its volumes from their backups: \
+                    `disco node restore NODE`";
         return refuse(format!("it is {}, so its data cannot move", node.state), hint);
     }
     match to {
@@ -200,7 +200,7 @@ fn targets<'a>(status: &'a v1::Status, from: &v1::Node) -> Vec<&'a v1::Node> {
 }
 
 async fn status_of(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
-    session.client.status(false).await.context("cannot look at the volumes")
+    session.client.status(false).await.context("cannot list the volumes")
 }
 
 /// Runs `attempt` on one node after another until it succeeds. Only the cluster knows where a
@@ -284,7 +284,7 @@ async fn move_mirrors(session: &mut ClusterSession, from: &v1::Node) -> Result<(
         .map_err(|failure| {
             failure.hint(format!(
                 "add a node that can mirror, or remove `mirrors` from the volume; `disco node \
-                 drain {} --off` ends the drain",
+                 drain {} --off` cancels the drain",
                 from.name
             ))
         })?;
@@ -340,8 +340,9 @@ async fn move_repository(
                 meter.show(&format!("moving the backups of {volume}"), None)
             }
             Some(_) => {
-                let hint = "they stay where they are: make room on another node, or mount their disk, \
-                            and try again; `disco volume forget` deletes old ones";
+                let hint = "the backups stay where they are: free disk space on another node, or \
+                            mount their disk, and try again; `disco volume forget` deletes old \
+                            ones";
                 return Err(Failure::negative(what)
                     .because(volumes::why_not_moved(status, volume))
                     .hint(hint));

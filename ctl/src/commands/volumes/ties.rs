@@ -54,7 +54,7 @@ pub fn check_can_leave(
             "{} is a bind mount, which cannot move",
             folder.name
         ))
-        .hint("it can after `disco upgrade`"));
+        .hint("run `disco upgrade` first; then bind mounts can move"));
     }
 
     // Each tie narrows down the nodes that could take the service. At least one must remain.

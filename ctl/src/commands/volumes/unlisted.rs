@@ -75,7 +75,7 @@ async fn find(
             Some(Output::LeftOut(_)) => return Ok(found),
             Some(_) => {}
             None => {
-                return Err(Failure::negative(what).because("the node has ended the connection"));
+                return Err(Failure::negative(what).because("the node closed the connection"));
             }
         }
     }

@@ -68,7 +68,8 @@ pub(super) async fn until_running(
         if let Some(index) = services.iter().position(|name| *name == service.name) {
             let name = services.remove(index);
             session.out.say(format!(
-                "warning: the update of {name} has stopped, so it may not run: `disco status`"
+                "warning: the update of {name} has stopped, so the service may not be running; \
+                 see `disco status`"
             ));
         }
     }

@@ -39,7 +39,7 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
         }
         VolumeCommand::Promote { name, node, yes } => {
             let status = session.client.status(false).await;
-            let status = status.context("cannot look at the volumes")?;
+            let status = status.context("cannot list the volumes")?;
             let volume = find(&status.volumes, &session.project()?, &name)
                 .ok_or_else(|| unknown(&status, &name))?;
             mirror::promote(session, &status, volume, &node, yes).await
@@ -215,7 +215,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
     if saved {
         let op =
             write_request::Op::VolumePasswordSaved(v1::VolumeAccept { name: volume.name.clone() });
-        session.client.write(op).await.context("cannot note that the password is saved")?;
+        session.client.write(op).await.context("cannot record that the password is saved")?;
     }
 
     if session.out.json {
@@ -437,7 +437,7 @@ async fn refill(
              saved/data`"
         );
         return Err(Failure::negative(what)
-            .because("this folder is a repository of restic")
+            .because("this folder is a restic repository")
             .hint(hint));
     }
 
@@ -478,8 +478,8 @@ async fn rename(
         .then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
     let replaces = other.map(|other| {
         format!(
-            "{} is in the trash, its data is deleted after 7 days, and its backups stay with the \
-             name",
+            "{} goes into the trash, its data is deleted after 7 days, and its backups stay with \
+             the name",
             screen::sentence(other, &status)
         )
     });
@@ -500,10 +500,16 @@ async fn rename(
         session.client.write(write_request::Op::VolumeRename(rename)).await.context(&what)?;
 
     let aside = other.map(|other| {
-        format!("the data that had this name is {} for 7 days", screen::numbered(other))
+        format!(
+            "the volume that had this name stays in the trash as {} for 7 days",
+            screen::numbered(other)
+        )
     });
-    let words: Vec<String> =
-        [format!("volume {name} is {to} now")].into_iter().chain(aside).chain(waits).collect();
+    let words: Vec<String> = [format!("volume {name} is renamed to {to}")]
+        .into_iter()
+        .chain(aside)
+        .chain(waits)
+        .collect();
     session.changed(&reply, words.join("; "))
 }
 
@@ -550,10 +556,10 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         .filter(|backups| (1..before_ms).contains(&backups.at_ms) && !backups.due)
         .collect();
     let Some(newest_ms) = old.iter().map(|backups| backups.at_ms).max() else {
-        let hint = "its oldest backups go when their node is short of room, and a shorter `keep` \
-                    in `cluster.backups()` ends them at the next backup";
+        let hint = "its oldest backups are deleted when their node is low on disk space; a \
+                    shorter `keep` in `cluster.backups()` deletes them at the next backup";
         return Err(Failure::negative(what)
-            .because("it has no repository before that of its newest sound backup")
+            .because("it has no backup repository older than the one with its newest intact backup")
             .hint(hint));
     };
 

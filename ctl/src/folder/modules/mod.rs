@@ -234,7 +234,9 @@ impl Modules {
                 let is_data = import.is_data();
                 let is_stack = readings.contains_key(&name);
                 if is_compose(&name) && modules.contains_key(&name) && is_data == is_stack {
-                    return Err(refuse(format!("{name} cannot be both a stack and a text")));
+                    return Err(refuse(format!(
+                        "{name} cannot be imported both as a stack and as text"
+                    )));
                 }
                 if is_compose(&name) && !is_data {
                     let reading = ReadOptions::of_attributes(&import.attributes).map_err(refuse)?;
@@ -242,8 +244,8 @@ impl Modules {
                         Some(earlier) if earlier == reading => continue,
                         Some(_) => {
                             return Err(refuse(format!(
-                                "another import of {name} has other attributes, and a file is one \
-                                 stack"
+                                "another import of {name} has different attributes, but a file \
+                                 can define only one stack"
                             )));
                         }
                         None => {}

@@ -29,7 +29,8 @@ impl Modules {
         {
             self.warnings.push(format!(
                 "`{project}` gets only the Compose file, and nothing that {ENTRY} adds, such as \
-                 public names, passwords or secrets; what it needs too belongs into `x-disco`"
+                 public names, passwords or secrets; if it needs any of those, put them in \
+                 `x-disco`"
             ));
         }
     }
@@ -74,7 +75,7 @@ pub(super) fn site_override(stack: &Stack) -> Result<Option<(String, Value)>, Fa
     }
     let service = site_of(&stack.document["services"]).ok_or_else(|| {
         Failure::negative(format!(
-            "{} does not say which service is the site: give that one `x-disco: {{ public: \
+            "{} does not say which service is the site: give that service `x-disco: {{ public: \
              \"${{{HOST_VARIABLE}}}\" }}`",
             stack.file
         ))

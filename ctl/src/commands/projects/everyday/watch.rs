@@ -136,7 +136,7 @@ pub async fn run(open: Open<'_>, draft: &Draft, caller: Caller) -> Result<Exit, 
             let Err(failure) = outcome else { continue };
             if before.as_ref().is_none_or(|before| before.failure != failure) {
                 out.complain(&failure);
-                out.say("the edits are kept, and sent as soon as that works");
+                out.say("the edits are kept, and will be sent when a retry succeeds");
             }
             let pause = before.map_or(RETRY_SOON, |before| RETRY_LATE.min(before.pause * 2));
             watched.setback = Some(Setback { failure, since: Instant::now(), pause });
@@ -243,7 +243,10 @@ impl Watched {
             return Ok(());
         };
         if tasks.is_empty() {
-            return Err(Failure::negative(format!("{} has no task for the edits", rule.service)));
+            return Err(Failure::negative(format!(
+                "{} has no task to copy the edits to",
+                rule.service
+            )));
         }
 
         // The path on this machine, and that in the container.

@@ -67,7 +67,8 @@ pub async fn is_absent(host: &Host) -> bool {
 
 /// Returns the output of `iptables -S`, which is empty without root.
 pub async fn firewall(host: &Host) -> Result<String, Failure> {
-    host.run("look at the firewall", "PATH=$PATH:/usr/sbin; iptables -S 2>/dev/null || true").await
+    host.run("read the firewall rules", "PATH=$PATH:/usr/sbin; iptables -S 2>/dev/null || true")
+        .await
 }
 
 /// Returns a digest of the files at `path`, to compare with `PackedFiles::listing`. It is empty if
@@ -105,7 +106,7 @@ pub async fn shifted_paths<'a>(host: &Host, paths: &[&'a str]) -> Result<Vec<&'a
         inside += &format!("[ -z \"$(find /{at} ! -uid 65534 -print -quit)\" ] || echo {at}\n");
     }
     let script = with_tools(host, &inside, &format!("tools{options}"));
-    let said = host.run("look at the owners of the bind mounts", &script).await?;
+    let said = host.run("check the owners of the bind mounts", &script).await?;
     Ok(said.lines().filter_map(|at| paths.get(at.parse::<usize>().ok()?).copied()).collect())
 }
 
@@ -134,7 +135,7 @@ pub async fn paths(
             else echo empty; fi
         done"#
     );
-    let said = host.run("look at the bind mounts", &script).await?;
+    let said = host.run("inspect the bind mounts", &script).await?;
     let content = |word| match word {
         "missing" => PathContent::Missing,
         "empty" => PathContent::EmptyFolder,
@@ -147,7 +148,7 @@ pub async fn paths(
 /// The machine's sockets without a peer, each after the name of its table.
 pub async fn sockets(host: &Host) -> Result<String, Failure> {
     let script = "cd /proc/net; grep -s ':0000 ' tcp tcp6 udp udp6 || true";
-    host.run("look at the open ports", script).await
+    host.run("list the open ports", script).await
 }
 
 /// The bytes in each volume, and the free bytes on the disk of the first.
@@ -166,7 +167,11 @@ pub async fn sizes(host: &Host, volumes: &[&str]) -> Result<(Vec<u64>, u64), Fai
     let said = host.run("measure Docker's volumes", &script).await?;
     let size = |line: &str| Some(line.split_once('\t')?.0.parse::<u64>().ok()? << 10);
     let sizes: Option<Vec<u64>> = said.lines().take(volumes.len()).map(size).collect();
-    Ok((sizes.ok_or_else(|| Failure::error("`du` names no size"))?, free_bytes(&said)?))
+    Ok((
+        sizes
+            .ok_or_else(|| Failure::error("cannot read a volume's size from the output of `du`"))?,
+        free_bytes(&said)?,
+    ))
 }
 
 pub async fn push_image(host: &Host, id: &str, name: &str) -> Result<(), Failure> {
@@ -223,14 +228,16 @@ pub async fn rehearse(host: &mut Host) -> Result<(), Failure> {
 pub async fn cancel_copy(host: &Host) -> Result<(), Failure> {
     let name = quoted(&helper(host));
     let script = format!("docker rm -f {name}; docker rmi {name}; true");
-    host.run_at_once("end the copy", format!("sh -c {}", quoted(&script))).await.map(drop)
+    host.run_at_once("cancel the copy", format!("sh -c {}", quoted(&script))).await.map(drop)
 }
 
 /// The bytes that [`copy_back`] writes, which fills the holes of files.
 pub async fn archive_size(host: &Host, from: &v1::Volume) -> Result<u64, Failure> {
     let words = ["read", &from.name, &from.number.to_string(), "wc -c"];
     let said = host.transfer(&format!("read volume {}", from.name), words).await?;
-    said.trim().parse().map_err(|_| Failure::error("`wc` names no size").because(said.trim()))
+    said.trim().parse().map_err(|_| {
+        Failure::error("cannot read the volume's size from the output of `wc`").because(said.trim())
+    })
 }
 
 /// Copies a volume of Docker, a folder or a file into a new volume.

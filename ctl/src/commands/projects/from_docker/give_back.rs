@@ -64,7 +64,8 @@ impl Move<'_> {
             };
             copied.await.map_err(|failure| {
                 failure.hint(
-                    "do not start Docker's containers yet: repeat this, or stay with `disco up`",
+                    "do not start Docker's containers yet: repeat this command, or run `disco up` \
+                     to stay on Disco",
                 )
             })?;
         } else {
@@ -86,11 +87,13 @@ impl Move<'_> {
         }
         self.progress.line("starting Docker's containers");
         let resumed = steps::resume_docker(self.session, &self.host, &mut record).await;
-        resumed.map_err(|failure| failure.hint("Docker has all data; correct this, and repeat it"))
+        resumed.map_err(|failure| {
+            failure.hint("Docker has all data; fix the error, and repeat the command")
+        })
     }
 
     async fn deployed(&mut self, record: &TakenOver) -> Result<Deployed, Failure> {
-        const CANNOT: &str = "cannot look at the services";
+        const CANNOT: &str = "cannot inspect the services";
         let project = self.session.project()?;
         let status = steps::services_of(self.session, self.modules, self.stack).await?;
         let mut specs = Vec::new();
@@ -124,8 +127,8 @@ impl Move<'_> {
     ) -> Result<(), Failure> {
         let runs = steps::runs_of(self.session, &selection::names(&deployed.status)).await?;
         if let Some(run) = runs.iter().find(|run| !is_detached(run)) {
-            return Err(Failure::negative(format!("nothing was moved: {run} is at work"))
-                .hint("let it end"));
+            return Err(Failure::negative(format!("nothing was moved: {run} is still running"))
+                .hint("wait for it to finish"));
         }
         found.of_project(&record.docker_project).into_iter().try_for_each(check_may_stop)?;
         for container in list.starting() {

@@ -45,8 +45,8 @@ impl Host {
         login: Option<&str>,
     ) -> Result<Host, Failure> {
         if node.role != "manager" {
-            return Err(Failure::negative(format!("node {} is no manager", node.name))
-                .because("only a manager takes data from its own machine")
+            return Err(Failure::negative(format!("node {} is not a manager", node.name))
+                .because("only a manager can import data from its own machine")
                 .hint(format!("run `disco node promote {}` for the move", node.name)));
         }
 
@@ -81,7 +81,7 @@ impl Host {
         let connected = Machine::connect(target.clone(), Duration::ZERO).await;
         let server = connected.map_err(|e| e.failure(&cannot).hint(way))?;
         if server.look().await.context(&cannot)?.node.as_ref() != Some(&node.id) {
-            let why = format!("{} does not have this node", server.shown());
+            let why = format!("this node is not installed on {}", server.shown());
             return Err(Failure::negative(cannot).because(why).hint(way));
         }
 
@@ -147,7 +147,7 @@ impl Host {
         if self.data_dir == Path::new(unit::DATA_DIR) {
             script = format!("df -Pk {INSTALLED_VOLUMES} 2>/dev/null || {script}");
         }
-        free_bytes(&self.run("see how much room the node has", &script).await?)
+        free_bytes(&self.run("check the node's free disk space", &script).await?)
     }
 
     /// The free bytes on the disk of a path that need not exist yet.
@@ -156,7 +156,7 @@ impl Host {
             r#"at={}; while [ ! -e "$at" ]; do at=$(dirname "$at"); done; df -Pk "$at""#,
             quoted(path)
         );
-        free_bytes(&self.run(&format!("see how much room {path} has"), &script).await?)
+        free_bytes(&self.run(&format!("check the free disk space at {path}"), &script).await?)
     }
 }
 
@@ -164,8 +164,9 @@ impl Host {
 pub fn free_bytes(table: &str) -> Result<u64, Failure> {
     let free = table.lines().last().and_then(|line| line.split_whitespace().nth(3));
     let kib = free.and_then(|kib| kib.parse::<u64>().ok());
-    kib.map(|kib| kib << 10)
-        .ok_or_else(|| Failure::error("`df` names no free space").because(table))
+    kib.map(|kib| kib << 10).ok_or_else(|| {
+        Failure::error("cannot read the free disk space from the output of `df`").because(table)
+    })
 }
 
 fn path(path: &Path) -> String {

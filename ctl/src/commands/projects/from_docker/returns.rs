@@ -57,7 +57,7 @@ pub fn plan<'a>(
         };
         let was_copied = moved.volumes.iter().any(|it| it.name == *name || it.in_docker == *to);
         if was_copied && from.made_ms > moved.filled_ms {
-            differences.add("overwrite", format!("volume {name} was made anew since the move"));
+            differences.add("overwrite", format!("volume {name} was recreated since the move"));
         }
 
         let saved = if to.starts_with('/') {

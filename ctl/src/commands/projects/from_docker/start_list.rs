@@ -139,7 +139,7 @@ impl<'a> StartList<'a> {
             add(container, "stays stopped, because its service is not part of the stack now");
         }
         for (container, other) in &self.second_writers {
-            add(container, &format!("stays stopped, because {} has its data", other.name()));
+            add(container, &format!("stays stopped, because {} uses its data", other.name()));
         }
         lines
     }
@@ -154,7 +154,7 @@ impl<'a> StartList<'a> {
                 return Err(Failure::negative(
                     "nothing was moved: a second writer can destroy the data",
                 )
-                .because(format!("{other} has the image and the data of {}", own.name()))
+                .because(format!("{other} uses the same image and data as {}", own.name()))
                 .hint(format!(
                     "run `docker update --restart no {other}` and `docker stop {other}`"
                 )));

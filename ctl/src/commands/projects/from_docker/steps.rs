@@ -105,13 +105,13 @@ impl Move<'_> {
 }
 
 pub async fn status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
-    session.client.status(false).await.context("cannot look at the cluster")
+    session.client.status(false).await.context("cannot read the cluster's status")
 }
 
 pub async fn records(session: &mut ClusterSession) -> Result<Vec<TakenOver>, Failure> {
     let project = session.project()?;
     let read = taken_over::read_all(&mut session.client, &project).await;
-    read.context("cannot look at the project")
+    read.context("cannot inspect the project")
 }
 
 pub fn version_of(status: &v1::Status, project: &ProjectName) -> Option<u32> {
@@ -235,9 +235,11 @@ pub fn check_room(needed: u64, free: u64, place: &str) -> Result<(String, String
     let words = format!("the copies need {}, and {place} has {}", size(needed), size(free));
     // The services go on writing meanwhile.
     if needed + needed / 10 > free {
-        return Err(Failure::negative("nothing was moved: there is not enough room")
+        return Err(Failure::negative("nothing was moved: there is not enough disk space")
             .because(words)
-            .hint("free some; `docker system df` and `disco node df` show what takes it"));
+            .hint(
+                "free some disk space; `docker system df` and `disco node df` show what uses it",
+            ));
     }
     Ok(("room".into(), words))
 }

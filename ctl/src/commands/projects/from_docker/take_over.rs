@@ -162,8 +162,9 @@ impl Move<'_> {
         if let Some(user) = self.host.ordinary_user() {
             for path in written.iter().filter(|path| steps::owners(path).any(|uid| uid != user)) {
                 let what = format!(
-                    "{path} has files of another user, which only root's node can keep: `disco \
-                     destroy` takes this folder off yours, and `sudo disco up --from-docker` moves it"
+                    "{path} has files of another user, which only a node run by root can keep: \
+                     remove this project from your node with `disco destroy`, then run `sudo \
+                     disco up --from-docker`"
                 );
                 differences.add("owners", what);
             }
@@ -173,7 +174,7 @@ impl Move<'_> {
         for path in docker::shifted_paths(&self.host, &paths).await? {
             let what = format!(
                 "Docker shifts the owners in {path} (`userns-remap`), but Disco does not: after \
-                 the move, give its files to the ids that the containers use"
+                 the move, change the owners of its files to the ids that the containers use"
             );
             differences.add("owners", what);
         }
@@ -190,8 +191,9 @@ impl Move<'_> {
             && bound.any(|port| port.number == 80 && !port.is_udp)
             && reach::closes(&rules, 80)
         {
-            let what = "the firewall closes port 80, which Docker's containers get past: allow the \
-                        ports 80 and 443, as with `ufw allow 80,443/tcp`";
+            let what = "the firewall closes port 80, which does not affect Docker's containers, \
+                        but does affect Disco: allow the ports 80 and 443, as with `ufw allow \
+                        80,443/tcp`";
             differences.add("networks", what.into());
         }
 
@@ -340,7 +342,7 @@ impl Move<'_> {
             lines.insert((format!("container {}", container.name()), fate.into()));
         }
         for name in &own {
-            let fate = "is made anew, and loses its files outside of volumes";
+            let fate = "is recreated, and loses its files outside of volumes";
             lines.insert((format!("service {}", project.short_name(name)), fate.into()));
         }
 
@@ -369,8 +371,8 @@ impl Move<'_> {
                     if was_copied_to(earlier, &volume, &new) =>
                 {
                     format!(
-                        "was copied to {new}, where {service} goes on; `disco volume rm {volume}` \
-                         removes it after the move"
+                        "was copied to {new}, which {service} will use; `disco volume rm \
+                         {volume}` removes it after the move"
                     )
                 }
                 _ => line.shown.detail,
@@ -399,11 +401,13 @@ impl Move<'_> {
             if self.args.accepted.iter().all(|word| word != "images") {
                 return Err(failure.inside("nothing was moved").hint(
                     "if Docker has lost a part of the image, `docker pull` it there; `--accept \
-                     images` fetches or builds it anew",
+                     images` pulls or builds it again",
                 ));
             }
             let why = failure.in_one_line();
-            self.session.out.say(format!("warning: {why}; it is fetched or built anew"));
+            self.session
+                .out
+                .say(format!("warning: {why}; the image will be pulled or built again"));
             for service in survey.record.services.values_mut() {
                 if service.image.take_if(|image| image == name).is_some() {
                     service.stands_for = None;
@@ -456,7 +460,7 @@ impl Move<'_> {
         }
         if steps::has_run_since(record, &docker::containers(&self.host).await?) {
             return Err(Failure::negative("something has started Docker's containers again")
-                .because("a unit of systemd or a job of cron may do that; turn it off first"));
+                .because("a systemd unit or a cron job may do that; turn it off first"));
         }
         Ok(())
     }
@@ -505,11 +509,11 @@ impl Move<'_> {
         let lost = reach::lost(&self.host, answering).await;
         if !lost.is_empty() {
             let ports = Vec::from_iter(lost.iter().map(u16::to_string)).join(", ");
-            let what = format!("port {ports} has answered before the move, and now does not");
+            let what = format!("port {ports} answered before the move, but no longer does");
             if self.args.accepted.iter().all(|word| word != "networks") {
                 return Err(Failure::negative(what).hint(
-                    "the services run here: open it in the firewall (see `disco doctor`), or go \
-                     back with `disco down --to-docker`",
+                    "the services run here: open the port in the firewall (see `disco doctor`), \
+                     or go back with `disco down --to-docker`",
                 ));
             }
             self.session.out.say(format!("warning: {what}"));

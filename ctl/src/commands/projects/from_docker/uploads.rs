@@ -56,7 +56,7 @@ impl Move<'_> {
             } else if let Some(outer) =
                 folders.keys().find(|it| **it != source && contains(it, &source))
             {
-                Some(format!("it lies in {outer}"))
+                Some(format!("it is inside {outer}"))
             } else if kept.iter().any(|kept| contains(kept, &source) || contains(&source, kept)) {
                 Some("you keep it".into())
             } else {
@@ -73,7 +73,10 @@ impl Move<'_> {
                 ),
                 None => {
                     folders.remove(&source);
-                    format!("is like {source}, which is uploaded instead; `--keep-path` keeps it")
+                    format!(
+                        "is exactly like {source}, which is uploaded instead; `--keep-path` keeps \
+                         it"
+                    )
                 }
             };
             survey.lines.insert((subject, fate));

@@ -33,7 +33,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit, Failure> {
     if global.compose.choose_files() {
-        return Err(Failure::error("`disco init` takes no flags of Compose before it")
+        return Err(Failure::error("`disco init` does not accept Compose flags before `init`")
             .hint("write -f and --env-file after `init`; `name:` in the file names the stack"));
     }
 
@@ -113,8 +113,8 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
 
     if context.node.is_some() {
         notes.push(
-            "the run on this machine stays, with its data, as in `disco --local ps`; all other \
-             commands now mean the server, and so does `cluster.backups`"
+            "the project on this machine stays, with its data (see `disco --local ps`); commands \
+             without --local now apply to the server, and so does `cluster.backups`"
                 .into(),
         );
     }
@@ -160,8 +160,8 @@ fn check_is_free(context: &Context, files: &[(&str, String)]) -> Result<(), Fail
     let is_there = |name: &&str| context.folder.join(name).symlink_metadata().is_ok();
     if let Some(name) = files.iter().map(|(name, _)| *name).rfind(is_there) {
         return Err(Failure::negative(format!("{name} exists already")).hint(
-            "if the folder is set up, hosts.js lists its servers, and `disco connect` lets a clone \
-             in; otherwise move that file away",
+            "if the folder is set up, hosts.js lists its servers, and `disco connect` connects a \
+             clone of the folder; otherwise move that file away",
         ));
     }
     if context.has_own_cluster() {
@@ -181,7 +181,9 @@ fn first_script(context: &Context, mut given: ComposeFiles) -> Result<Option<Str
             || !given.first.is_empty()
                 && !modules::is_imported(&text, &inside(context, &given.first)?);
         if names_other_files {
-            return Err(script::cannot_adapt("it says already which files are read"));
+            return Err(script::cannot_adapt(
+                "it already specifies which Compose and env files to read",
+            ));
         }
         if modules::stacks_of(&text).is_empty() {
             return Err(script::cannot_adapt("it imports no Compose file"));
@@ -217,7 +219,7 @@ fn override_note(compose_file: &Path, is_skipped: bool) -> Option<String> {
             format!("{name} is left to `disco --local`: the server runs without it")
         }
         (Some(name), false) => {
-            format!("{name} holds for the server too, because Docker uses it there")
+            format!("{name} applies to the server too, because Docker uses it there")
         }
         (None, true) => return None,
         (None, false) => "warning: Docker on the server uses an override file; copy it here".into(),
@@ -238,7 +240,7 @@ async fn publish(
     let name = site.name.clone();
     let (service, options) = site.settle(out, stack).await?;
     *text = script::with_options(text, &service, options)?;
-    Ok(format!("{service} will serve https://{name}, once DNS leads that name to the server"))
+    Ok(format!("{service} will serve https://{name}, once DNS points that name to the server"))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ impl Server {
     /// Parses `[ssh://][USER@]HOST[:PORT]`.
     pub fn parse(typed: &str, host_key: Option<String>) -> Result<Server, Failure> {
         let wrong = || {
-            Failure::error(format!("`{}` does not name a server", plain(typed))).hint(
+            Failure::error(format!("`{}` is not a valid server address", plain(typed))).hint(
                 "write it like admin@203.0.113.10, admin@example.org:2222, or a Host of ~/.ssh/config",
             )
         };

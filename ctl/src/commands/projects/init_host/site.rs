@@ -108,7 +108,7 @@ impl Site {
             return prompt::line(out, &format!("Which {what} serves {name}{known}?")).await;
         }
         Err(Failure::negative(format!("cannot tell which {what} serves {name}{known}"))
-            .hint(format!("say it: --public {target}={name}")))
+            .hint(format!("specify it with --public {target}={name}")))
     }
 }
 

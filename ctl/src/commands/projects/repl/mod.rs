@@ -40,7 +40,7 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let leader = status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
     session
         .out
-        .say(format!("cluster {}, leader {leader}; Tab completes, Ctrl-D ends", status.cluster));
+        .say(format!("cluster {}, leader {leader}; Tab completes, Ctrl-D exits", status.cluster));
     let mut history = HistoryFile::find();
     let mut editor =
         editor(CompletionNames::of(&status, &project), history.lines()).map_err(|e| broken(&e))?;

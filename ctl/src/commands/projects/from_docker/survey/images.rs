@@ -33,7 +33,7 @@ impl<'a> Survey<'a> {
             if container.is_some() {
                 self.differences.add("images", format!("Docker no longer has the {subject}"));
             }
-            self.lines.insert((subject, "is not in Docker, so it is fetched or built".into()));
+            self.lines.insert((subject, "is not in Docker, so it is pulled or built".into()));
             return &Value::Null;
         };
         let pushed = pushed_prefix(&image["Id"]) + ran.rsplit('/').next().unwrap_or(&ran);

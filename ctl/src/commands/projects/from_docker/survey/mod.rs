@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const ANCHOR: &str = "/.disco-node";
 
 /// The hint for creating containers that match the stack, without starting them.
-pub const CREATE: &str = "run `docker compose create` with today's files on Docker's machine";
+pub const CREATE: &str = "run `docker compose create` with the current files on Docker's machine";
 
 type Options = Map<String, Value>;
 
@@ -50,7 +50,10 @@ impl Differences {
             return Ok(());
         }
         let failure = Failure::negative("nothing was moved: the stack would not run as before")
-            .hint(format!("correct that, or go on with {}", Vec::from_iter(flags).join(" ")));
+            .hint(format!(
+                "fix these differences, or accept them with {}",
+                Vec::from_iter(flags).join(" ")
+            ));
         Err(open().fold(failure, |failure, (_, what)| failure.because(what)))
     }
 }
@@ -252,7 +255,7 @@ impl<'a> Survey<'a> {
         for (container, other) in &list.second_writers {
             missing.remove(&service_of(container));
             let what = format!(
-                "{} stays stopped, because {} has its data",
+                "{} stays stopped, because {} uses its data",
                 container.name(),
                 other.name()
             );
@@ -269,7 +272,8 @@ impl<'a> Survey<'a> {
         let active = members.iter().filter(|it| it.is_active()).map(|it| it.label("service"));
         for service in in_file.map(|(name, _)| name.as_str()).chain(active) {
             if !self.record.services.contains_key(&full_name(&self.stack.name, service)) {
-                let what = format!("`{service}` would be left out, with its ports and volumes");
+                let what =
+                    format!("`{service}` would not be moved, nor would its ports and volumes");
                 self.differences.add("services", what);
             }
         }
@@ -297,7 +301,9 @@ impl<'a> Survey<'a> {
                 if let Some(network) = shared.or(is_inside.then_some(member.name()))
                     && is_way_in
                 {
-                    let what = format!("{name} and the stack would lose each other in {network}");
+                    let what = format!(
+                        "{name} and the stack could no longer reach each other in {network}"
+                    );
                     self.differences.add("networks", what);
                 }
             }
@@ -320,13 +326,13 @@ pub fn check_may_stop(container: &Container) -> Result<(), Failure> {
     let why = if container.json["HostConfig"]["AutoRemove"] == true {
         "it has `--rm`, so a stop would delete it with its anonymous volumes"
     } else if container.is_of_run() {
-        "it is of `docker compose run`, and could not go on afterwards"
+        "it was started by `docker compose run`, and could not be resumed afterwards"
     } else {
         return Ok(());
     };
     Err(Failure::negative(format!("nothing was moved: cannot stop {}", container.name()))
         .because(why)
-        .hint("let it end, or save its data and remove it"))
+        .hint("wait for it to exit, or save its data and remove it"))
 }
 
 /// The content of the secret or config at this path.
