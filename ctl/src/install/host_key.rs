@@ -72,15 +72,15 @@ impl Machine {
         &self,
         expect: impl FnOnce(&String) -> Result<(), Failure>,
     ) -> Result<String, Failure> {
-        let wrong = |e: SshError| e.failure("cannot exchange the host key");
+        let wrong = |e: SshError| e.failure("cannot replace the SSH host key");
         let new = self
-            .as_root("make a host key", MAKE, Vec::new(), QUICK)
+            .as_root("create an SSH host key", MAKE, Vec::new(), QUICK)
             .await
             .map_err(wrong)?
             .trim()
             .to_owned();
         expect(&new)?;
-        self.as_root("exchange the host key", TAKE, Vec::new(), QUICK).await.map_err(wrong)?;
+        self.as_root("replace the SSH host key", TAKE, Vec::new(), QUICK).await.map_err(wrong)?;
         Ok(new)
     }
 }

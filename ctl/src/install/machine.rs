@@ -283,10 +283,14 @@ impl Machine {
              artifacts/{sha256}\" | timeout 10 sha256sum -c >/dev/null 2>&1 && echo there || true",
             unit::DATA_DIR
         );
-        if self.as_node("look for a program", &look, "", Vec::new(), QUICK).await?.trim() != "there"
+        if self
+            .as_node("check for a stored discod binary", &look, "", Vec::new(), QUICK)
+            .await?
+            .trim()
+            != "there"
         {
             self.as_node(
-                "store a program",
+                "store a discod binary",
                 unit::KEEP_PROGRAM,
                 sha256,
                 program.bytes.clone(),
@@ -309,8 +313,10 @@ impl Machine {
         digest: &Digest,
         program: Option<&Program>,
     ) -> Result<(), Failure> {
-        let what = format!("cannot replace the program that runs the tasks on {}", self.shown());
-        let run = || self.as_root_by_stdin("replace the program", unit::renewal(digest), SETUP_MAX);
+        let what =
+            format!("cannot replace the discod binary that runs the tasks on {}", self.shown());
+        let run =
+            || self.as_root_by_stdin("replace the discod binary", unit::renewal(digest), SETUP_MAX);
         let steps = async {
             if run().await?.trim() != unit::MISSING {
                 return Ok(true);
@@ -335,7 +341,8 @@ impl Machine {
         if done.context(&what)? {
             Ok(())
         } else {
-            Err(Failure::negative(what).because("root has no copy of that program there"))
+            Err(Failure::negative(what)
+                .because("that machine has no root-owned copy of the new binary"))
         }
     }
 
@@ -493,7 +500,7 @@ impl Machine {
         }
         let printed = if output.stderr.trim().is_empty() { output.stdout } else { output.stderr };
         let why = match (printed.trim(), output.code) {
-            ("", Some(code)) => format!("the command ended with exit code {code}"),
+            ("", Some(code)) => format!("the command exited with code {code}"),
             ("", None) => "the command was killed".into(),
             (printed, _) => printed
                 .lines()

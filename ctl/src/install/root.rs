@@ -90,6 +90,6 @@ async fn ask_for_password(session: &Session) -> Result<Root, SshError> {
     }
     Err(SshError::NoRoot {
         machine,
-        why: "sudo has not got the right password, or does not let this user become root",
+        why: "the sudo password is wrong, or sudo does not let this user become root",
     })
 }

@@ -256,7 +256,7 @@ fn filled(command: &str, address: &str, config: &HostConfig) -> Result<String, S
             Some('r') => text.push_str(&config.user),
             other => {
                 return Err(format!(
-                    "`disco` does not know `%{}` in `ProxyCommand {command}`",
+                    "`disco` does not support `%{}` in `ProxyCommand {command}`",
                     other.unwrap_or(' ')
                 ));
             }

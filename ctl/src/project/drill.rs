@@ -20,10 +20,10 @@ impl Project {
             return Err(Failure::negative(format!(
                 "{folder} has a drill, which cannot become a real cluster"
             ))
-            .hint("`disco destroy` ends it, and `--drill` goes on with it"));
+            .hint("add `--drill` to continue the drill, or run `disco destroy` to delete it"));
         }
         if is_drill && !self.context.is_drill() && self.settled.is_some() {
-            return Err(Failure::negative(format!("{folder} has a cluster that is no drill"))
+            return Err(Failure::negative(format!("{folder} has a cluster that is not a drill"))
                 .hint(
                     "run the drill in a new folder with a client.js, as `disco init` writes it",
                 ));
@@ -31,7 +31,7 @@ impl Project {
         // It would pass for ever, on the data of its first day.
         if self.context.file(DRILL_PASSED).exists() {
             return Err(Failure::negative(format!("{folder} has a drill that has passed already"))
-                .hint(format!("`disco --dir {folder} destroy` makes room for a new one")));
+                .hint(format!("run `disco --dir {folder} destroy` before you start a new drill")));
         }
         self.drill = is_drill.then(Drill::default);
         Ok(())

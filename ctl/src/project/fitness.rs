@@ -182,13 +182,14 @@ impl MachineFacts {
         if let Some(count) = self.user_ids.filter(|count| *count <= u64::from(USER_INGRESS)) {
             warn(
                 "few_user_ids",
-                format!("{name} has only {count} user ids, so the ingress runs as its root"),
+                format!("{name} has only {count} user ids, so the ingress runs as root there"),
                 "give this system container at least 100000 user and group ids (`lxc.idmap`)",
             );
         }
 
         if let Some(free) = self.disk_free.filter(|free| *free < DISK_FREE_MIN) {
-            let remedy = "delete files or enlarge the disk: images, volumes and logs need room";
+            let remedy =
+                "delete files or enlarge the disk: images, volumes and logs need disk space";
             warn(
                 "disk_low",
                 format!("{name} has only {} free on the disk for the node's data", size(free)),

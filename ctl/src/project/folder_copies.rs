@@ -64,7 +64,8 @@ impl<'a> Folders<'a> {
             let name = &self.node.name;
             let otherwise = format!(
                 "if the folders are meant to differ, set `place: {{ on_each_node: [\"{path}\"] \
-                 }}`; `disco node rm {name} --abandon {path}` gives up the files of {name}"
+                 }}`; `disco node rm {name} --abandon {path}` removes {name} and abandons its \
+                 files in that folder"
             );
             let again = |failure: Failure| failure.hint(format!("try again; {otherwise}"));
             let original = own_sums(client, self.node, path).await.map_err(again)?;
@@ -75,7 +76,8 @@ impl<'a> Folders<'a> {
                 let copy = sums(client, other, path, false).await.map_err(again)?;
                 if !covers(&copy, &original) {
                     let why = format!("{path} on {} lacks files that {name} has", other.name);
-                    let hint = format!("finish that copy, as with `rsync -a`; {otherwise}");
+                    let hint =
+                        format!("copy the missing files, for example with `rsync -a`; {otherwise}");
                     return Err(Failure::negative(why).hint(hint));
                 }
             }

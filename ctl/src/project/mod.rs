@@ -525,7 +525,7 @@ impl Project {
                 "this folder's cluster is `{}`, but client.js says `{name}`",
                 settled.cluster.name
             ))
-            .hint("use the previous name, or end the cluster first with `disco destroy`")),
+            .hint("use the previous name, or delete the cluster first with `disco destroy`")),
             _ => Ok(()),
         }
     }
@@ -558,7 +558,10 @@ impl Project {
             return Err(Failure::error(format!(
                 "this folder's cluster is on the {was} provider, but client.js says {is}"
             ))
-            .hint("a cluster cannot change its provider; end it first with `disco destroy`"));
+            .hint(
+                "a cluster cannot change its provider; delete the cluster first with `disco \
+                 destroy`",
+            ));
         }
         self.check_name(&options.name)?;
         let script = options.setup(&self.context)?;
@@ -593,9 +596,9 @@ impl Project {
     /// # Errors
     /// `init()` of client.js has not returned a cluster yet.
     pub fn settled(&mut self) -> Result<&mut Settled, Failure> {
-        self.settled
-            .as_mut()
-            .ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
+        self.settled.as_mut().ok_or_else(|| {
+            Failure::error("the cluster cannot be used until init() of client.js has returned it")
+        })
     }
 
     /// Returns the instances that the provider reports, except terminated ones. They are sorted by
@@ -744,8 +747,8 @@ impl Project {
             return Err(Failure::negative("the cluster does not answer")
                 .because(format!("no leader within {} s", ANSWER_MAX.as_secs()))
                 .hint(
-                    "run `disco bootstrap` again; `disco status --stale` shows what each node \
-                     knows",
+                    "run `disco bootstrap` again; `disco status --stale` shows the last known \
+                     state",
                 ));
         }
         Ok(status)

@@ -150,7 +150,7 @@ impl Project {
         {
             std::fs::create_dir_all(self.context.file(CHOSEN))
                 .and_then(|()| replace_file(&self.context.file(name), file, 0o600))
-                .context("cannot keep the backup in .disco")?;
+                .context("cannot save the backup in .disco")?;
         }
         match &mut self.drill {
             Some(drill) => drill.volumes = backup.state.make_drill(),
@@ -165,7 +165,7 @@ impl Project {
         for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
             let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
             let written = self.cluster_client()?.change(&project, set).await;
-            written.context("the cluster does not take the bucket's new key")?;
+            written.context("the cluster does not accept the bucket's new access key")?;
         }
 
         (self.backup, self.restored) =

@@ -114,11 +114,11 @@ pub async fn confirm(
     });
     // A script cannot answer. It needs `--yes` only if a volume would be left without any backup.
     if !lost.is_empty() && !ends_last && !stdin().is_terminal() {
-        out.say(format!("warning: fewer nodes may delete {}", lost.join(", ")));
+        out.say(format!("warning: scaling down may delete {}", lost.join(", ")));
         return Ok(());
     }
     if lost.is_empty()
-        || ask(out, yes, &format!("Fewer nodes may delete {}. Go on?", lost.join(", "))).await?
+        || ask(out, yes, &format!("Scaling down may delete {}. Continue?", lost.join(", "))).await?
     {
         return Ok(());
     }

@@ -87,7 +87,7 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
             setup::keep(&project.context, None)?;
         }
         return Err(error
-            .failure("cannot give `setup` to the cluster")
+            .failure("cannot send the `setup` script to the cluster")
             .hint("a cluster of an earlier release needs `disco upgrade` first"));
     }
 

@@ -77,7 +77,10 @@ impl Project {
 
         // A drill, a restore or a different cluster name rules out a takeover.
         if self.drill.is_some() {
-            return Err(found.hint("a drill needs machines of its own; in a folder without client.js, it runs on this machine"));
+            return Err(found.hint(
+                "a drill needs machines of its own; to run it on this machine, use a folder \
+                 without client.js",
+            ));
         }
         if self.backup.is_some() {
             return Err(found
@@ -108,7 +111,9 @@ impl Project {
         let agreed = match decide(&self.consent, id, io::stdin().is_terminal()) {
             Decision::Agreed => ask(self.out, true, &question).await?,
             Decision::Ask => {
-                self.out.say(format!("a takeover is for a lost folder; {CONNECT_HINT}"));
+                self.out.say(format!(
+                    "take over only if the cluster's project folder is lost; {CONNECT_HINT}"
+                ));
                 ask(self.out, false, &question).await?
             }
             Decision::Refused => false,
@@ -117,7 +122,7 @@ impl Project {
         if !agreed {
             let found = match &self.consent.take_over {
                 Some(named) if *named != id.to_string() => {
-                    found.because(format!("--take-over names `{}`", plain(named)))
+                    found.because(format!("--take-over specifies another id, `{}`", plain(named)))
                 }
                 Some(_) if !io::stdin().is_terminal() => {
                     found.because("without a terminal, --take-over needs --yes too")

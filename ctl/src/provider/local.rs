@@ -351,7 +351,7 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
         for (instance, ended) in seen.iter().zip(seen.chunks(seen.len().div_ceil(8)).flat_map(end))
         {
             ended.map_err(|e| {
-                Failure::error(format!("cannot end instance {}", instance.id))
+                Failure::error(format!("cannot terminate instance {}", instance.id))
                     .caused_by(&e)
                     .hint("run `disco destroy` again")
             })?;

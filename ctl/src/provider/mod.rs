@@ -64,7 +64,7 @@ pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
 }
 
 /// What `disco bootstrap` says after it has changed the kind of machines.
-pub const REPLACE: &str = "`disco instance replace` replaces the present ones";
+pub const REPLACE: &str = "`disco instance replace` replaces the existing machines";
 
 /// Repairs the cluster's provider resources that were changed outside of Disco, and prints each
 /// repair. A failure is only a warning, because the services can run even without the repair.
@@ -139,7 +139,7 @@ pub fn make_bucket<'a>(
         let PlannedChange::BucketAdded { bucket } = change else { continue };
         let lines = of_folder(context)?.make_bucket(context, bucket)?.ok_or_else(|| {
             Failure::negative(format!("this folder cannot make bucket {}", plain(bucket)))
-                .hint("apply this once in the cluster's folder, which has client.js")
+                .hint("run `disco apply` once in the cluster's folder, which has client.js")
         })?;
         lines.iter().for_each(|line| out.say(line));
     }

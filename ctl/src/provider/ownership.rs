@@ -56,7 +56,8 @@ pub fn check_are_spare(listed: &[Entry], original: &State) -> Result<(), Failure
         entry.address
     ))
     .hint(
-        "list only spare hosts for a drill; in a folder without client.js, it runs on this machine",
+        "list only spare hosts for a drill; to run the drill on this machine, use a folder without \
+         client.js",
     ))
 }
 

@@ -59,6 +59,6 @@ pub async fn run(
         }
     }
     Err(Failure::negative("the instances run, but the cluster does not answer")
-        .because("no leader in time")
+        .because("timed out waiting for a leader")
         .hint(project.silence_hint(format!("{}; {RESTORE_HINT}", again.hint))))
 }

@@ -34,8 +34,8 @@ pub fn notes(status: &v1::Status, losses: &[Loss]) -> Vec<String> {
     let left_out = status.nodes.iter().filter(is_alive).count().saturating_sub(losses.len());
     if left_out > 0 {
         notes.push(format!(
-            "`disco node inspect NODE` says what the loss of a node would cost; {left_out} were \
-             not examined here"
+            "`disco node inspect NODE` shows the effect of losing a node; this summary skips \
+             {left_out} of the nodes"
         ));
     } else if notes.is_empty() && status.services.iter().any(|service| service.running > 0) {
         notes.push("all services that are up would survive the loss of any one node".into());
@@ -97,7 +97,10 @@ impl Loss {
             );
         }
         if !subjects.is_empty() {
-            causes.push(format!("DNS leads {} only there", listed(subjects.iter().copied())));
+            causes.push(format!(
+                "DNS for {} points only to that node",
+                listed(subjects.iter().copied())
+            ));
         }
 
         // Name the public names that would be down, or else the services.
@@ -134,8 +137,11 @@ impl Loss {
         let mut lines = Vec::new();
         let mut remedies = BTreeSet::new();
         if !forecast.keeps_majority {
-            lines.push("no majority of the managers is left, so nothing moves or changes".into());
-            remedies.insert("have three managers that are ready and reach each other".to_owned());
+            lines.push(
+                "the managers lose their majority, so nothing can be deployed or moved".into(),
+            );
+            remedies
+                .insert("run three managers that are ready and can reach each other".to_owned());
         }
 
         for one in &forecast.services {
@@ -156,9 +162,11 @@ impl Loss {
         for one in &forecast.volumes {
             let backup = oldest_backup(&[one]);
             let cost = match (one.outcome, &one.why) {
-                (VolumeOutcome::Moves, _) => "goes on with every write on another node".into(),
+                (VolumeOutcome::Moves, _) => "fails over to another node without data loss".into(),
                 (VolumeOutcome::Restored, _) => format!("is restored, and {backup}"),
-                (VolumeOutcome::Stays, None) => format!("is only there, and {backup}"),
+                (VolumeOutcome::Stays, None) => {
+                    format!("is stored only on this node, and {backup}")
+                }
                 (VolumeOutcome::Stays, Some(why)) => format!("cannot fail over: {why}"),
             };
             lines.push(format!("volume {} {cost}", one.volume));
@@ -169,9 +177,9 @@ impl Loss {
 
         for (name, points) in &self.names {
             let cost = match points {
-                Points::OnlyHere => "is down: DNS leads it only to this node",
+                Points::OnlyHere => "is down: its DNS records point only to this node",
                 Points::AlsoHere => "is slow for visitors who try this node's address first",
-                Points::Unknown => "may be down: DNS does not show which nodes it leads to",
+                Points::Unknown => "may be down: DNS does not show which nodes it points to",
                 Points::Elsewhere => continue,
             };
             lines.push(format!("{name} {cost}"));
@@ -239,8 +247,10 @@ fn remedies_for(staying: &VolumeLoss, node: &str) -> Vec<String> {
         );
     }
     if staying.restore_on.is_ok() {
-        remedies
-            .push(format!("after a loss, `disco node restore {node}` goes on with the backups"));
+        remedies.push(format!(
+            "after a loss, `disco node restore {node}` restores the node's volumes from their \
+             backups"
+        ));
     } else if staying.backup_age_ms.is_none() {
         remedies.push(format!("`disco volume backup {name}` makes a backup"));
     }

@@ -47,7 +47,7 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
             )
         })
     });
-    page.family("disco_node_state", "1 for the state that the node has.", states);
+    page.family("disco_node_state", "1 for the node's current state, 0 for the others.", states);
 
     let ahead =
         status.nodes.iter().map(|node| ([("node", &*node.name)], node.clock_ahead_ms as f64 / 1e3));
@@ -100,7 +100,7 @@ fn of_mirrors(page: &mut Page, status: &v1::Status) {
     });
     page.family(
         "disco_volume_mirror_state",
-        "1 for the state that the volume's mirror has.",
+        "1 for the current state of the volume's mirror, 0 for the others.",
         states,
     );
     let done = all().filter_map(|(name, mirror)| {
@@ -108,7 +108,7 @@ fn of_mirrors(page: &mut Page, status: &v1::Status) {
     });
     page.family(
         "disco_volume_mirror_synced_ratio",
-        "How far a mirror has caught up, while it does.",
+        "Progress of a mirror that is catching up, from 0 to 1.",
         done,
     );
 }
@@ -239,12 +239,12 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
     );
     page.family(
         "disco_visitor_memory_bytes",
-        "Memory that their connections and requests are charged.",
+        "Memory accounted to the connections and requests of clients.",
         each(|load| load.bytes),
     );
     page.family(
         "disco_visitor_memory_max_bytes",
-        "Memory that clients may take.",
+        "Memory limit for the connections and requests of clients.",
         each(|load| load.bytes_max),
     );
 

@@ -20,7 +20,7 @@ pub fn lines<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a [v1::OldProcess])
     }
     let line = |((role, way), places): ((&str, String), Vec<String>)| {
         plain(&format!(
-            "`discod {role}` still runs another program on {}: {way}",
+            "`discod {role}` still runs another version of discod on {}: {way}",
             places.join(", ")
         ))
         .to_string()
@@ -31,20 +31,20 @@ pub fn lines<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a [v1::OldProcess])
 fn way_out(old: &v1::OldProcess) -> String {
     match from_proto::old_process(old).map(|old| old.why) {
         Some(OldProcessCause::Pending) => {
-            "it is renewed as soon as the node's program is confirmed".into()
+            "it is updated as soon as the node's new binary is confirmed".into()
         }
         Some(OldProcessCause::HasConnections) => {
-            "it takes no new connections, and ends when its open connections have ended".into()
+            "it accepts no new connections, and exits when its open connections have closed".into()
         }
         Some(OldProcessCause::NeedsRoot) => "run `disco upgrade` in the folder that made the \
                                              cluster; on AWS, replace each machine with `disco \
                                              instance terminate ID`"
             .into(),
-        Some(OldProcessCause::FollowsRunner) => "it is renewed after `discod runner`".into(),
+        Some(OldProcessCause::FollowsRunner) => "it is updated after `discod runner`".into(),
         Some(OldProcessCause::Failed(why)) => {
             format!(
-                "its renewal failed ({why}); the node tries again, and `disco upgrade --back` \
-                 returns"
+                "updating it failed ({why}); the node will retry, or run `disco upgrade --back` to \
+                 roll back"
             )
         }
         None => old.code.clone(),
@@ -67,8 +67,8 @@ mod tests {
         let lines = lines([("n1", &both[..]), ("n2", &both[..1]), ("n3", &[])]);
         assert_eq!(
             lines[0],
-            "`discod ingress` still runs another program on n1 (process 7): it is renewed after \
-             `discod runner`"
+            "`discod ingress` still runs another version of discod on n1 (process 7): it is \
+             updated after `discod runner`"
         );
         assert!(
             lines.len() == 2

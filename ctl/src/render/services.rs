@@ -167,7 +167,7 @@ fn note(service: &v1::Service) -> String {
         (Roll::Done, _) => {}
     }
     if service.roll() != Roll::Stopped && !service.roll_problem.is_empty() {
-        notes.push(format!("went back to the version before: {}", service.roll_problem));
+        notes.push(format!("rolled back to the previous version: {}", service.roll_problem));
     }
 
     // Tasks that ended as intended count as healthy, but not as running. The note explains the
@@ -243,7 +243,7 @@ pub fn detail(
     let problem = match service.roll() {
         _ if service.roll_problem.is_empty() => String::new(),
         Roll::Stopped => format!(": {}", plain(&service.roll_problem)),
-        _ => format!(", went back to the version before: {}", plain(&service.roll_problem)),
+        _ => format!(", rolled back to the previous version: {}", plain(&service.roll_problem)),
     };
     field("update", format!("{}{problem}", plain(&service.roll)));
     for why in &service.unplaced {
@@ -483,7 +483,7 @@ fn trouble(task: &v1::Task) -> String {
     let image =
         if task.is(TaskState::Running) { "the image of the next version" } else { "its image" };
     let fetching =
-        task.fetched.map(|percent| format!("fetches {image}: {percent} %")).unwrap_or_default();
+        task.fetched.map(|percent| format!("pulling {image}: {percent} %")).unwrap_or_default();
     let leaving = if task.wanted { "" } else { "no longer wanted" };
     [
         fetching.as_str(),

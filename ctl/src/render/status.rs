@@ -296,7 +296,9 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
 
     let users = match TaskUsers::parse(&node.task_users) {
         TaskUsers::Own => "one for each service",
-        TaskUsers::Daemon | TaskUsers::Former => "the node's own, who can read the cluster's keys",
+        TaskUsers::Daemon | TaskUsers::Former => {
+            "the node's own user, which can read the cluster's keys"
+        }
         TaskUsers::Unknown => "",
     };
     if !users.is_empty() {

@@ -59,13 +59,13 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                 notes.collect::<Vec<_>>().join("; ")
             }
             None if newest(volume).is_some() => format!(
-                "its node is gone; `disco volume restore {}` goes on with the backup",
+                "its node is gone; `disco volume restore {}` restores the backup",
                 volume.name
             ),
             None => "its node was removed".to_owned(),
             Some(node) if node.is(NodeState::Lost) && newest(volume).is_some() => {
                 format!(
-                    "{} is lost; `disco volume restore {}` goes on with the backup",
+                    "{} is lost; `disco volume restore {}` restores the backup",
                     node.name, volume.name
                 )
             }
@@ -83,7 +83,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                         "this backup is not verified".into()
                     }
                     Some(backups) if is_on_own_disk(volume, backups) => {
-                        "this backup does not survive the volume's disk".into()
+                        "this backup would be lost with the volume's disk".into()
                     }
                     Some(_) => standby(volume, status)
                         .map(|standby| format!("standby {standby}"))
@@ -108,7 +108,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     // Volumes that are in the trash, have been replaced, or are still being imported.
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
-            Some(_) if volume.import.is_some() => "its data is arriving".to_owned(),
+            Some(_) if volume.import.is_some() => "its data is still arriving".to_owned(),
             None if volume.deleted_ms == 0 => format!(
                 "a backup has taken its place, and may be older; `disco volume restore {0}` or \
                  `disco volume rm {0}`",
@@ -166,7 +166,7 @@ pub fn mirror(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
     let v1::Mirror { node, state, percent, why, .. } = volume.mirror.as_ref()?;
     let node = name_of(node, &status.nodes);
     Some(match percent {
-        _ if state == MirrorState::InStep.as_str() => format!("in step with {node}"),
+        _ if state == MirrorState::InStep.as_str() => format!("in sync with {node}"),
         Some(percent) => format!("{node} is catching up ({percent} %)"),
         None => format!("{state}: {why}"),
     })
@@ -229,7 +229,7 @@ pub fn shrunk(volume: &v1::Volume) -> Option<String> {
 /// A warning if the newest backup may not be the one that a person wants back.
 pub fn doubt(volume: &v1::Volume) -> Option<String> {
     let replaced = format!(
-        "has data that was replaced since: `disco volume copies {}` lists the others",
+        "has data that has since been replaced: `disco volume copies {}` lists all backups",
         volume.name
     );
     let doubt = shrunk(volume).or(latest(volume)?.of_other_data.then_some(replaced))?;
@@ -346,7 +346,7 @@ pub fn why_not_moved<'a>(status: &'a v1::Status, name: &str) -> &'a str {
 /// Describes the progress of the volume's move.
 pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     if has_mirror(volume) {
-        return "changes roles with its mirror, for which its services restart".into();
+        return "switching roles with its mirror, which restarts its services".into();
     }
     let step = match volume.move_step.as_str() {
         _ if volume.disk.is_some() => &disk(volume).unwrap_or_default(),
@@ -454,7 +454,7 @@ pub fn details(
     let grows = if latest(volume).is_some_and(|backups| backups.cloned) {
         "with clones"
     } else {
-        "without clones, so it grows with the data"
+        "without clones, so the pause grows with the data"
     };
     lines.extend(pause(volume).map(|pause| ("last pause", format!("{pause}, {grows}"))));
     lines.extend(standby(volume, status).map(|standby| ("standby", standby)));
@@ -546,7 +546,7 @@ mod tests {
             vec![v1::Volume { deleted_ms: 61_000 + 3 * 86_400_000, ..volume("data", 1, &[]) }];
         let expected = "\
 VOLUME       NODE  USED BY  AGE  NEWEST COPY    PROVED   NOTE
-data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` goes on with the backup
+data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` restores the backup
 shop/data    n1    db       60s  30s ago on n2  60s ago  no new backup: the disk is full
 /mnt/photos  n1    -        60s  -              -        its data has no backup yet
 data.3       n1    -        60s  -              -        in the trash, deleted in 3d; `disco volume restore data.3`

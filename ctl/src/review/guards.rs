@@ -90,14 +90,15 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         add(Guard::PublicPort, Message::Warning(text));
     }
     for name in &draft.modules.variables.emptied {
-        let text =
-            format!("the empty line `{name}=` clears the stored value; without it, that stays");
+        let text = format!(
+            "the empty line `{name}=` clears the stored value; remove the line to keep the value"
+        );
         add(Guard::VariableCleared, Message::Warning(text));
     }
     if let Some(unseen) = &plan.unseen {
         add(Guard::UnseenVersion, Message::Warning(unseen.clone()));
     }
-    add(Guard::Rollback, Message::Implied("an earlier version comes into force"));
+    add(Guard::Rollback, Message::Implied("an earlier version is deployed"));
     concerns
 }
 
@@ -111,7 +112,7 @@ pub fn failed_script(plan: &Plan, draft: &Draft, intent: &Intent) -> Option<Conc
     };
     // An earlier release does not know the options into which Compose files are turned.
     let hint = if draft.modules.has_stacks && !plan.reply.knows_compose {
-        "Compose files need the cluster on this release: run `disco upgrade`"
+        "the cluster's release is too old for Compose files: run `disco upgrade`"
     } else {
         "nothing was changed"
     };
@@ -156,7 +157,7 @@ fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
             | ClusterChanged { .. }
             | CopiesChanged { .. }
             | KeyChanged { .. },
-        ) => Failure::negative("nothing was applied: more than new services would change")
+        ) => Failure::negative("nothing was applied: the changes go beyond adding new services")
             .because(format!("{} {}  {}", change.sign(), change.subject(), change.detail())),
         _ => return None,
     };
@@ -166,7 +167,7 @@ fn side_effect(change: &PlannedChange, limit: Limit) -> Option<Failure> {
         Limit::OnlyNewServices => {
             "`disco up` deploys the folder; `disco run --no-deps` starts nothing else"
         }
-        Limit::NoBucket => "`disco apply` shows and makes it",
+        Limit::NoBucket => "run `disco apply` to review the change and create the bucket",
     }))
 }
 
@@ -190,7 +191,7 @@ pub fn moved_tags(plan: &Plan, intent: &Intent) -> Vec<(String, Concern)> {
     }
     let concerns = users.into_iter().filter_map(|(tag, services)| {
         let services = Vec::from_iter(services).join(" and ");
-        let text = format!("{tag} is a newer image now. Run it on the data of {services}?");
+        let text = format!("{tag} now points to a newer image. Run it on the data of {services}?");
         Some((tag.clone(), Guard::TagMoved.concern(intent.command, Message::Question(text))?))
     });
     if intent.asks_about_tags { concerns.collect() } else { Vec::new() }
@@ -211,7 +212,7 @@ pub fn overwritten_files(intent: &Intent) -> Option<Concern> {
     if intent.caller == Caller::Commit {
         return None;
     }
-    let text = "Give up the service's version of these files?".to_owned();
+    let text = "Overwrite the service's version of these files?".to_owned();
     Guard::FilesOverwritten.concern(intent.command, Message::Question(text))
 }
 
@@ -222,16 +223,17 @@ pub fn restore(older_images: &[String], sets_dns: bool) -> Vec<Concern> {
     let mut add = |guard: Guard, message| concerns.extend(guard.concern(Command::Restore, message));
     if !older_images.is_empty() {
         let text = format!(
-            "The data of {} may be of a newer image than this backup has, and an older image can \
-             damage it. Start the backup's images on it?",
+            "The data of {} may have been written by a newer image than the one in this backup, \
+             and an older image can damage it. Run the backup's images on this data?",
             older_images.join(", ")
         );
         add(Guard::OlderImage, Message::Question(text));
     }
     if sets_dns {
-        let text = "the new cluster at once points the DNS records of all public names to itself";
+        let text =
+            "the new cluster immediately points the DNS records of all public names to itself";
         add(Guard::Notice, Message::Warning(text.to_owned()));
     }
-    add(Guard::Restore, Message::Implied("a new cluster gets all data"));
+    add(Guard::Restore, Message::Implied("all data is restored into a new cluster"));
     concerns
 }

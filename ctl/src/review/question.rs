@@ -16,8 +16,8 @@ pub fn question(plan: &Plan, draft: &Draft, intent: &Intent) -> String {
     let actions = actions(plan);
     let request = match (intent.command, intent.returns_to) {
         (Command::Run | Command::Build, _) => return "Build on a node?".to_owned(),
-        (Command::Rollback, Some(number)) => return format!("Return to version {number}?"),
-        (Command::Rollback, None) => return "Return to the previous modules?".to_owned(),
+        (Command::Rollback, Some(number)) => return format!("Roll back to version {number}?"),
+        (Command::Rollback, None) => return "Roll back to the previous version?".to_owned(),
         _ if plan.awaits_build && actions.is_empty() => "build on a node, and deploy".to_owned(),
         _ if plan.awaits_build => format!("build on a node, and {actions}"),
         _ if actions.is_empty() => "no service changes. Store this folder's version".to_owned(),

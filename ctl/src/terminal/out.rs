@@ -31,7 +31,7 @@ impl Out {
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => {
                 std::process::exit(Exit::Done.code().into())
             }
-            Err(e) => Err(Failure::error("cannot write the answer").caused_by(&e)),
+            Err(e) => Err(Failure::error("cannot write to standard output").caused_by(&e)),
             Ok(()) => Ok(()),
         }
     }

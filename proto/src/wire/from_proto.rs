@@ -152,7 +152,12 @@ pub fn write(
                 (Some(snapshot), Some(at_ms)) if is_id(&snapshot) => {
                     VolumeChange::FromSnapshot { name, node, repository, import, at_ms, snapshot }
                 }
-                _ => return Err(refuse("invalid", "`snapshot` needs a whole id, and `at_ms`")),
+                _ => {
+                    return Err(refuse(
+                        "invalid",
+                        "`snapshot` must be a full id, and requires `at_ms`",
+                    ));
+                }
             })
         }
 

@@ -26,8 +26,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// The time limit of a call that only advises.
 pub(super) const ADVICE_MAX: Duration = Duration::from_secs(5);
-pub(super) const OWN_NETWORK: &str = "name a network with `AwsProvider.init({ …, vpc: \"vpc-…\", \
-                                      subnet: \"subnet-…\" })`, or run `aws ec2 \
+pub(super) const OWN_NETWORK: &str = "specify a network with `AwsProvider.init({ …, vpc: \
+                                      \"vpc-…\", subnet: \"subnet-…\" })`, or run `aws ec2 \
                                       create-default-vpc`";
 pub(super) const POLICY: &str = "docs/reference/aws.md has the policy that the account needs";
 
@@ -107,8 +107,8 @@ pub(super) fn account(aws: &AwsProvider) -> Result<Option<String>, Finding> {
     if matches!(error, Error::Credentials { .. })
         || error.code().is_some_and(ErrorCode::is_bad_credentials)
     {
-        let hint = "log in as for the command `aws`, until `aws sts get-caller-identity` works; a \
-                    region may have to be enabled first";
+        let hint = "set up credentials as for the AWS CLI, so that `aws sts get-caller-identity` \
+                    works; you may have to enable the region first";
         return Err(Finding::stop(
             "aws_credentials",
             failure("there are no valid credentials for AWS").hint(hint),
@@ -204,7 +204,8 @@ fn quotas(
         && room < nodes
     {
         let what = format!(
-            "the account may run {room} more {} with {} vCPUs each, but client.js asks for {nodes}",
+            "under its quota, the account may run {room} more {} with {} vCPUs each, but client.js \
+             asks for {nodes}",
             plain(kind),
             first.each
         );
@@ -223,7 +224,7 @@ fn quotas(
         .transpose()?
         .filter(|quota| quota.room() == 0)
     {
-        let failure = Failure::error("the account may have no more public addresses")
+        let failure = Failure::error("the account's quota allows no more public addresses")
             .because(taken(&full, "addresses"));
         findings.push(Finding::stop(
             "aws_quota",

@@ -41,7 +41,7 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
         aws.permit_bucket(name).map_err(cannot())?;
     } else {
         lines.push(format!(
-            "warning: the nodes have a role of yours: let it use s3://{name}/{} \
+            "warning: the nodes have a custom IAM role: allow it to use s3://{name}/{} \
              (docs/reference/aws.md)",
             aws.cluster()
         ));
@@ -66,7 +66,7 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
     if !has_own_role(&aws, &AwsRecord::read(&project.context)?) {
         for folder in &folders {
             project.progress.line(format!(
-                "warning: the nodes have a role of yours: let it read s3://{} \
+                "warning: the nodes have a custom IAM role: allow it to read s3://{} \
                  (docs/reference/aws.md)",
                 plain(folder)
             ));

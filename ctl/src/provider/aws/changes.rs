@@ -45,7 +45,7 @@ pub(super) fn sets_role(notes: &AwsRecord) -> bool {
 
 /// What the next repair adds to the role of a cluster that an earlier release has made.
 fn lacks(notes: &AwsRecord) -> Vec<String> {
-    let line = "the nodes' role lacks the right to pull the images in the account's ECR";
+    let line = "the nodes' role lacks permission to pull the images in the account's ECR";
     Vec::from_iter((sets_role(notes) && !notes.pulls_images).then(|| line.to_owned()))
 }
 
@@ -105,8 +105,8 @@ pub fn disks(
     // takeover.
     if notes.parameters.get(parameter::INSTANCE_PROFILE) != Some(&aws.name()) {
         let advice = format!(
-            "the nodes have a role of yours: let it create and move disks of up to {gib} GiB \
-             (docs/reference/aws.md)"
+            "the nodes have a custom IAM role: allow it to create and move disks of up to {gib} \
+             GiB (docs/reference/aws.md)"
         );
         return if wanted.grows { Err(Failure::error(advice)) } else { Ok(None) };
     }

@@ -64,7 +64,7 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
 fn still_used(notes: &AwsRecord, strangers: &[String]) -> Failure {
     let group = notes.parameters.get(parameter::GROUP).map_or("of the cluster", String::as_str);
     let failure = Failure::negative(format!(
-        "all machines have ended, but security group {group} cannot be deleted"
+        "all machines are terminated, but security group {group} cannot be deleted"
     ));
     match strangers {
         [] => failure
@@ -123,9 +123,11 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
         let billed = billed(project);
         let is_free = AwsRecord::read(&project.context)?.ended;
         if !billed.is_empty() {
-            project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
+            project
+                .progress
+                .line(format!("not deleted, and still costs money: {}", billed.join(", ")));
         } else if is_free && kept.is_empty() {
-            project.progress.line("what is left costs no money");
+            project.progress.line("what remains in AWS costs no money");
         }
     }
     outcome.map(|()| Vec::new())

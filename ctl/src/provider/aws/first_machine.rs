@@ -102,7 +102,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let aws = provider(project)?;
     let notes = AwsRecord::read(&project.context)?;
     let first = first_instance(project, &notes)?;
-    let from = open(project, &aws, &notes, group, "the first node is installed")?;
+    let from = open(project, &aws, &notes, group, "the first node is being installed")?;
     let address = reached(&aws, &notes, &first)?;
     let machine = log_in(project, &notes, &address, &from).await?;
 
@@ -247,7 +247,7 @@ async fn keep_programs(
         digests.push((name.to_owned(), program.sha256.clone()));
         if machine.arch != arch {
             machine.keep(&program).await.with_context(|| {
-                format!("cannot store the program for {arch} on the first node")
+                format!("cannot store the discod binary for {arch} on the first node")
             })?;
         }
     }

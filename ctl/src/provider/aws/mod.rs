@@ -616,7 +616,9 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<AwsR
 fn check_account(project: &Project, aws: &AwsProvider, notes: &AwsRecord) -> Result<(), Failure> {
     // EC2 has already accepted the credentials, so the name of the account is only information.
     let name = account::account(aws).ok().flatten().unwrap_or_else(|| "(unknown)".into());
-    project.progress.line(format!("the cluster goes to account {name}, region {}", notes.region));
+    project
+        .progress
+        .line(format!("the cluster will be created in account {name}, region {}", notes.region));
     let mut findings = account::may_buy(aws, notes, &project.intent);
     let stop = findings.iter().position(|finding| finding.stops).map(|at| findings.remove(at));
     findings
@@ -758,7 +760,7 @@ async fn scale(
     };
     let client = project.cluster_client()?;
     let configured = client.write(write_request::Op::Configure(configure)).await;
-    configured.context("the cluster does not accept its options")?;
+    configured.context("the cluster does not accept the options from client.js")?;
     let reply =
         node_count::set(client, nodes).await.with_context(|| format!("cannot scale to {nodes}"))?;
     let reached = node_count::until_ready(client, nodes, |words| progress.line(words)).await;

@@ -200,8 +200,8 @@ impl AwsRecord {
                 known.region, options.region
             ))
             .hint(
-                "a cluster cannot change its provider, region or account; end it first with \
-                 `disco destroy`",
+                "a cluster cannot change its provider, region or account; delete the cluster first \
+                 with `disco destroy`",
             ));
         }
         let known_subnet = known.parameters.get(parameter::SUBNET);

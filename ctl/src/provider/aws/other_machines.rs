@@ -52,7 +52,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
             .await?
             .is_some_and(|status| status.kinds_allowed < CPU_CREDITS_KIND)
     {
-        return Err(Failure::negative("the cluster's release does not know `cpu_credits`")
+        return Err(Failure::negative("the cluster's release does not support `cpu_credits`")
             .hint("run `disco upgrade` first, and finish the upgrade"));
     }
 
@@ -80,8 +80,8 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
     if !notes.parameters.contains_key(program) {
         let failure = Failure::negative(format!("the cluster cannot launch machines for {arch}"));
         return Err(failure
-            .because("it was made without the discod for them")
-            .hint("choose a type with the present processor"));
+            .because("the cluster was created without a discod binary for that architecture")
+            .hint("choose an instance type with the current machines' CPU architecture"));
     }
 
     notes.parameters.extend(chosen);
@@ -102,7 +102,7 @@ pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Fa
         .cluster_client()?
         .write(Op::Configure(configure))
         .await
-        .context("the cluster does not accept its options")?;
+        .context("the cluster does not accept the options from client.js")?;
     notes.write(&project.context)?;
 
     let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK]

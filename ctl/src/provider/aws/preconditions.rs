@@ -64,7 +64,7 @@ pub async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
                     "your SSH agent does not have it, and disco cannot use the file ({why})"
                 ))
                 .hint(format!(
-                    "run `ssh-add {}`, or name another key in client.js",
+                    "run `ssh-add {}`, or set another key in client.js",
                     private.display()
                 )),
             UnusableKey::OtherPublicKey => {

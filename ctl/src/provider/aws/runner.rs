@@ -56,7 +56,7 @@ fn open(context: &Context, node: &v1::Node) -> Result<Opened, Failure> {
     });
     let (Some(instance), Some(group)) = (instance, notes.parameters.get(parameter::GROUP).cloned())
     else {
-        return Err(Failure::negative("the cluster has no such running instance at AWS"));
+        return Err(Failure::negative("cannot find a running AWS instance for this node"));
     };
     let from = first_machine::open_silently(&aws, &notes, &group)?;
     Ok(Opened { aws, notes, instance, group, from })

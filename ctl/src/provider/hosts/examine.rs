@@ -209,7 +209,7 @@ fn port(
         ),
         Err(_) if has_node => (
             "node_down",
-            format!("the node on host {host} does not listen"),
+            format!("the node on host {host} is not listening on port {PORT}"),
             "`disco bootstrap` starts it again",
         ),
         Err(_) => return None,

@@ -81,12 +81,12 @@ pub async fn readmit_to_own(project: &mut Project) -> Result<(), Failure> {
     }
     let Some(other) = only_one(&foreign)? else { return Err(all_are_lost()) };
     Err(Failure::negative(format!("{} of another cluster ({})", other.machines, other.id))
-        .hint("after a restore, use the folder in which that ran"))
+        .hint("if you restored the cluster, use the folder in which you ran `disco restore`"))
 }
 
 pub fn all_are_lost() -> Failure {
     Failure::negative("the cluster does not answer")
-        .because("no listed host has a node of it any more")
+        .because("no listed host has a node of this cluster any more")
         .hint(RESTORE_HINT)
 }
 
@@ -100,7 +100,9 @@ async fn offer(
         None if project.consent.take_over.is_some() => {
             Err(Failure::negative("there is no cluster to take over")
                 .because("no listed host that answers has a node")
-                .hint("check the hosts in client.js; without --take-over, a new cluster begins"))
+                .hint(
+                    "check the hosts in client.js; without --take-over, a new cluster is created",
+                ))
         }
         None => Ok(None),
     }

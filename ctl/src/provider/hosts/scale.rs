@@ -72,7 +72,9 @@ pub async fn scale(
     let client = project.cluster_client()?;
     if let Some(options) = options {
         let configured = client.write(write_request::Op::Configure(options.configure())).await;
-        configured.map_err(|e| first_call_failure(e, "the cluster does not accept its options"))?;
+        configured.map_err(|e| {
+            first_call_failure(e, "the cluster does not accept the options from client.js")
+        })?;
     }
     let reply =
         node_count::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
@@ -137,8 +139,9 @@ async fn dismissible(
 fn removal_failure(error: CallError, what: &str, lost: Option<&v1::Node>) -> Failure {
     match lost {
         Some(v1::Node { name, .. }) if !error.is_unanswered() => error.failure(what).hint(format!(
-            "if {name} is lost for good, `disco volume restore NAME` brings each of its volumes back \
-             on another node, and `disco node rm {name}` gives up the rest; then run this again"
+            "if {name} is lost for good, `disco volume restore NAME` brings each of its volumes \
+             back on another node, and `disco node rm {name}` abandons its remaining data; then \
+             run this again"
         )),
         _ => error.failure(what),
     }
@@ -153,7 +156,7 @@ fn first_call_failure(error: CallError, what: &str) -> Failure {
         "open TCP port {PORT} in the firewalls of the host and its provider, as with `ufw allow \
          {PORT}/tcp`; `disco doctor` tests it"
     );
-    error.failure("this machine does not reach the cluster").hint(hint)
+    error.failure("this machine cannot reach the cluster").hint(hint)
 }
 
 /// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a

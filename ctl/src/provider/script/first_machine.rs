@@ -141,8 +141,11 @@ pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
             offer.architecture()
         ));
         return Err(failure
-            .because("new machines fetch their program from a manager")
-            .hint("choose a type with the present processor"));
+            .because(
+                "new machines download discod from a manager, which has no binary for that \
+                 architecture",
+            )
+            .hint("choose an instance type with the current machines' CPU architecture"));
     }
     set_up(project, &cloud, &notes, args, offer).map(|_| true)
 }
@@ -165,7 +168,7 @@ fn set_up(
     let callers = cloud.callers(notes)?;
     let given = json!({ "settings": offer.settings, "public_key": public_key });
     let settings = cloud
-        .call("set_up", vec![given], "set up what the machines share")?
+        .call("set_up", vec![given], "set up the cloud resources that the machines share")?
         .unwrap_or(offer.settings)
         .to_string();
     if settings.len() > LAUNCH_PARAMETER_BYTES_MAX {
@@ -258,7 +261,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 pub async fn readmit(project: &mut Project) -> Result<(), Failure> {
     let id = CloudRecord::read(&project.context)?.first;
     let Some(first) = project.seen()?.into_iter().find(|seen| Some(&seen.id) == id.as_ref()) else {
-        return Err(Failure::negative("the first machine is gone, and `disco` logs in to no other")
+        return Err(Failure::negative("the first machine is gone, and `disco` cannot log in to the \
+                                      others over SSH")
             .hint("copy `disco` to a manager, run `disco --socket /var/lib/disco/control.sock ca issue -` \
                    there as root, and give that line to `disco connect`"));
     };

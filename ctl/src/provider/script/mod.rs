@@ -67,7 +67,7 @@ const FAILURES_MAX: u32 = 4;
 const EMPTY_LOOKS: u32 = 4;
 
 const UNSURE: &str =
-    "a launch without a clear answer may have made a machine that the script does not list";
+    "an unconfirmed launch request may have made a machine that the script does not list";
 
 /// The step's name in the journal.
 const SSH_INSTALL: &str = "ssh_install";
@@ -241,9 +241,10 @@ impl ProviderBackend for Script {
                 .price(&project.context, 1)
                 .map(|price| format!(", each for {price}"))
                 .unwrap_or_default();
-            project
-                .progress
-                .line(format!("new machines are as client.js asks{price}; {}", super::REPLACE));
+            project.progress.line(format!(
+                "new machines will use the settings in client.js{price}; {}",
+                super::REPLACE
+            ));
         }
         Ok(())
     }
@@ -259,11 +260,13 @@ impl ProviderBackend for Script {
         if let Some(billed) =
             outcome.is_err().then(|| self.billed(project)).filter(|billed| !billed.is_empty())
         {
-            project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
+            project
+                .progress
+                .line(format!("not deleted, and still costs money: {}", billed.join(", ")));
         }
         outcome?;
         let doubt =
-            format!("warning: {UNSURE}; look for it in the cloud's console, and end it there");
+            format!("warning: {UNSURE}; look for it in the cloud's console, and delete it there");
         Ok(Vec::from_iter(CloudRecord::read(&project.context)?.is_launching.then_some(doubt)))
     }
 
@@ -284,7 +287,7 @@ impl ProviderBackend for Script {
             return Ok(Vec::new());
         }
         Err(Failure::error(format!(
-            "{} has changed, and only `disco bootstrap` gives it to the cluster",
+            "{} has changed; run `disco bootstrap` to send it to the cluster",
             cloud.module.file
         )))
     }
@@ -425,8 +428,9 @@ impl ProviderBackend for Script {
 }
 
 fn cloud(project: &Project) -> Result<(Cloud, CloudRecord), Failure> {
-    Cloud::of_folder(&project.context)?
-        .ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
+    Cloud::of_folder(&project.context)?.ok_or_else(|| {
+        Failure::error("the cluster cannot be used until init() of client.js has returned it")
+    })
 }
 
 /// The launch parameter with the SHA-256 of the program for this architecture, as the user data
@@ -520,7 +524,7 @@ async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(
     client
         .write(write_request::Op::Configure(configure))
         .await
-        .context("the cluster does not accept its options")?;
+        .context("the cluster does not accept the options from client.js")?;
     if takes_secrets {
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let set = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
@@ -610,5 +614,7 @@ fn remove_more(
     }
     // From here on the cloud may show nothing of the cluster.
     CloudRecord::change(&project.context, |notes| notes.ended = true)?;
-    Ok(cloud.call("clean_up", Vec::new(), "remove what the machines shared")?.unwrap_or(true))
+    Ok(cloud
+        .call("clean_up", Vec::new(), "remove the cloud resources that the machines shared")?
+        .unwrap_or(true))
 }

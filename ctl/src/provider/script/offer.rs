@@ -43,7 +43,7 @@ impl CloudOffer {
             return Err(Failure::error(format!(
                 "start_instance() has no option `{option}` with a ScriptProvider"
             ))
-            .hint("leave it out; the provider's `options` reach its script"));
+            .hint("remove that option; pass settings to the script in the provider's `options`"));
         }
         let settings = json!({ "instance_type": args["instance_type"], "image": args["image"] });
         let offer = cloud.call(
