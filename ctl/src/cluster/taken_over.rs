@@ -220,7 +220,7 @@ pub async fn note_applied(
     }
     let records = match read_all(client, project).await {
         Err(_) if draft.sent_paths.is_empty() => Vec::new(),
-        read => read.context("cannot note which paths are uploaded")?,
+        read => read.context("cannot record which paths are uploaded")?,
     };
     for before in records {
         if draft.modules.stacks.iter().all(|stack| stack.name != before.stack) {
@@ -290,7 +290,7 @@ impl TakenOver {
         self.phase = phase;
         let set = v1::KvSet { key: self.key(), value: json!(self).to_string().into_bytes() };
         let written = client.change(project, Change::KvSet(set)).await;
-        written.map(drop).context("cannot note where the stack runs")
+        written.map(drop).context("cannot record where the stack runs")
     }
 
     fn key(&self) -> String {

@@ -86,13 +86,14 @@ pub async fn modules(
     if let Some((file, name)) = known.moved_to_missing_file(&modules.variables) {
         let (source, hint) = if is_commit() {
             let hint = format!(
-                "add {name} to `environment`, with its value in `env` of `cluster.deploy`; to give \
-                 it up, first deploy a commit that has neither {name} nor {file}"
+                "add {name} to `environment`, with its value in `env` of `cluster.deploy`; to drop \
+                 the variable, first deploy a commit that has neither {name} nor {file}"
             );
             ("commit", hint)
         } else {
-            let hint =
-                format!("apply once from a folder that has {file}; an empty file gives {name} up");
+            let hint = format!(
+                "apply once from a folder that has {file}; to drop {name}, leave that file empty"
+            );
             ("folder", hint)
         };
         return Err(Failure::negative(format!("this {source} lacks the new env_file {file}"))

@@ -35,7 +35,7 @@ pub fn choose(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
     }
     let is_local_run = Context::new(global).is_ok_and(|context| context.is_local_run);
     let way = match command {
-        _ if global.socket.is_some() => "--socket names a node already",
+        _ if global.socket.is_some() => "--socket already selects a node",
         Init { .. } | InitHost(_) | InitImage(_) | Connect(_) => {
             "`disco --local up` needs no setup"
         }
@@ -49,7 +49,7 @@ pub fn choose(global: &GlobalFlags, command: &Command) -> Result<(), Failure> {
             return Ok(());
         }
     };
-    Err(Failure::error("--local does not fit this command").hint(way))
+    Err(Failure::error("--local cannot be used with this command").hint(way))
 }
 
 /// How a command that makes no plan affects the record of the files that a `--local` run writes.
@@ -107,7 +107,8 @@ pub fn check_environment(global: &GlobalFlags, command: &Command) -> Result<(), 
         && !project.is_first()
     {
         return Err(Failure::negative(format!(
-            "nothing was destroyed: here that ends the whole cluster, not only `{project}`"
+            "nothing was destroyed: in this folder, the command would destroy the whole cluster, \
+             not only `{project}`"
         ))
         .hint(format!("`disco project rm {project}` removes that project")));
     }

@@ -298,11 +298,12 @@ fn replaced(service: &v1::Service) -> Failure {
         return Failure::negative(format!("the update of service `{name}` was superseded"))
             .because("another change of the service has replaced it")
             .hint(
-                "`disco status` shows how that goes, and `disco plan` whether your files differ",
+                "`disco status` shows the newer update, and `disco plan` shows whether your files \
+                 differ from it",
             );
     }
     Failure::negative(format!("the update of service `{name}` has failed"))
-        .because(format!("the service went back: {}", service.roll_problem))
+        .because(format!("the service was rolled back: {}", service.roll_problem))
         .hint(format!("`disco logs {}` shows the output of its tasks", logged(service)))
 }
 
@@ -317,7 +318,7 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
             .because(&cause.message)
             .hint(format!(
                 "{goes_on}`disco logs {logged}` shows the output of the new task, `disco service \
-                 restart {name}` tries again, `disco apply --rollback` takes an apply back"
+                 restart {name}` tries again, `disco apply --rollback` undoes the last apply"
             ));
     }
     let mut failure =
@@ -524,8 +525,8 @@ mod tests {
             .look(&status, Instant::now())
             .failure
             .expect("another version has replaced it");
-        let expected = "the update of service `web` has failed: the service went back: task web.7 \
-                        on n1 did not stay up: exit 3";
+        let expected = "the update of service `web` has failed: the service was rolled back: task \
+                        web.7 on n1 did not stay up: exit 3";
         assert_eq!(failure.in_one_line(), expected);
     }
 

@@ -32,7 +32,7 @@ pub(super) fn last_line(
     let stopped = declared(status, project).filter(|service| service.stopped);
     let stopped: Vec<&str> = stopped.map(|service| service.name.as_str()).collect();
     Some(if has_waiting && except.is_empty() {
-        format!("all else is as in version {number} again")
+        format!("everything else is rolled back to version {number}")
     } else if !stopped.is_empty() {
         format!(
             "version {number} is back{except}, with {} stopped as before; correct the mistake and \

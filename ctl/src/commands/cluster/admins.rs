@@ -65,8 +65,8 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
 
     if admins.listed.iter().any(|admin| admin.scope.is_empty()) {
         session.out.say(
-            "an older certificate can do everything, also if it was issued with --deploy: replace \
-             such a one, and revoke it",
+            "an older certificate has full access, even if it was issued with --deploy: issue a \
+             new certificate, and revoke the old one",
         );
     }
     if !keeps_list {

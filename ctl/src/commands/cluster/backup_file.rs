@@ -45,13 +45,15 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     }
     let status = session.client.status(false).await.context(CANNOT)?;
     if status.cluster_backup.is_empty() {
-        return Err(Failure::negative("this cluster's release needs a file")
-            .hint("run `disco backup FILE`"));
+        return Err(Failure::negative(
+            "this cluster's release can only write its backup to a file",
+        )
+        .hint("run `disco backup FILE`"));
     }
     if status.cluster_backup == UploadState::NoPlace.as_str() {
         return Err(Failure::negative(CANNOT)
-            .because("no administrator has named a place for it")
-            .hint("name one with `cluster.backups({ to })`, or run `disco backup FILE`"));
+            .because("no administrator has set a backup destination")
+            .hint("set one with `cluster.backups({ to })`, or run `disco backup FILE`"));
     }
     let (_, reply) =
         set_passphrase(&mut session.client, session.out, new_passphrase(session.out).await?)
@@ -71,8 +73,8 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
     }
     if stdin().is_terminal() {
         out.say(
-            "to restore these backups without this cluster, you need a passphrase; Ctrl-D \
-             leaves it for later",
+            "to restore these backups without this cluster, you need a passphrase; press Ctrl-D to \
+             set it later",
         );
         let set = async { set_passphrase(client, out, new_passphrase(out).await?).await };
         match set.await {
@@ -103,8 +105,8 @@ async fn set_passphrase(
 
     if has_uploads && status.kinds_allowed >= kinds::DAILY_BACKUPS {
         out.say(
-            "the earlier daily cluster backups stay until `keep` ends; if this passphrase is a \
-             new one, the old passphrase still opens them",
+            "the earlier daily cluster backups stay until their `keep` period expires; if this \
+             passphrase is a new one, the old passphrase still opens them",
         );
     }
     Ok((key, reply))
@@ -215,8 +217,8 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
     });
     if !nightly.is_empty() && backup.state.pushed_images().next().is_some() {
         session.out.say(
-            "pushed images and files go only to that place; `disco status` has a note until all \
-             are there",
+            "pushed images and files are saved only at that destination; `disco status` shows a \
+             note until all are uploaded",
         );
     }
     Ok(Exit::Done)
@@ -236,7 +238,9 @@ fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
         {
             Ok(None)
         }
-        Err(error) => Err(Failure::negative("this place cannot be used").caused_by(&error)),
+        Err(error) => {
+            Err(Failure::negative("this backup destination cannot be used").caused_by(&error))
+        }
     }
 }
 
@@ -303,8 +307,8 @@ pub(in crate::commands) fn warn(out: Out, backup: &ClusterBackup) {
     let images = images_without_copy(backup).join(", ");
     if !images.is_empty() {
         out.say(format!(
-            "warning: without a place, these pushed images and files are not saved, so a restore \
-             needs their sources: {}",
+            "warning: without a backup destination, these pushed images and files are not saved, \
+             so a restore needs their sources: {}",
             plain(&images)
         ));
     }

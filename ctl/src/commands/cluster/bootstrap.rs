@@ -63,7 +63,7 @@ pub(in crate::commands) async fn run_scripts(
 pub(in crate::commands) async fn show(mut project: Project) -> Result<Exit, Failure> {
     let out = project.out;
     let Some(status) = project.status_if_any().await? else {
-        project.progress.line("client.js has ended without creating a cluster");
+        project.progress.line("client.js finished without creating a cluster");
         return Ok(Exit::Done);
     };
     project.remember(&status)?;
@@ -148,7 +148,7 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
 fn tell_costs(project: &mut Project) {
     let billed = project.kind().map(|site| site.billed(project)).unwrap_or_default();
     if !billed.is_empty() {
-        let ways = "`disco bootstrap` continues with it, `disco destroy` ends it";
+        let ways = "`disco bootstrap` continues the setup, `disco destroy` deletes these resources";
         project.progress.line(format!("this stays and costs money: {}; {ways}", billed.join(", ")));
     }
 }

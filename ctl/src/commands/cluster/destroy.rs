@@ -99,8 +99,8 @@ pub async fn run(
     } else {
         left.iter().for_each(|line| progress.line(line));
         progress.line(format!(
-            "`disco` has ended the machines of this folder, and removed cluster {name} from the \
-             folder"
+            "`disco` has shut down the machines of this folder, and removed cluster {name} from \
+             the folder"
         ));
     }
     Ok(Exit::Done)

@@ -102,7 +102,7 @@ impl Diagnosis {
                 "the provider is not checked: the dry run of client.js failed or timed out",
             )
             .hint(
-                "before the first bootstrap, `disco plan` shows the script's error; a rehearsal \
+                "before the first bootstrap, `disco plan` shows the script's error; a dry run \
                  allows neither `run` nor `fetch`",
             );
             return self.findings.push(Finding { code: "client_js", stops: !has_cluster, failure });
@@ -277,8 +277,8 @@ fn problems(status: &v1::Status) -> Vec<Finding> {
                 subject.as_deref().unwrap_or("the cluster")
             ))
             .hint(
-                "`disco status` has the reason and the remedy; they may quote your programs, so \
-                 read them before you share them",
+                "`disco status` shows the cause and the fix; it may quote output of your programs, \
+                 so read it before you share it",
             )
         };
         Finding::stop(code, failure)
@@ -333,9 +333,10 @@ has_run_out: problems.any(|one| matches!(one, Problem::NodeOutOfMemory { node: f
         found.extend(facts.swap_advice(&name));
 
         if let Some(public) = used.public.as_ref().filter(|public| !public.problem.is_empty()) {
-            let failure =
-                Failure::negative(format!("{name} does not take all clients of public services"))
-                    .because(&public.problem);
+            let failure = Failure::negative(format!(
+                "{name} cannot accept all connections to public services"
+            ))
+            .because(&public.problem);
             found.push(Finding::warning(
                 "public_ports",
                 failure.hint("`ss -ltnp` there shows which program has the port"),

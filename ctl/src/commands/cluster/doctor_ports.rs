@@ -150,11 +150,11 @@ fn judge(which: &str, port: u16, expected: &Expected, answers: bool) -> Option<F
             ))
         }
         Expected::Closed(service) if answers => {
-            let hint = "close it in the machine's firewall, or let the program listen at a \
-                        private address; `public` in `ports` says that it is meant";
+            let hint = "close it in the machine's firewall, or let the program listen at a private \
+                        address; if the port should be open, set `public` in `ports`";
             Some(Finding::stop(
                 "port_open",
-                Failure::negative(format!("{which} leads to {service} without being public"))
+                Failure::negative(format!("{which} exposes {service}, but is not declared public"))
                     .hint(hint),
             ))
         }

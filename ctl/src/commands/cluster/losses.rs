@@ -27,7 +27,9 @@ pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<Strin
     }
     match proto::with_timeout(ANSWER_MAX, ask(client, status, None)).await {
         Some(all) => all.map(|all| losses::notes(status, &all)).unwrap_or_default(),
-        None => vec!["the leader has not said in time what the loss of a node would cost".into()],
+        None => {
+            vec!["timed out waiting for the leader to report the impact of losing a node".into()]
+        }
     }
 }
 

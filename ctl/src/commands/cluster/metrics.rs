@@ -37,7 +37,7 @@ pub async fn run(
     let open = |address, shown: fn(SocketAddr) -> String| {
         let listener = web::listen(address)?;
         session.out.say(format!(
-            "{}; Ctrl-C ends this",
+            "{}; press Ctrl-C to stop",
             shown(listener.get_ref().local_addr().unwrap_or(address))
         ));
         Ok::<_, Failure>(listener)

@@ -225,12 +225,12 @@ async fn remove(
         let state = volumes::mirror(volume, &status).unwrap_or_default();
         let hint = match is_away {
             true => format!(
-                "wait for its other node to go on, or choose that with `disco volume promote {} \
-                 NODE`; `disco status` says more",
+                "wait for the volume's other node to take over, or promote that node with `disco \
+                 volume promote {} NODE`; `disco status` says more",
                 volume.name
             ),
             false => format!(
-                "`disco node drain {} --volumes` moves it, and waits until it is in step",
+                "`disco node drain {} --volumes` moves the volume, and waits until it is in sync",
                 node.name
             ),
         };
@@ -338,7 +338,8 @@ async fn remove(
     let launches = session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
     if launches && node.instance.is_some() && (2..=status.desired_nodes).contains(&nodes) {
         session.out.say(format!(
-            "a new machine takes its place; `disco scale {}` ends a drained one without that",
+            "a new machine will replace this node; to remove it without a replacement, drain it \
+             and run `disco scale {}`",
             status.desired_nodes - 1
         ));
     }
@@ -415,7 +416,7 @@ fn find<'a>(nodes: &'a [v1::Node], wanted: &str) -> Result<&'a v1::Node, Failure
             .hint("`disco node ls` lists them")),
         (many @ [_, ..], _) | ([], many) => {
             let ids: Vec<_> = many.iter().map(|n| n.id.as_str()).collect();
-            Err(Failure::negative(format!("`{wanted}` names {} nodes", many.len()))
+            Err(Failure::negative(format!("`{wanted}` matches {} nodes", many.len()))
                 .hint(format!("use one of these ids: {}", ids.join(", "))))
         }
     }

@@ -12,7 +12,7 @@ use proto::{states::NodeState, v1};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
-pub(super) const WHAT: &str = "cannot show what takes the disk";
+pub(super) const WHAT: &str = "cannot show the disk usage";
 
 /// One thing on a node's disk, under the name that other commands take.
 struct Item {
@@ -82,7 +82,7 @@ pub(in crate::commands) async fn show(
         [] => Ok(Exit::Done),
         _ => Err(Failure::negative(format!("{WHAT} of {}", silent.join(", ")))
             .because("the node does not answer, or runs an earlier release")
-            .hint("`disco status` shows lost nodes, and `disco upgrade` renews the others")),
+            .hint("`disco status` shows lost nodes, and `disco upgrade` upgrades the others")),
     }
 }
 
@@ -137,7 +137,7 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
             });
             (
                 volume.map_or_else(|| used.name.clone(), |volume| volume.name.clone()),
-                "the oldest go when room is short".into(),
+                "the oldest backups are deleted when disk space is low".into(),
             )
         }
         "container" => {
@@ -149,11 +149,12 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
         }
         "folder" => (used.name.clone(), "let its service delete data".into()),
         "disk" => {
-            (used.name.clone(), "another disk: `du -xh` on the node shows what takes it".into())
+            (used.name.clone(), "another disk: `du -xh` on the node shows what uses it".into())
         }
-        "images" => {
-            (used.name.clone(), "unused ones go when room is short; `disco image rm`".into())
-        }
+        "images" => (
+            used.name.clone(),
+            "unused images are deleted when disk space is low, or with `disco image rm`".into(),
+        ),
         _ => (used.name.clone(), String::new()),
     };
 

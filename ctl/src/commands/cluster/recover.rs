@@ -97,7 +97,7 @@ pub async fn run(
     let names: Vec<String> = lost.iter().map(|n| format!("{} ({})", n.name, n.address)).collect();
     silent.iter().for_each(|who| session.out.say(format!("no answer from {who}")));
     session.out.say(format!(
-        "{} has the newest log of those that answer: it ends at index {}",
+        "{} has the newest log of the managers that answer: it ends at index {}",
         survivor.name, survivor.last_index
     ));
     session.out.say("newer changes are lost if only the lost managers had them");
@@ -140,7 +140,7 @@ pub async fn run(
     for name in staying.unwrap_or_default() {
         session.out.say(format!(
             "{name} stays as a lost node until `disco node rm {name}`, because it has data or a \
-             tied service: first see `disco status`"
+             service that is tied to it: first see `disco status`"
         ));
     }
 

@@ -116,8 +116,8 @@ async fn confirm(
         .map_err(|failure| compose.map_or(failure, ComposeFolder::has_node))?;
     if project.is_restored() {
         project.out.say(
-            "this cluster is restored already, so only what is missing is filled; `disco volume \
-             restore` takes a volume back to its backup",
+            "this cluster is restored already, so only missing data is restored now; `disco volume \
+             restore` resets a volume to its backup",
         );
     }
 

@@ -166,7 +166,7 @@ fn send(mut local: Child, to: &Sender<Input>) -> Result<(), ProgramError> {
 fn end(local: &mut Child) -> Result<(), ProgramError> {
     match local.wait() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("the program on this machine ended with {status}").into()),
+        Ok(status) => Err(format!("the program on this machine failed with {status}").into()),
         Err(error) => Err(error.into()),
     }
 }
@@ -194,14 +194,14 @@ async fn receive(
                 return Ok(());
             }
             Output::ExitCode(code) => {
-                return Err(format!("`tar` in the task's environment ended with exit code {code}"));
+                return Err(format!("`tar` in the task's environment exited with code {code}"));
             }
             Output::ExitSignal(signal) => {
                 return Err(format!(
-                    "`tar` in the task's environment was ended by signal {signal}"
+                    "`tar` in the task's environment was killed by signal {signal}"
                 ));
             }
         }
     }
-    Err("`tar` in the task's environment ended with an unknown exit code".into())
+    Err("`tar` in the task's environment exited with an unknown code".into())
 }

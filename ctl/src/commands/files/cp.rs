@@ -87,7 +87,7 @@ pub async fn run(
             wrong("a backup cannot be changed", &format!("{name}@volume:PATH is the volume itself"))
         }
         _ if !is_backup && options.backup != BackupChoice::default() => wrong(
-            "--at and --snapshot choose a backup, but FROM is none",
+            "--at and --snapshot choose a backup, but FROM is not a backup",
             "write it as NAME@backup:PATH, where NAME is a volume",
         ),
         _ => copy(session, (from, to), options, Shape::One, &what).await,
@@ -135,14 +135,14 @@ pub async fn export(
     let what = format!("cannot export volume `{name}` to {to}");
     if to.starts_with("docker:") {
         return Err(Failure::error(what).because("it writes only a folder or an archive").hint(
-            "`disco down --to-docker` gives a stack back; for one volume, pipe `disco volume export \
-             NAME -` into `docker cp -a - CONTAINER:PATH`",
+            "`disco down --to-docker` moves a stack back to Docker; for one volume, pipe `disco \
+             volume export NAME -` into `docker cp -a - CONTAINER:PATH`",
         ));
     }
     if to != "-" && fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(Failure::negative(what)
-            .because("the folder is not empty")
-            .hint(format!("name a new one; `disco cp {name}@volume:/ {to}` adds to this one")));
+        return Err(Failure::negative(what).because("the folder is not empty").hint(format!(
+            "choose a new folder; `disco cp {name}@volume:/ {to}` adds to this one"
+        )));
     }
     let holder = if backup.is_some() { Holder::Backup(name) } else { Holder::Volume(name) };
     let target = if to == "-" { Operand::Stream } else { Operand::Here(to.into()) };
@@ -232,7 +232,7 @@ async fn copy(
 
     let left_out = sent? + placed?;
     if left_out > 0 {
-        session.out.say(format!("warning: sockets and devices are left out ({left_out})"));
+        session.out.say(format!("warning: sockets and devices were skipped ({left_out})"));
     }
     Ok(Exit::Done)
 }

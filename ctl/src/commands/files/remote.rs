@@ -83,7 +83,7 @@ impl Remote {
             remote.files.repository = Some(backup.place.repository);
             remote.files.snapshot = backup.snapshot.into();
             remote.hint = Some(format!(
-                "`disco volume files {name} --backup` lists its files, and `--at TIME` takes an \
+                "`disco volume files {name} --backup` lists its files, and `--at TIME` selects an \
                  earlier backup"
             ));
             return Ok(remote);
@@ -165,7 +165,7 @@ impl Replies {
         let failure = || Failure::negative(self.what.as_str());
         match reply {
             Ok(reply) => (reply.and_then(|reply| reply.output))
-                .ok_or_else(|| failure().because("the node has ended the connection")),
+                .ok_or_else(|| failure().because("the node closed the connection")),
             Err(status) => Err(match &self.hint {
                 Some(hint) if status.code() == Code::NotFound => {
                     failure().because_of(&status).hint(hint)
@@ -179,5 +179,5 @@ impl Replies {
 pub(super) fn too_old(what: &str) -> Failure {
     Failure::negative(what)
         .because("a node's release is too old for this")
-        .hint("`disco upgrade` replaces it")
+        .hint("run `disco upgrade` to upgrade the nodes")
 }

@@ -39,7 +39,7 @@ pub(in crate::commands) async fn run(
         .is_some_and(|site| site.scales_from_here())
     {
         return Err(Failure::negative(CANNOT)
-            .because("the cluster launches none")
+            .because("this cluster does not launch its own machines")
             .hint("list the new host in hosts.js, and run `disco bootstrap`"));
     }
 
@@ -82,7 +82,7 @@ pub(in crate::commands) async fn run(
         let before = session.client.status(false).await.context(CANNOT)?;
         node_count::set(&mut session.client, nodes + 1)
             .await
-            .context("cannot add a machine for the time of the replacement")?;
+            .context("cannot add a machine for the duration of the replacement")?;
         let way_back = format!(
             "`disco node drain {} --off` and `disco scale {nodes}` undo this step",
             node.name
@@ -115,7 +115,9 @@ fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>
         .iter()
         .find(|name| !old.iter().any(|one| is_named(name, one)))
         .map(|name| format!("there is no instance `{}`", plain(name)));
-    if let Some(why) = unknown.or(old.is_empty().then(|| "the cluster has launched none".into())) {
+    if let Some(why) =
+        unknown.or(old.is_empty().then(|| "the cluster has not launched any instances".into()))
+    {
         return Err(Failure::negative(CANNOT).because(why).hint("`disco instance ls` lists them"));
     }
     for (_, node) in &old {
@@ -164,7 +166,11 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
     }
     if let Some(aside) = volumes::aside_on(status, &old.id).next() {
         return refuse(
-            format!("{} keeps the data {} aside", old.name, volumes::numbered(aside)),
+            format!(
+                "{} still has {}, the old data of a restored volume",
+                old.name,
+                volumes::numbered(aside)
+            ),
             "`disco volume rm` deletes it",
         );
     }

@@ -64,7 +64,7 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     for gone in before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id))
     {
         backups_on(&before, &gone.id).for_each(|backups| {
-            session.out.say(format!("warning: {backups} are gone with {}", gone.name))
+            session.out.say(format!("warning: {backups} were lost with node {}", gone.name))
         });
         if let Some(warning) =
             logins::removal_warning(&mut session.client, &session.context, gone).await

@@ -78,7 +78,7 @@ pub async fn run(
         session.out.line(&serde_json::json!({ "address": address.to_string(), "service": forward.task, "port": port }))?;
     } else {
         session.out.say(format!(
-            "{address} on this machine leads to port {port} of `{}`; Ctrl-C ends it",
+            "{address} on this machine leads to port {port} of `{}`; press Ctrl-C to stop",
             plain(&forward.task)
         ));
     }

@@ -218,7 +218,8 @@ fn reason(node: &str, link: &v1::LinkUsage) -> String {
     let target = &link.target;
     let now = match (link.tasks, link.ports.is_empty()) {
         (0, _) => format!(
-            "no task of {target} takes connections now: `disco service inspect {target}` says why"
+            "no task of {target} accepts connections now: `disco service inspect {target}` says \
+             why"
         ),
         (1, true) => format!(
             "the task of {target} runs, but listens on no port that others can reach (it may \
@@ -227,9 +228,9 @@ fn reason(node: &str, link: &v1::LinkUsage) -> String {
         (tasks, true) => {
             format!("{tasks} tasks of {target} run, but listen on no port that others can reach")
         }
-        (1, false) => format!("the task of {target} takes connections at port {}", ports(link)),
+        (1, false) => format!("the task of {target} accepts connections at port {}", ports(link)),
         (tasks, false) => {
-            format!("{tasks} tasks of {target} take connections at port {}", ports(link))
+            format!("{tasks} tasks of {target} accept connections at port {}", ports(link))
         }
     };
 
@@ -314,7 +315,7 @@ mod tests {
         };
         assert_eq!(
             reason("n1", &link),
-            "n1: no task of db takes connections now: `disco service inspect db` says why; 3 \
+            "n1: no task of db accepts connections now: `disco service inspect db` says why; 3 \
              connections so far, 1 failed"
         );
         let listens = v1::LinkUsage {
@@ -324,7 +325,7 @@ mod tests {
             failure_ms: 2_500,
             ..link
         };
-        let expected = "n1: the task of db takes connections at port 5432; 3 connections so far, \
+        let expected = "n1: the task of db accepts connections at port 5432; 3 connections so far, \
                         1 failed\n  the last failure, 2 s ago: gone";
         assert_eq!(reason("n1", &listens), expected);
         assert!(

@@ -65,7 +65,7 @@ pub async fn run(
         Ok::<_, Failure>(has_guests || machine.owners().keys().any(|name| is_other(name)))
     };
     let way = format!(
-        "`disco --dir {} destroy` ends the node with ALL its projects",
+        "`disco --dir {} destroy` deletes the node with ALL its projects",
         machine.folder.display()
     );
 
@@ -140,8 +140,8 @@ async fn remove(
     selection::until_ended(&mut session, &status, |status| selection::ending_tasks(status, is_own))
         .await?;
     out.say(format!(
-        "project {names} is destroyed; the node runs on for other folders, and deletes the data \
-         after 7 days"
+        "project {names} is destroyed; the node keeps running for other folders, and deletes the \
+         data after 7 days"
     ));
     Ok(())
 }

@@ -80,7 +80,8 @@ fn variable(name: &str) -> Option<String> {
 /// Parses the backup location that the user typed. Also returns a cluster's id if the path leads
 /// into that cluster's folder.
 pub(super) fn address(args: &RestoreArgs) -> Result<(BackupPlace, Option<ClusterId>), Failure> {
-    let invalid = || Failure::error(format!("{} is not a place of backups", plain(&args.source)));
+    let invalid =
+        || Failure::error(format!("{} is not a valid backup location", plain(&args.source)));
     let whole = if args.source.starts_with("s3:") {
         args.source.clone()
     } else if args.source.contains("://") || args.endpoint.is_some() {
@@ -183,8 +184,8 @@ async fn open_bucket(
     }
 
     // Try each key in turn, and finally ask for one on a terminal.
-    let elsewhere =
-        "`disco restore s3://BUCKET/FOLDER --endpoint URL --region REGION` names its address";
+    let elsewhere = "give the bucket's address: `disco restore s3://BUCKET/FOLDER --endpoint URL \
+                     --region REGION`";
     let mut refusal = Failure::negative("it needs a key");
     for (key, token) in keys {
         match OpenPlace::with_key(bucket, key, token) {
@@ -202,7 +203,7 @@ async fn open_bucket(
             .map_err(|error| unreadable(error).hint(elsewhere));
     }
     Err(refusal.hint(if is_at_aws {
-        format!("{SET_KEY}; one that is not at AWS needs --endpoint")
+        format!("{SET_KEY}; a bucket outside of AWS needs --endpoint")
     } else {
         SET_KEY.into()
     }))
@@ -224,7 +225,7 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
             .map_err(|error| unreadable(error).hint("your user must be able to read all of it"))?;
         if place.clusters.is_empty() {
             return Err(missing("this machine")
-                .hint("mount the disk, and name the folder that `cluster.backups()` had"));
+                .hint("mount the disk, and give the folder that was set in `cluster.backups()`"));
         }
         return Ok(vec![place]);
     };
@@ -239,7 +240,7 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
             ),
             Err(error) => out.say(format!(
                 "warning: {}",
-                error.failure("cannot look at a server").in_one_line()
+                error.failure("cannot check a server for backups").in_one_line()
             )),
         }
     }

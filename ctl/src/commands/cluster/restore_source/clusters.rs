@@ -80,9 +80,10 @@ pub(super) fn choose(
     wanted: Option<&str>,
 ) -> Result<BackupFile, Failure> {
     if clusters.is_empty() {
-        return Err(Failure::negative("the place has no cluster backup").hint(
-            "name it as `cluster.backups()` did, with its folder. If no passphrase was ever set, \
-             only restic with a volume's password reads it (docs/reference/backups.md)",
+        return Err(Failure::negative("this location has no cluster backup").hint(
+            "give the same location as in `cluster.backups()`, including its folder. If no \
+             passphrase was ever set, only restic with a volume's password reads it \
+             (docs/reference/backups.md)",
         ));
     }
 
@@ -109,9 +110,9 @@ pub(super) fn choose(
         }
     }
     let what = if fitting.is_empty() {
-        "the place has no such cluster"
+        "this location has no such cluster"
     } else {
-        "the place has several clusters"
+        "this location has several clusters"
     };
     Err(Failure::negative(what).hint("choose one with --cluster and the beginning of its id"))
 }

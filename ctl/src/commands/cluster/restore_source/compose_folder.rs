@@ -72,7 +72,9 @@ impl ComposeFolder {
                     "this folder is none of the backup's projects: {}",
                     plain(&names.join(", "))
                 ))
-                .hint("give the folder the name of its project, or name that with --project"));
+                .hint(
+                    "give the folder the name of its project, or choose the project with --project",
+                ));
             }
         };
 
@@ -109,8 +111,9 @@ impl ComposeFolder {
             let mounts =
                 old.map_or(String::new(), |folder| format!(", with its files in {folder}"));
             out.say(plain(&format!(
-                "project {project} is restored too{mounts}. `disco up` beside its Compose file \
-                 takes it. If that file is lost: `disco --dir {} project fetch {project} --to {}`",
+                "project {project} is restored too{mounts}. To manage it, run `disco up` beside \
+                 its Compose file. If that file is lost: `disco --dir {} project fetch {project} \
+                 --to {}`",
                 self.machine.folder.display(),
                 old.unwrap_or("FOLDER")
             )));
@@ -121,8 +124,8 @@ impl ComposeFolder {
     pub fn has_node(&self) -> Failure {
         let what = "this machine has a node already, and a restore makes a new one";
         Failure::negative(what).hint(format!(
-            "`disco --dir {} destroy` ends it with ALL its projects and volumes; for one volume, \
-             use `disco volume restore`",
+            "`disco --dir {} destroy` deletes that node with ALL its projects and volumes; for one \
+             volume, use `disco volume restore`",
             self.machine.folder.display()
         ))
     }

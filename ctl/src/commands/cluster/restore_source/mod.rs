@@ -59,9 +59,12 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
             || at_ms.is_some()
         {
             return Err(Failure::error(
-                "--at, --endpoint, --region and --cluster are for a place, not for a file",
+                "--at, --endpoint, --region and --cluster are for a bucket or a folder, not for a \
+                 file",
             )
-            .hint("a place needs no file: `disco restore s3://BUCKET/FOLDER`"));
+            .hint(
+                "to restore from a bucket, leave out the file: `disco restore s3://BUCKET/FOLDER`",
+            ));
         }
         let bytes =
             read_whole(path, BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
@@ -90,7 +93,9 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         .ok()
         .and_then(|bytes| BackupFile::open(bytes, &passphrase).ok());
     if begun.is_some() {
-        out.say("this folder has begun a restore, which goes on with the same cluster backup");
+        out.say(
+            "resuming the restore that was started in this folder, with the same cluster backup",
+        );
     }
     let may_take_newer = begun.is_none() && !args.as_is;
     let BackupFile { backup, bytes } = begun.unwrap_or(given);
@@ -212,22 +217,22 @@ impl Source {
             Ok(newer) if newer.backup.index > self.backup.index => newer,
             Ok(_) => return,
             Err(why) => {
-                return self
-                    .warnings
-                    .push(format!("the place's own cluster backup may be newer, but {why}"));
+                return self.warnings.push(format!(
+                    "the cluster backup at the backup destination may be newer, but {why}"
+                ));
             }
         };
 
         let NewerContent { added, removed, replaced, updated } = self.backup.compare(&newer.backup);
         for name in &replaced {
             self.warnings.push(format!(
-                "volume {name} was made anew, restored or moved after this file: afterwards, \
-                 `disco volume copies` lists the backups of its earlier data too"
+                "volume {name} was recreated, restored or moved after this file was written: after \
+                 the restore, `disco volume copies` lists the backups of its earlier data too"
             ));
         }
 
         let mut text = format!(
-            "the place has a newer cluster backup, {} old",
+            "the backup destination has a newer cluster backup, {} old",
             age(now_ms(), newer.backup.at_ms)
         );
         for (words, names) in
@@ -239,14 +244,16 @@ impl Source {
         }
 
         if may_take_newer && removed.is_empty() {
-            out.say(plain(&format!("{text}: taking that one; --as-is takes the file's services")));
+            out.say(plain(&format!(
+                "{text}: using the newer backup; --as-is restores the file's services instead"
+            )));
             self.backup = newer.backup;
             if let Some((_, bytes)) = &mut self.places.chosen {
                 *bytes = newer.bytes;
             }
         } else {
             self.warnings.push(format!(
-                "{text}: only its data is taken; `disco restore PLACE` takes all of it"
+                "{text}: only its volume data is used; `disco restore PLACE` restores all of it"
             ));
             self.backup.take_copies_of(&newer.backup);
             self.older_images.extend(updated);
@@ -263,8 +270,8 @@ impl Source {
             .filter(|other| other.secrets_key == own.secrets_key && other.at_ms > own.at_ms)
         {
             self.warnings.push(format!(
-                "the place also has a restored copy of this cluster with a newer backup, {} old: \
-                 `disco restore PLACE --cluster {}` takes that",
+                "the backup destination also has a restored copy of this cluster with a newer \
+                 backup, {} old: `disco restore PLACE --cluster {}` restores that copy",
                 age(now_ms(), other.at_ms),
                 other.state.cluster
             ));
@@ -288,13 +295,13 @@ impl Source {
         keys.into_iter().try_for_each(|name| self.check_key(place, name))?;
         if let Some(old) = moved_from {
             self.warnings.push(format!(
-                "new backups go to the place's new address {address}: write that into cluster.js, \
-                 or the next apply returns to that of {old}"
+                "new backups go to the new address {address}: set it in cluster.js, or the next \
+                 apply switches back to the address of {old}"
             ));
         }
         if !unknown.is_empty() {
             self.warnings.push(format!(
-                "{address} has newer repositories, which this backup does not know: {}",
+                "{address} has newer repositories, which this backup does not list: {}",
                 unknown.join(", ")
             ));
         }
@@ -316,10 +323,10 @@ impl Source {
         let lacks = format!("the backup has no key that {} accepts", place.address);
         let key = place.key.clone().ok_or_else(|| {
             Failure::negative(plain(&lacks))
-                .because("the nodes need one that does not expire")
+                .because("the nodes need a key that does not expire")
                 .hint(SET_KEY)
         })?;
-        self.warnings.push(format!("{lacks}: the secret `{}` gets yours", name.name));
+        self.warnings.push(format!("{lacks}: the secret `{}` is set to your key", name.name));
         self.places.new_keys.push((name, key));
         Ok(())
     }

@@ -65,7 +65,7 @@ pub(in crate::commands) fn context(global: &GlobalFlags) -> Result<Context, Fail
 pub(in crate::commands) fn question(project: &Project) -> String {
     let folder = project.context.folder.display();
     if project.context.is_drill() {
-        format!("Go on with the drill in {folder}, and with the data that it has already?")
+        format!("Continue the drill in {folder}, with the data that it already has?")
     } else {
         format!(
             "A drill gets all this data, and is cut off from the world. Start one with \
@@ -125,7 +125,8 @@ pub(super) fn report(
 
     // The same commands without `--dir` may well reach the original.
     let way_on = format!(
-        "commands reach the drill only with `--dir {folder}`, and `disco --dir {folder} destroy` ends it"
+        "commands reach the drill only with `--dir {folder}`, and `disco --dir {folder} destroy` \
+         deletes it"
     );
     let Some(failure) = failure else {
         project.context.set_mark(DRILL_PASSED, true)?;

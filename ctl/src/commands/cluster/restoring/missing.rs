@@ -74,7 +74,9 @@ pub(super) async fn settle(project: &mut Project) -> Result<(), Failure> {
                 Op::VolumeRemove(v1::VolumeRemove { name: name.clone(), used: true }),
             ),
             Reason::PathMissing => (
-                format!("{name} has no backup. Go on with what is there now, even if it is EMPTY?"),
+                format!(
+                    "{name} has no backup. Continue with what is there now, even if it is EMPTY?"
+                ),
                 Op::VolumeAccept(v1::VolumeAccept { name: name.clone() }),
             ),
             _ => continue,

@@ -92,7 +92,8 @@ fn with_way_out(failure: Failure, status: &v1::Status) -> Failure {
     };
     match status.services.iter().find(|service| service.tasks.iter().any(lacks_image)) {
         Some(service) => failure.hint(format!(
-            "if the registry no longer has that version, `disco service update {}` takes its newest",
+            "if the registry no longer has that version, `disco service update {}` pulls the \
+             newest one",
             service.name
         )),
         None => failure,

@@ -70,7 +70,7 @@ pub(super) async fn fill(
             Ok(_) => {}
             Err(error) if error.is_unanswered() => return Err(error.failure(CANNOT)),
             Err(error) => {
-                let failure = error.failure(format!("cannot fill volume {}", volume.name));
+                let failure = error.failure(format!("cannot restore volume {}", volume.name));
                 progress.line(format!("warning: {}", failure.in_one_line()));
                 continue;
             }
@@ -96,7 +96,7 @@ pub(super) async fn fill(
                     copies(volume).into_iter().find(|backup| backup.at_ms == volume.restored_ms)
                 {
                     progress.line(format!(
-                        "volume {} has damaged backups: it got the newest sound one, {}",
+                        "volume {} has damaged backups: it got the newest intact one, {}",
                         volume.name,
                         taken.describe()
                     ));

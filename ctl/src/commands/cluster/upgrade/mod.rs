@@ -96,7 +96,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             // An earlier upgrade stopped halfway, before it reached this node. The node still runs
             // the old program, which the other nodes are now going back to.
             true if befores.contains(&runs.sha256) => {
-                progress.line(format!("{} already runs the previous program", node.name));
+                progress.line(format!("{} already runs the previous binary", node.name));
                 wanted.push(runner::WantedProgram {
                     node: node.clone(),
                     sha256: runs.sha256,
@@ -105,7 +105,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
                 continue;
             }
             true if runs.before.is_empty() => {
-                progress.line(format!("{} has no previous program to return to", node.name));
+                progress.line(format!("{} has no previous binary to return to", node.name));
                 continue;
             }
             true => Target { sha256: runs.before, program: None, returns: true },
@@ -123,7 +123,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             program: target.program.clone(),
         });
         match target.sha256 == runs.sha256 && !runs.on_trial {
-            true => progress.line(format!("{} already runs that program", node.name)),
+            true => progress.line(format!("{} already runs that binary", node.name)),
             false => steps.push(Step { node: node.clone(), target }),
         }
     }
@@ -146,7 +146,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             Err(failure) if done == 0 => return Err(failure.hint("nothing else was changed")),
             Err(failure) => {
                 return Err(failure.hint(format!(
-                    "{done} of {} nodes run the new program, and can keep it; `disco upgrade \
+                    "{done} of {} nodes run the new binary, and can keep it; `disco upgrade \
                      --back` returns them to the previous one",
                     steps.len()
                 )));
@@ -194,15 +194,17 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     }
 
     let words = match (done + ended, args.back) {
-        (0, _) => "every node already has this program".to_owned(),
-        (1, true) => "1 node runs the previous program again".to_owned(),
-        (1, false) => "1 node runs the new program; until the upgrade is finished, you can return \
-                       with `disco upgrade --back`"
-            .to_owned(),
-        (count, true) => format!("{count} nodes run the previous program again"),
+        (0, _) => "every node already has this binary".to_owned(),
+        (1, true) => "1 node runs the previous binary again".to_owned(),
+        (1, false) => {
+            "1 node runs the new binary; until the upgrade is finished, you can return with `disco \
+             upgrade --back`"
+                .to_owned()
+        }
+        (count, true) => format!("{count} nodes run the previous binary again"),
         (count, false) => {
             format!(
-                "{count} nodes run the new program; until the upgrade is finished, you can return \
+                "{count} nodes run the new binary; until the upgrade is finished, you can return \
                  with `disco upgrade --back`"
             )
         }
@@ -306,7 +308,7 @@ impl Programs {
             ..Default::default()
         };
         let answer = session.client.write(Op::Configure(configure)).await;
-        answer.map(drop).context("new machines would still get the previous program")
+        answer.map(drop).context("new machines would still get the previous binary")
     }
 }
 

@@ -51,14 +51,14 @@ pub async fn look(
 fn refused(node: &v1::Node, error: CallError) -> Failure {
     match error {
         CallError::Refused { code: Code::Unimplemented, .. } => Failure::negative(format!(
-            "{} runs a release that cannot replace its own program yet",
+            "{} runs a release that cannot replace its own binary yet",
             node.name
         ))
         .hint(
             "replace discod by hand on each node (the leader last), or run `disco bootstrap` with \
              the new disco; this is needed only once",
         ),
-        other => other.failure(format!("cannot ask {} which program it runs", node.name)),
+        other => other.failure(format!("cannot ask {} which binary it runs", node.name)),
     }
 }
 
@@ -110,7 +110,7 @@ pub async fn replace(
             match until_back(client, node, &target.sha256, until + RETURN_MAX).await {
                 true => Err(returned(node, why)),
                 false => Err(Failure::negative(format!(
-                    "{} failed with the new program, and does not answer yet",
+                    "{} failed with the new binary, and does not answer yet",
                     node.name
                 ))
                 .because(why)
@@ -122,7 +122,7 @@ pub async fn replace(
 
     let not_compared = ended?;
     progress.line(format!(
-        "{} runs program {} after {:.1} s",
+        "{} runs binary {} after {:.1} s",
         node.name,
         short(&target.sha256),
         began.elapsed().as_secs_f32()
@@ -141,7 +141,7 @@ pub async fn end_trial(
     node: &v1::Node,
     sha256: &str,
 ) -> Result<(), Failure> {
-    let failed = format!("cannot end the trial on {}", node.name);
+    let failed = format!("cannot cancel the trial of the new binary on {}", node.name);
     give_up(client, node, sha256, "the upgrade was cancelled").await.context(&failed)?;
     let time_limits = client.time_limits();
     client.set_time_limits(TIME_LIMITS);
@@ -152,7 +152,7 @@ pub async fn end_trial(
             .hint("`disco status` shows whether it answers"));
     }
     progress.line(format!(
-        "{} ended its trial of a new program, and runs the previous one again",
+        "{} cancelled its trial of a new binary, and runs the previous one again",
         node.name
     ));
     Ok(())
@@ -176,7 +176,7 @@ async fn give_up(
 
 fn returned(node: &v1::Node, why: String) -> Failure {
     Failure::negative(format!(
-        "{} failed with the new program, and runs the previous one again",
+        "{} failed with the new binary, and runs the previous one again",
         node.name
     ))
     .because(why)
@@ -207,7 +207,7 @@ async fn start_trial(
     if answered.is_err() && send_missing(client, node, target).await? {
         answered = client.program(asked).await;
     }
-    answered.map(drop).with_context(|| format!("{} does not accept the program", node.name))
+    answered.map(drop).with_context(|| format!("{} does not accept the binary", node.name))
 }
 
 /// Sends the program to the manager that `client` is connected to, unless that manager already has
@@ -224,7 +224,7 @@ async fn send_missing(
     client
         .keep_program(&program.sha256, &program.bytes)
         .await
-        .context("cannot send the new program")?;
+        .context("cannot send the new binary")?;
     Ok(true)
 }
 
@@ -257,7 +257,7 @@ async fn check_program(
         .flat_map(|service| &service.tasks)
         .filter(|task| task.node == node.id && task.wanted);
     match wanted.find(|task| tasks.get(&task.id).is_some_and(|pid| task.pid != *pid)) {
-        Some(task) => Err(Verdict::Fails(format!("the process of task {} ended", task.id))),
+        Some(task) => Err(Verdict::Fails(format!("the process of task {} exited", task.id))),
         None => Ok(not_compared),
     }
 }
@@ -339,7 +339,7 @@ async fn compare_states(
             [Some(new), Some(known)] if new == known => return Ok(None),
             [Some(_), Some(_)] => {
                 return Err(Verdict::Fails(format!(
-                    "the new program and {} compute different states from the same log",
+                    "the new binary and {} compute different states from the same log",
                     other.name
                 )));
             }

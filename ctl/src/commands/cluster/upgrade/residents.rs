@@ -45,8 +45,8 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
     }
     if !unaware.is_empty() {
         progress.line(format!(
-            "this release does not renew `discod ingress` and `discod links`; where they run on \
-             {}, they keep their program until you end them there",
+            "this release does not restart `discod ingress` and `discod links`; where they run on \
+             {}, they keep their current binary until you stop them there",
             unaware.join(", ")
         ));
     }

@@ -85,7 +85,9 @@ pub async fn run(global: &GlobalFlags, out: Out, args: &NodeImage) -> Result<Exi
              tasks",
             folder.display()
         ));
-        out.say(format!("a service stays off these nodes if it asks for the label {LABEL}={OWN}"));
+        out.say(format!(
+            "to keep a service off these nodes, make it require the label {LABEL}={OWN}"
+        ));
     } else {
         write_with_project(&context, out, &own, architecture).await?;
         out.say(format!(
@@ -159,8 +161,8 @@ async fn write_with_project(
 
     if folder.exists() {
         out.say(
-            "the image keeps its keys; a cluster that exists takes changes of the project only \
-             from `disco apply`",
+            "the image keeps its keys; to change the project on an existing cluster, run `disco \
+             apply`",
         );
     } else {
         create(folder)?;

@@ -174,7 +174,8 @@ pub fn hint_at_images(global: &GlobalFlags, name: &str, failure: Failure) -> Fai
         && default_file(&context.folder).is_none();
     if is_empty || name.contains([':', '@']) || failure.is_not_found() && name.contains('/') {
         return failure.hint(plain(&format!(
-            "`disco run` takes a service; `disco add docker run … {name}` makes one of an image"
+            "`disco run` expects a service; `disco add docker run … {name}` creates a service from \
+             an image"
         )));
     }
     failure
@@ -188,7 +189,7 @@ fn as_compose(words: &[String], folder: &Path, here: &Path) -> Result<(String, V
         ["docker" | "podman", "container", "run" | "create", rest @ ..]
         | ["docker" | "podman", "run" | "create", rest @ ..] => rest,
         _ => {
-            return Err(Failure::error("`disco add` takes only the command `docker run`")
+            return Err(Failure::error("`disco add` accepts only the command `docker run`")
                 .hint("for `docker compose up`, run `disco up` beside the Compose file"));
         }
     };
@@ -197,7 +198,7 @@ fn as_compose(words: &[String], folder: &Path, here: &Path) -> Result<(String, V
     let mut line = Line { folder, here, service: json!({ "restart": "no" }), top: json!({}) };
     let mut rest = rest.iter().copied();
     let image = loop {
-        let no_image = || Failure::error("the line names no image");
+        let no_image = || Failure::error("the `docker run` command has no image");
         match rest.next().ok_or_else(no_image)? {
             "--" => break rest.next().ok_or_else(no_image)?,
             word if word.starts_with('-') => line.read_flags(word, &mut rest)?,
@@ -422,7 +423,7 @@ fn find(flag: &str) -> Result<(&'static str, Form), Failure> {
     let found = FLAGS.iter().find(|(names, ..)| names.split(' ').any(|name| name == flag));
     found.map(|(_, field, form)| (*field, *form)).ok_or_else(|| {
         Failure::error(plain(&format!(
-            "nothing was written: `{flag}` has no field in Disco's table"
+            "nothing was written: Disco cannot convert `{flag}` to a Compose field"
         )))
         .hint("leave the flag out if the container works without it")
     })

@@ -88,8 +88,8 @@ pub async fn settle(
         plain(&kept.join(", "))
     ))
     .hint(
-        "undo your change, or delete your folder, which deletes nothing there; `disco apply \
-         --overwrite` replaces their files",
+        "undo your change, or delete your local folder (the services keep their files); `disco \
+         apply --overwrite` replaces the services' files",
     );
     if agreed.is_empty() {
         return Err(refusal);

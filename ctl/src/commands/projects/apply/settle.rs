@@ -155,7 +155,8 @@ impl Planner {
                 && !self.consent.accepts(&concern).await?
             {
                 out.say(
-                    "it stays as it is; with `pull_policy: missing`, only `disco pull` moves it",
+                    "keeping the current image; with `pull_policy: missing`, only `disco pull` \
+                     updates it",
                 );
                 policies.insert(tag, PullPolicy::Never);
                 return Ok(true);
@@ -404,7 +405,7 @@ pub async fn cancel_failed_version(
     settled.renew_base(session).await?;
 
     let ClusterSession { client, context, out } = session;
-    settled.store(client).await.context("cannot take the version back")?;
+    settled.store(client).await.context("cannot roll back the version")?;
     version::note_seen(client, context, *out, &settled.planner.project, None).await;
     Ok(())
 }
@@ -429,7 +430,7 @@ fn not_stored(error: CallError) -> Failure {
     let failure = error.failure(CANNOT);
     if is_open {
         failure.because(
-            "the cluster may have got this version nevertheless; `disco history` shows that",
+            "the cluster may have received this version anyway; check with `disco history`",
         )
     } else {
         failure

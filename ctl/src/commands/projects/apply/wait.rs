@@ -48,10 +48,10 @@ impl Sent {
         let summary = self.planner().draft.modules.summary();
         let (loaded, mut words) = match (intent.command, intent.returns_to) {
             (Command::Rollback, Some(number)) => {
-                (format!("version {number} again"), format!("version {number} is in force again"))
+                (format!("version {number} again"), format!("version {number} is deployed again"))
             }
             (Command::Rollback, None) => {
-                ("the previous modules".into(), "the previous modules are in force again".into())
+                ("the previous modules".into(), "the previous modules are deployed again".into())
             }
             _ if options.skips => (summary.clone(), format!("sent {summary} to the cluster")),
             _ => (summary, "applied".into()),
@@ -250,7 +250,7 @@ async fn retry_ports(
     if intent.caller != Caller::Commit && ports_in_use(project, status).next().is_some() {
         session
             .out
-            .say("trying the public ports again that were in use; `disco status` shows the result");
+            .say("retrying the public ports that were in use; `disco status` shows the result");
         session.client.change(project, Change::PortsRetry(v1::Done {})).await.context(CANNOT)?;
     }
     Ok(())

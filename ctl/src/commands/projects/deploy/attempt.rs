@@ -143,8 +143,8 @@ fn script_for(
         Some(name) => Some(format!("./{name}")),
         None => {
             return Err(format!(
-                "it has neither {ENTRY} nor compose.yaml nor Dockerfile in {shown}; `folder` or \
-                 `compose` names another place"
+                "it has neither {ENTRY} nor compose.yaml nor Dockerfile in {shown}; set `folder` \
+                 or `compose` to use another path"
             ));
         }
     };
@@ -265,6 +265,6 @@ async fn apply(
     match error["message"].as_str() {
         _ if status.success() => Ok(()),
         Some(why) => Err(fault(why.into(), PASSING.iter().any(|code| error["code"] == *code))),
-        None => Err(fault(format!("`disco apply` has ended with {status}"), true)),
+        None => Err(fault(format!("`disco apply` failed with {status}"), true)),
     }
 }

@@ -81,7 +81,7 @@ pub async fn run(
         && deploy.wanted != own
     {
         return Err(Failure::negative(format!("commit {commit:.12} was not deployed"))
-            .because("another request has taken its place"));
+            .because("another deploy request replaced it"));
     }
     Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && deploy.is_watched {
         Exit::Done
@@ -163,8 +163,11 @@ async fn whole_id(
         known.flatten().filter(|commit| start.len() >= 4 && commit.starts_with(start)).collect();
     let only = if meant.len() == 1 { meant.pop_first() } else { None };
     only.ok_or_else(|| {
-        Failure::error(format!("`{}` does not name one commit of `disco history`", plain(start)))
-            .hint("give the whole id, as `git rev-parse` prints it")
+        Failure::error(format!(
+            "`{}` does not match exactly one commit in `disco history`",
+            plain(start)
+        ))
+        .hint("give the whole id, as `git rev-parse` prints it")
     })
 }
 

@@ -50,7 +50,7 @@ use std::{
 /// finds the log of a commit by them, also in logs that earlier releases have written.
 pub const BEGINS: &str = "deploying commit ";
 pub const ENDS: &str = "commit ";
-pub(super) const CANNOT: &str = "cannot go on deploying";
+pub(super) const CANNOT: &str = "cannot continue deploying";
 /// How often a manager is asked for people's requests during an attempt. A node serves too few
 /// `Watch` streams to give each project one.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -373,7 +373,7 @@ impl Follower {
         if let Some(running) = self.running.take_if(|running| running.attempt != self.known.attempt)
         {
             running.work.cancel().await;
-            out.say(format!("{ENDS}{} is called off", running.commit));
+            out.say(format!("{ENDS}{} is cancelled", running.commit));
         }
         if self.running.is_some() {
             return Ok(());

@@ -53,11 +53,13 @@ pub(super) async fn project(
             continue;
         }
         let left = plain(&format!("{path} of project `{project}` has its data in {old}"));
-        let question = format!("{left}. Leave that behind, and begin EMPTY here?");
+        let question =
+            format!("{left}. Leave that data behind, and start with an EMPTY folder here?");
         // `--yes` is no answer, because it does not name the folder.
         if !io::stdin().is_terminal() || !ask(out, false, &question).await? {
             let way = format!(
-                "move that folder to {} first, or answer on a terminal to begin empty",
+                "move that folder to {} first, or answer on a terminal to start with an empty \
+                 folder",
                 new.display()
             );
             return Err(Failure::negative(format!("nothing was changed: {left}")).hint(plain(&way)));

@@ -71,7 +71,7 @@ pub fn warn_of_builds(draft: &Draft, out: Out) {
         if let (Some(name), Some(_)) = (&image.name, &image.build) {
             out.say(format!(
                 "warning: {name} is not pulled, because {} is built; `pull_policy: missing` beside \
-                 its `build` takes the published image",
+                 its `build` uses the published image",
                 image.service
             ));
         }

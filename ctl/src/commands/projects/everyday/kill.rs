@@ -68,7 +68,7 @@ async fn send(session: &mut ClusterSession, task: &str, signal: u32) -> Result<(
         Ok(Some(v1::ExecOutput { output: Some(Output::ExitCode(0)) })) => Ok(()),
         Ok(_) => Err(Failure::negative(what)
             .because("its node's release is too old for that")
-            .hint("`disco upgrade` replaces it")),
+            .hint("run `disco upgrade` to upgrade the nodes")),
         Err(status) => Err(Failure::negative(what).because_of(&status)),
     }
 }

@@ -90,7 +90,8 @@ pub fn before_first_up(
         let failure =
             Failure::negative(format!("project `{name}` belongs to {}", owner.folder.display()));
         return Err(failure.hint(
-            "run this there, without -p; if that folder is gone, an empty one of that name will do",
+            "run the command in that folder, without -p; if the folder is gone, create an empty \
+             folder with that name",
         ));
     }
 

@@ -100,8 +100,8 @@ pub async fn cluster(
                 "`name:` in the Compose file"
             };
             let way = format!(
-                "give this one another name: {place}, or -p NAME; on a terminal, you can take it \
-                 over"
+                "give this project another name: {place}, or -p NAME; on a terminal, you can take \
+                 it over"
             );
             return Err(Failure::negative(format!("nothing was changed: the {taken}")).hint(way));
         }
@@ -131,13 +131,11 @@ pub async fn cluster(
 
     if home.cluster()?.is_none() {
         if compact::is_on() {
-            out.say(
-                "one node starts for all your Compose folders; their last `disco destroy` ends it",
-            );
+            out.say("one node runs all your Compose folders; the last `disco destroy` removes it");
         } else {
             out.say(format!(
-                "a node starts in {}, for all your Compose folders; it ends with their last `disco \
-             destroy`",
+                "a node starts in {}, for all your Compose folders; `disco destroy` in the last \
+                 one removes it",
                 machine.folder.display()
             ));
         }

@@ -139,7 +139,9 @@ async fn look_up_all(
             Err(_) if is_replaced(session, declared, name).await? => {}
             Err(failure) => {
                 session.out.say(format!("error: {}", failure.in_one_line()));
-                session.out.say("hint: if no registry has it, `pull_policy: never` leaves it out");
+                session.out.say(
+                    "hint: if the image is in no registry, set `pull_policy: never` to skip it",
+                );
                 failed.push(full);
             }
         }
@@ -148,7 +150,7 @@ async fn look_up_all(
     // Then look up the deployed tags of the remaining services.
     for v1::Service { name, image_name, .. } in services {
         if is_pulled(image_name) && !found.contains_key(name) && !failed.contains(name) {
-            let cannot = format!("cannot look for a newer image of `{name}`");
+            let cannot = format!("cannot check for a newer image of `{name}`");
             let newest = session.client.newest_image(name).await.context(&cannot)?;
             found.insert(name.clone(), newest);
         }

@@ -63,15 +63,16 @@ pub fn find_project(
         _ => stranger.is_some() && reads_files(command),
     };
 
-    let way = format!("`disco --dir {shown} …` means that one");
+    let way = format!("to use that project, run `disco --dir {shown} …`");
     if has_dockerfile && runs_dockerfile {
         out.say(format!(
-            "warning: this Dockerfile is a project of its own, apart from that in {shown}; {way}"
+            "warning: this Dockerfile is a project of its own, separate from the project in \
+             {shown}; {way}"
         ));
     } else if let Some(uid) = stranger {
         let user = user_name(uid);
         return Err(Failure::negative(format!(
-            "this folder has no project, and that in {shown} belongs to {user}"
+            "this folder has no project, and the project in {shown} belongs to {user}"
         ))
         .hint(way));
     } else if is_destroy {
@@ -207,7 +208,7 @@ fn find_on_machine(global: &mut GlobalFlags, command: &mut Command) -> Result<()
         if let Some(first) = others.first() {
             let users = Vec::from_iter(others.iter().map(|node| user_name(node.uid))).join(" or ");
             let failure = Failure::negative(format!(
-                "this name is none of yours; it may belong to the user {users}"
+                "you have nothing with this name; it may belong to the user {users}"
             ));
             return Err(failure
                 .hint(format!("use `{} …`; `sudo disco ls` lists all tasks", first.command())));

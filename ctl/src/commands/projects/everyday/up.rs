@@ -339,7 +339,7 @@ async fn until_one_ends(
         let status = watch
             .next(&mut session.client)
             .await
-            .context("cannot see whether the services have ended")?;
+            .context("cannot check whether the services have exited")?;
 
         let mut codes = Vec::new();
         let mut failure = None;

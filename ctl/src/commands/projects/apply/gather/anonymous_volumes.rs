@@ -98,7 +98,7 @@ fn line(service: &str, volume: &str, is_own_machine: bool) -> Line {
         new: volume.into(),
         is_rename: Some(false),
     };
-    let detail = format!("goes to the TRASH for 7 days, and {service} begins on a new one");
+    let detail = format!("goes to the TRASH for 7 days, and {service} starts with a new volume");
     let shown = v1::PlannedChange { detail, ..planned(&left) };
     if !is_own_machine {
         return Line { shown, change: Some(left) };

@@ -265,9 +265,12 @@ impl Planner {
                 .is_none_or(|name| !modules.stack_services.contains_key(&name))
         });
         if !scope.only.is_empty() && !reply.knows_scopes {
-            return Err(Failure::negative("this cluster takes only all services at once")
+            return Err(Failure::negative("this cluster is too old to apply individual services")
                 .coded(ErrorCode::own("too_old"))
-                .hint("name none, or run `disco upgrade` and `disco upgrade --finish`"));
+                .hint(
+                    "leave out the service names, or run `disco upgrade` and `disco upgrade \
+                     --finish`",
+                ));
         }
         let mut plan = Plan::new(reply);
         if compact::is_on() {
@@ -282,7 +285,7 @@ impl Planner {
         // An earlier release would keep them, perhaps beside their successors on one volume.
         let removes = plan.changes().any(|it| matches!(it, PlannedChange::ServiceRemoved { .. }));
         if !scope.removed.is_empty() && !removes {
-            selection::must_know(&self.before, "removing orphans beside named services")
+            selection::must_know(&self.before, "removing orphans when services are named")
                 .map_err(|failure| failure.hint("run `disco up --remove-orphans` without names"))?;
         }
         Ok(plan)
