@@ -29,8 +29,8 @@ coded! {
             if let Some((name, age)) = copied_volume.as_ref().zip(copy_age_ms.map(rough)) {
                 text += &format!(
                     "; its services may still run and write there. Only if its machine is off and \
-                     will not return, `disco node restore {node}` continues with the newest \
-                     backups; that of volume {name} is {age} old"
+                     will not return, run `disco node restore {node}` to restore the newest \
+                     backups; the backup of volume {name} is {age} old"
                 );
             }
             if let Some(why) = kept_because {
@@ -41,7 +41,8 @@ coded! {
 
         NodeUnreachable = "node_unreachable" { node: String, leader: String, address: String } =>
             "{leader} cannot reach {node} at {address}: is the port open, and is that the address \
-             of {node}? Behind a router, `disco node demote {node}` makes it a worker for good",
+             of {node}? If it is behind a router, `disco node demote {node}` makes it a worker \
+             permanently",
 
         NodeAddressWrong = "node_address_wrong" {
             node: String, leader: String, address: String
@@ -70,8 +71,8 @@ coded! {
         },
 
         NodeOutdated = "node_outdated" { node: String } =>
-            "node {node} runs an older program than the cluster, so it cannot be a manager: run \
-             `disco upgrade`",
+            "node {node} runs an older Disco release than the cluster, so it cannot be a manager: \
+             run `disco upgrade`",
 
         NodeRunsTwice = "node_runs_twice" { node: String, addresses: Vec<String> } => {
             format!(
@@ -109,7 +110,7 @@ coded! {
                 let with = disk.as_ref().map(|path| format!(" with {path}")).unwrap_or_default();
                 format!(
                     "the disk of node {node}{with} is almost full ({free} free): `disco node df \
-                     {node}` shows what takes the space"
+                     {node}` shows what uses the space"
                 )
             }
         },
@@ -132,7 +133,7 @@ coded! {
                 (false, false) => format!("node {node} has run out of memory"),
             };
             if !killed.is_empty() {
-                text += &format!(", which has killed processes of {}", killed.join(", "));
+                text += &format!(", and the kernel has killed processes of {}", killed.join(", "));
             }
             if !largest.is_empty() {
                 text += &format!("; its largest tasks are {}", largest.join(", "));
@@ -144,11 +145,14 @@ coded! {
                 "add memory or swap (see `disco doctor`)"
             };
             if *by_others {
-                format!("{text}; other programs take most of it: `top` there shows them")
+                format!(
+                    "{text}; programs outside the cluster use most of the memory: run `top` on the \
+                     node to find them"
+                )
             } else {
                 format!(
-                    "{text}: limit the largest task with `memory` (Compose: `mem_limit`), run less \
-                     there, or {more}"
+                    "{text}: limit the largest task with `memory` (Compose: `mem_limit`), run \
+                     fewer services on the node, or {more}"
                 )
             }
         },
@@ -159,19 +163,18 @@ coded! {
         } => {
             let of = limit.map(|bytes| format!(" of {}", size(bytes))).unwrap_or_default();
             format!(
-                "task {task} on {node} has reached its memory limit{of}, which has killed \
-                 processes of it: fix the leak if it has one, or else raise `memory` (Compose: \
-                 `mem_limit`)"
+                "task {task} on {node} has reached its memory limit{of}, and the kernel has killed \
+                 processes in it: fix any memory leak, or raise `memory` (Compose: `mem_limit`)"
             )
         },
 
         NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String } =>
-            "node {node} cannot write to the disk with {disk}: {why}; `dmesg` there has the cause. \
-             Repair the file system, and reboot",
+            "node {node} cannot write to the disk with {disk}: {why}; `dmesg` on the node shows \
+             the cause. Repair the file system, and reboot",
 
         NodeProcessFails = "node_process_fails" { node: String, process: String, why: String } =>
-            "`discod {process}` on node {node} {why}: if this lasts, see `journalctl -u disco -u \
-             disco-runner` there",
+            "`discod {process}` on node {node} {why}: if this persists, see `journalctl -u disco \
+             -u disco-runner` on the node",
 
         NodePortClosed = "node_port_closed" { node: String, why: String } =>
             "node {node} {why}: free the port there, and the node opens it by itself",
@@ -203,8 +206,8 @@ coded! {
 
         NodeShareFull = "node_share_full" { node: String, disk: u64 } => {
             format!(
-                "node {node} runs no tasks, because its files take more than its share of {}: \
-                 raise `disk` in its disco.toml, or remove services or volumes from it",
+                "node {node} runs no tasks, because its files exceed its disk share of {}: raise \
+                 `disk` in its disco.toml, or remove services or volumes from it",
                 size(*disk)
             )
         },
@@ -212,8 +215,8 @@ coded! {
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 } => {
             let [took, max] = [took_ms, max_ms].map(|ms| *ms as f64 / 1000.0);
             format!(
-                "the disk of node {node} takes {took:.1} s for a write; elections need less than \
-                 {max:.1} s"
+                "the disk of node {node} takes {took:.1} s for a write; leader elections need less \
+                 than {max:.1} s"
             )
         },
 
@@ -224,46 +227,46 @@ coded! {
             node: String, service: String, path: String, other: String
         } =>
             "service {service} and {other} both write to {path} on {node}, which can destroy the \
-             data: end one of them, or allow it with the option `other_writers`",
+             data: stop one of them, or allow it with the option `other_writers`",
 
         /// The stack moves from or to Docker, or that command was interrupted.
         MoveUnfinished = "move_unfinished" { stack: String } =>
-            "the move of {stack} is not finished, so it may run nowhere: `disco up --from-docker` \
-             runs it here, and `disco down --to-docker` in Docker",
+            "the move of {stack} is not finished, so the stack may be down: run `disco up \
+             --from-docker` to move it to Disco, or `disco down --to-docker` to move it to Docker",
 
         DockerRunsStack = "docker_runs_stack" { node: String, stack: String } =>
-            "Docker on {node} runs {stack} again, with the volumes of the day of its move: run \
-             `docker compose stop` there, or go back with `disco down --to-docker`",
+            "Docker on {node} runs {stack} again, with the old data from before its move to Disco: \
+             run `docker compose stop` there, or move the stack back with `disco down --to-docker`",
 
         DockerSilent = "docker_silent" { node: String, socket: String, why: String } =>
-            "node {node} gets no list of containers from Docker at {socket}: {why}",
+            "node {node} cannot get the list of containers from Docker at {socket}: {why}",
 
         DockerContainerUnreachable = "docker_container_unreachable" {
             service: String, container: String, why: String
         } =>
-            "service {service} does not reach Docker's container {container}: {why}",
+            "service {service} cannot reach Docker's container {container}: {why}",
 
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 } =>
             "node {node} drops new connections, because its kernel tracks at most {max}: raise the \
              sysctl net.netfilter.nf_conntrack_max there, or let programs reuse their connections",
 
         ProxyFull = "proxy_full" { node: String, max: u64 } =>
-            "node {node} refuses connections, because its proxy carries at most {max}: `disco link \
-             ls` shows who has them",
+            "node {node} refuses connections, because its proxy has reached its limit of {max}: \
+             `disco link ls` shows which services use them",
 
         LogsNotSent = "logs_not_sent" { node: String, service: String, why: String } =>
             "node {node} cannot send the output of {service} to its `logs.to`: {why}",
 
         LogsDropped = "logs_dropped" { node: String, service: String, bytes: u64 } =>
-            "node {node} has dropped {bytes} bytes of the output of {service}, which its `logs.to` \
-             did not take",
+            "node {node} has dropped {bytes} bytes of the output of {service}, which the receiver \
+             in `logs.to` did not accept",
 
         /// Without `service`, the callers are visitors.
         LinkFull = "link_full" {
             node: String, service: Option<String>, target: String, max: u64
         } => {
             format!(
-                "node {node} refuses connections from {} to {target}, because its proxy carries at \
+                "node {node} refuses connections from {} to {target}, because its proxy allows at \
                  most {max} for one link: close idle connections, or spread the callers over more \
                  nodes",
                 service.as_deref().unwrap_or("visitors")
@@ -300,8 +303,8 @@ coded! {
         PortAddressMissing = "port_address_missing" {
             service: String, port: u64, address: String
         } =>
-            "port {port} of {service} is open nowhere, because no node has the address {address}: \
-             name another one, or none",
+            "port {port} of {service} is not open on any node, because no node has the address \
+             {address}: publish the port at a node's address, or without an address",
 
         WritesLost = "writes_lost" { node: String, index: u64 } =>
             "writes are lost: node {node} has seen log entry {index}, but the managers came back \
@@ -309,9 +312,9 @@ coded! {
              restart discod on the workers, and apply your changes again",
 
         StateDiffers = "state_differs" { node: String, leader: String } =>
-            "the state of node {node} differs from that of the leader {leader}, and the majority's \
-             will count. If this lasts, start the other managers; if they are gone, stop the one \
-             with the wrong data, and run `disco recover`",
+            "the state of node {node} differs from that of the leader {leader}, and the majority \
+             of managers decides which is right. If this persists, start the other managers; if \
+             they are gone, stop the manager with the wrong data, and run `disco recover`",
 
         StateSetAside = "state_set_aside" { node: String, folder: String } =>
             "node {node} had another state than the other managers. Its former data is in \
@@ -342,15 +345,15 @@ coded! {
 
         MachinesKeepData = "machines_keep_data" { wanted: u32, reasons: Vec<String> } => {
             format!(
-                "{} machines stay, although {wanted} are wanted: {}; {MOVE_AWAY}",
+                "{} machines keep running, although only {wanted} are wanted: {}; {MOVE_AWAY}",
                 reasons.len(),
                 reasons.join("; ")
             )
         },
 
         MachinesKeepZones = "machines_keep_zones" { wanted: u32 } =>
-            "more than {wanted} machines stay, because each zone with a disk needs one; `disco \
-             volume restore NAME --to NODE` makes a disk in another zone",
+            "more than {wanted} machines keep running, because each zone with a disk needs a \
+             machine; `disco volume restore NAME --to NODE` makes a disk in another zone",
 
         MachineNotJoined = "machine_not_joined" { instance: String } => {
             format!(
@@ -391,8 +394,8 @@ coded! {
             "service {service}: the update stopped: {why}",
 
         UpdateWentBack = "update_went_back" { service: String, why: String } =>
-            "service {service} went back: {why}; correct it, or accept this with `disco service \
-             restart {service}`",
+            "service {service} was rolled back: {why}; fix the cause, or accept the rollback with \
+             `disco service restart {service}`",
 
         /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has
         /// stayed on its new image.
@@ -401,11 +404,14 @@ coded! {
         } => {
             let of = of_project(project);
             let mut text = format!(
-                "version {version}{of} failed, so the cluster went back to version {in_force}: \
-                 {why}; correct it and run `disco apply`"
+                "version {version}{of} failed, so the cluster rolled back to version {in_force}: \
+                 {why}; fix the cause and run `disco apply`"
             );
             if *is_whole {
-                text += &format!(", or accept this with {}", rollback_command(project, *in_force));
+                text += &format!(
+                    ", or accept the rollback with {}",
+                    rollback_command(project, *in_force)
+                );
             }
             text
         },
@@ -424,7 +430,8 @@ coded! {
                 "There is no backup from before the update".into()
             } else {
                 format!(
-                    "{} goes back with the backup from before the update, without later writes",
+                    "To roll back with the backup from before the update, which lacks later \
+                     writes, run {}",
                     restores.join(" and ")
                 )
             };
@@ -434,9 +441,9 @@ coded! {
                 rollback_command(project, number)
             });
             format!(
-                "service {service} does not go back, because its new image may have changed the \
-                 data in {}. {with_backup}. {command} goes back on the data as it is, and `disco \
-                 apply` goes forward",
+                "service {service} was not rolled back, because its new image may have changed the \
+                 data in {}. {with_backup}. To roll back and keep the current data, run {command}; \
+                 to deploy a fix, run `disco apply`",
                 volumes.join(", ")
             )
         },
@@ -475,13 +482,13 @@ coded! {
 
         FolderIncomplete = "folder_incomplete" { service: String, path: String, node: String } =>
             "service {service} may lack files: {path} on {node} is not known to match its \
-             original; copy the right folder over the other with its times and deletions, run \
-             `disco volume accept {path}` if this one is right, or set `place.on_each_node` if \
-             they are meant to differ",
+             original; sync the correct folder to the other node (including file times and \
+             deletions), run `disco volume accept {path}` if the folder on {node} is correct, or \
+             set `place.on_each_node` if they are meant to differ",
 
         FilesHeldBack = "files_held_back" { service: String, path: String, files: String } =>
-            "service {service} lacks the changes in {path}: they would replace {files}; `disco \
-             apply` asks",
+            "service {service} lacks the changes in {path}: they would replace {files}; run `disco \
+             apply`, which asks before it overwrites them",
 
         TaskTroubled = "task_troubled" { service: String, task: String, why: String } =>
             "task {task}: {why}",
@@ -510,7 +517,8 @@ coded! {
                 .map(|(volume, zone)| format!("{volume} in zone {zone}"))
                 .collect();
             format!(
-                "the disk of volume {volume} has no node to go to: its services use {}; {}",
+                "the disk of volume {volume} cannot be attached to any node: its services use {}; \
+                 {}",
                 places.join(" together with "),
                 other_zone_hint(volume)
             )
@@ -518,8 +526,8 @@ coded! {
 
         DiskHasNoNode = "disk_has_no_node" { volume: String, why: String, nodes: u32 } => {
             format!(
-                "the disk of volume {volume} has no node to go to: {why}; `disco scale {}` adds a \
-                 machine, and {}",
+                "the disk of volume {volume} cannot be attached to any node: {why}; `disco scale \
+                 {}` adds a machine, and {}",
                 nodes.saturating_add(1),
                 other_zone_hint(volume)
             )
@@ -578,9 +586,9 @@ coded! {
             volume: String, bytes: u64, had_bytes: u64, snapshot: String
         } => {
             format!(
-                "volume {volume} has lost most of its data or files (its backup has {}, and had \
-                 {}), so the older backups stay: if that is intended, as after a compaction, run \
-                 `disco volume accept {volume}`; otherwise {} brings the data back",
+                "volume {volume} has lost most of its data or files (its newest backup has {}, an \
+                 earlier one {}), so the older backups are kept: if that is intended, as after a \
+                 compaction, run `disco volume accept {volume}`; otherwise {} brings the data back",
                 size(*bytes),
                 size(*had_bytes),
                 restore_command(volume, snapshot)
@@ -601,7 +609,7 @@ coded! {
                 text +=
                     &format!(". The later writes are in {newer}, which `disco volume ls` shows");
             }
-            text + "; `disco volume accept --failover` says that you have seen this"
+            text + "; run `disco volume accept --failover` to dismiss this problem"
         },
 
         /// A volume with `mirrors` is complete on one node only.
@@ -614,7 +622,7 @@ coded! {
 
         /// No node may write to a volume with `mirrors`.
         VolumeWaits = "volume_waits" { volume: String, why: String } =>
-            "volume {volume} takes no writes: {why}",
+            "volume {volume} accepts no writes: {why}",
 
         VolumeLacksFailover = "volume_lacks_failover" { volume: String, why: String } =>
             "the mirror of volume {volume} could not take over: {why}",

@@ -92,7 +92,7 @@ impl InstalledPrograms {
                 StartupProgram { program: trial.program.clone(), within_s: Some(trial.within_s) }
             }
             Some(_) => {
-                self.give_up("its process ended before it was confirmed");
+                self.give_up("the new binary stopped before the upgrade was confirmed");
                 StartupProgram { program: self.proven().to_string(), within_s: None }
             }
             None => StartupProgram { program: self.proven().to_string(), within_s: None },

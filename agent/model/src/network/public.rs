@@ -275,7 +275,7 @@ impl fmt::Display for PublicNameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Protocol => {
-                f.write_str("leave out `https://`: both protocols lead to the service")
+                f.write_str("leave out `https://`: both HTTP and HTTPS lead to the service")
             }
             Self::Wildcard => {
                 f.write_str("`*` can only be the first part, like in \"*.example.org\"")

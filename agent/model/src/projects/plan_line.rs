@@ -205,7 +205,9 @@ impl PlannedChange {
                 };
                 with(
                     stop,
-                    lost.as_ref().map(|lost| format!("its files in {lost} are lost")).as_slice(),
+                    lost.as_ref()
+                        .map(|lost| format!("its files in {lost} will be lost"))
+                        .as_slice(),
                 )
             }
             UserChanges { when, cannot: Some(cannot), .. } => {
@@ -233,12 +235,12 @@ impl PlannedChange {
                         "{names}; a stored value also replaces a default; `--remove-var {name}` \
                          removes it, and `{name}=` clears it"
                     ),
-                    None => format!("{names}; `--send-var NAME` sends this folder's line instead"),
+                    None => format!("{names}; `--send-var NAME` sends this folder's value instead"),
                 }
             }
             VariablesHeldBack { variables } => format!(
-                "{}: not edited here, and changed in the cluster since; `--send-var {}` sends \
-                 what this folder has",
+                "{}: not edited here, and the cluster has a newer value; `--send-var {}` sends \
+                 this folder's value",
                 variables.join(", "),
                 variables.join(",")
             ),
@@ -246,14 +248,12 @@ impl PlannedChange {
                 labelled(&[("replaces", replaced), ("adds", added)])
             }
             HighestPrice { nodes, price } => {
-                format!(
-                    "{nodes} machines, {}",
-                    price.as_deref().unwrap_or("at a price unknown to this folder")
-                )
+                format!("{nodes} machines, {}", price.as_deref().unwrap_or("price unknown"))
             }
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             FilesUnsent { path, files } => format!(
-                "what a local run has written is not sent: {files}; `--send-files {path}` sends it"
+                "files written by a local run are not sent: {files}; `--send-files {path}` sends \
+                 them"
             ),
             PathKept { on_node, is_written: true, .. } => {
                 format!("not sent: the services write to the node's {on_node}")
@@ -265,10 +265,13 @@ impl PlannedChange {
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),
             DefaultPlaceChanged { place: Some(place), .. } => {
-                format!("to the cluster's place {place}; earlier backups stay where they are")
+                format!(
+                    "to the cluster's backup location {place}; earlier backups stay where they are"
+                )
             }
             DefaultPlaceChanged { place: None, .. } => {
-                "NO longer to the cluster's place, but to another node if there is one".into()
+                "NO longer to the cluster's backup location, but to another node if there is one"
+                    .into()
             }
             CopiesChanged { bucket, endpoint, folder, rate, kept_ms, verify_ms } => {
                 let on_node = folder.as_ref().map_or("another node".into(), |folder| {
@@ -287,16 +290,16 @@ impl PlannedChange {
                 )
             }
             VolumeLeft { service, new, .. } if new.starts_with('/') => format!(
-                "{service} LEAVES this data behind, and begins on the bind mount {new}; `disco \
+                "{service} LEAVES this data behind, and starts with the bind mount {new}; `disco \
                  cp` can copy it first"
             ),
             VolumeLeft { service, new, is_rename: Some(false), .. } => format!(
-                "{service} LEAVES this data behind, and begins on `{new}`; `disco cp` can copy it \
-                 first"
+                "{service} LEAVES this data behind, and starts with `{new}`; `disco cp` can copy \
+                 it first"
             ),
             VolumeLeft { volume, service, new, .. } => format!(
-                "{service} LEAVES this data behind, and begins on the new volume `{new}`; to take \
-                 it along, first run `disco volume rename {volume} {new}`"
+                "{service} LEAVES this data behind, and starts with the new volume `{new}`; to \
+                 keep the data, first run `disco volume rename {volume} {new}`"
             ),
             VolumeShared { service, orphan, .. } => format!(
                 "{service} and {orphan} would BOTH write to it, and {orphan} is no longer \
@@ -308,7 +311,7 @@ impl PlannedChange {
             VolumeMerged { into, below, .. } => {
                 format!(
                     "its services stop, and its files are copied to /{below} in the volume \
-                     `{into}`; then it is given up"
+                     `{into}`; then the old volume goes into the trash"
                 )
             }
             VolumeResized { from, to, restarts, .. } => {
@@ -320,10 +323,12 @@ impl PlannedChange {
             }
             DiskDeclared { gib, .. } => format!("a disk of {gib} GiB, for which AWS charges"),
             PortOpened { .. } => "open to everybody".into(),
-            PortClosed { .. } => "no service wants it open".into(),
-            BucketAdded { .. } => "made private and with versions unless it exists; the nodes' \
-                                   role may use it; AWS charges for it"
-                .into(),
+            PortClosed { .. } => "no service needs it open".into(),
+            BucketAdded { .. } => {
+                "created as a private, versioned bucket unless it exists; the nodes' role may use \
+                 it; AWS charges for it"
+                    .into()
+            }
             DiskLimitChanged { to_gib: 0, .. } => "may not create or move disks".into(),
             DiskLimitChanged { from_gib: 0, to_gib } => {
                 format!("may create and move disks of up to {to_gib} GiB")

@@ -47,8 +47,8 @@ impl TaskNote {
         use TaskNote::*;
         match self {
             Exited { exit_code } => format!("exit code {exit_code}"),
-            Killed { signal } => format!("ended by signal {signal}"),
-            Ended => "ended, exit code unknown".into(),
+            Killed { signal } => format!("killed by signal {signal}"),
+            Ended => "exited with an unknown code".into(),
             Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => why.into(),
             NextImageNotFetched { .. } => format!("cannot fetch the next image: {why}"),
             LeaseLapsed => {

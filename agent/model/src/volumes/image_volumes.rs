@@ -227,13 +227,13 @@ impl fmt::Display for VolumesFromError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Circle { service } => {
-                write!(f, "service `{service}`: `volumes_from` leads in a circle")
+                write!(f, "service `{service}`: `volumes_from` forms a cycle")
             }
             Self::Unknown { service, source } => {
                 write!(
                     f,
-                    "service `{service}`: `volumes_from` names `{source}`, which is no service \
-                     with an image"
+                    "service `{service}`: `volumes_from` refers to `{source}`, which is not a \
+                     service with an image"
                 )
             }
         }

@@ -350,8 +350,8 @@ impl fmt::Display for FolderError {
             Self::SeveralWriters { service, source } => write!(
                 f,
                 "service `{service}`: `replicas` is at most 1 with the folder {source}, because a \
-                 container writes to it: then it is a volume, and only one task may write to a \
-                 volume; if no service writes to it, add `:ro` in all of them"
+                 writable folder becomes a volume, and only one task may write to a volume; if no \
+                 service writes to it, add `:ro` to all its mounts"
             ),
             Self::SameVolume { service, source, other, volume } => {
                 write!(

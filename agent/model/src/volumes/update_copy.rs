@@ -90,8 +90,8 @@ impl UpdateCopies<'_> {
     /// begins with `; `, so that it can be appended to a message.
     pub fn way_back(&self) -> String {
         if self.broken_promise().is_some() {
-            return "; the new image has not run, and when the update begins anew, this failure \
-                    no longer stops it"
+            return "; the new image has not run, and if you retry the update, this failure no \
+                    longer stops it"
                 .into();
         }
         self.0

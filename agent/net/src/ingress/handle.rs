@@ -173,7 +173,8 @@ impl SupervisedProcess for IngressResources {
             self.watch.set_serving(false);
         }
         self.learn(IngressStatus {
-            problem: error.map(|error| format!("cannot run the process for clients: {error}")),
+            problem: error
+                .map(|error| format!("cannot run the HTTP proxy (`discod ingress`): {error}")),
             ..IngressStatus::default()
         });
     }

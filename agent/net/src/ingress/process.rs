@@ -43,7 +43,7 @@ pub fn run(ProcessLifeline { listener, permit, program }: ProcessLifeline) -> io
 
     let watchdog = Watchdog::start().ok();
     if let Err(error) = syscall::confine_to_sockets() {
-        log::warn!("this process runs without a filter for system calls: {error}");
+        log::warn!("`discod ingress` runs without a seccomp filter: {error}");
     }
 
     events::run(shared.executor.run(shared.executor.spawn(until_unneeded(

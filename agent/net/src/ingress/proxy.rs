@@ -220,7 +220,7 @@ impl RoutedRequest<'_> {
         if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
             return Err(Reply::text(
                 StatusCode::BAD_GATEWAY,
-                "the service changed the protocol without being asked",
+                "the service switched protocols (status 101), but the client requested no upgrade",
             ));
         }
 
@@ -357,12 +357,12 @@ impl RoutedRequest<'_> {
             UpstreamCall::begin(&self.front.shared, &goal, &question, self.visitor, &mut None)
                 .await;
         let (mut answer, mut call) =
-            begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
+            begun.map_err(|failure| self.explain(failure, "the authentication service"))?;
 
         if answer.status.is_informational() {
             return Err(Reply::text(
                 StatusCode::BAD_GATEWAY,
-                "the service for logins changed the protocol",
+                "the authentication service sent an unexpected 1xx response",
             ));
         }
         if !answer.status.is_success() {

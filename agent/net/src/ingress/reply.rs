@@ -51,9 +51,10 @@ impl Reply {
             HeadError::Malformed => {
                 Reply::text(StatusCode::BAD_REQUEST, "this request is not valid HTTP")
             }
-            HeadError::AmbiguousEnd => {
-                Reply::text(StatusCode::BAD_REQUEST, "the end of this request is ambiguous")
-            }
+            HeadError::AmbiguousEnd => Reply::text(
+                StatusCode::BAD_REQUEST,
+                "the length of this request's body is ambiguous",
+            ),
         }
     }
 
@@ -94,9 +95,10 @@ impl Reply {
                 StatusCode::BAD_GATEWAY,
                 &format!("{who} gives no valid answer: does its route have the right `protocol`?"),
             ),
-            UpstreamError::BadRequest | UpstreamError::VisitorGone => {
-                Reply::text(StatusCode::BAD_REQUEST, "this request is malformed, or was broken off")
-            }
+            UpstreamError::BadRequest | UpstreamError::VisitorGone => Reply::text(
+                StatusCode::BAD_REQUEST,
+                "this request is malformed, or was interrupted",
+            ),
             UpstreamError::UploadTooLarge => Reply::too_large(),
             UpstreamError::UploadStuck => Reply::text(
                 StatusCode::REQUEST_TIMEOUT,

@@ -76,7 +76,10 @@ impl RouteMatch {
             return Err(Reply::text(StatusCode::BAD_REQUEST, "the path must begin with `/`"));
         }
         let host = Host::of(&request.fields).ok_or_else(|| {
-            Reply::text(StatusCode::BAD_REQUEST, "the request must name one host")
+            Reply::text(
+                StatusCode::BAD_REQUEST,
+                "the request must have exactly one valid Host header",
+            )
         })?;
         let path = request.path();
 
@@ -146,7 +149,7 @@ impl RouteMatch {
         {
             return Err(Reply::text(
                 StatusCode::BAD_REQUEST,
-                "this path may be another spelling of a protected one",
+                "this path is refused, because it may be another spelling of a protected path",
             ));
         }
 

@@ -86,7 +86,7 @@ impl ConnectionSlots {
             self.reached.borrow_mut().insert(link, (max, Instant::now()));
             return Err(io::Error::new(
                 io::ErrorKind::QuotaExceeded,
-                format!("the node carries as many connections as it can{whose} ({max})"),
+                format!("the node has reached its connection limit{whose} ({max})"),
             ));
         }
 

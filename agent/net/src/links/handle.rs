@@ -175,7 +175,7 @@ impl SupervisedProcess for Tables {
         if let Some(error) = error
             && !self.has_warned.swap(true, Relaxed)
         {
-            log::error!("cannot run the process for links: {error}");
+            log::error!("cannot run the proxy between services (`discod links`): {error}");
         }
     }
 }

@@ -121,7 +121,7 @@ impl AwakeGuard {
         }
         Err(io::Error::new(
             ErrorKind::ConnectionRefused,
-            "the task cannot wake, because it has ended or is held",
+            "the task cannot wake, because it has exited or is kept from starting",
         ))
     }
 

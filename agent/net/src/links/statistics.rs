@@ -198,7 +198,7 @@ impl Counts {
         let before = |ms| Instant::now().checked_sub(Duration::from_millis(ms));
         if let Some((port, Some(at))) = traffic.last_refusal.map(|(port, ms)| (port, before(ms))) {
             self.note_failure(
-                &format!("no task of {target} took the connection at port {port}"),
+                &format!("no task of {target} accepted the connection on port {port}"),
                 at,
             );
         }

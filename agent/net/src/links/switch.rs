@@ -119,7 +119,10 @@ impl Switch {
         match within(AWAY, runner::ask(runner, LinkRequest::Traffic)).await {
             Ok((LinkAnswer::Traffic(traffic), _)) => traffic,
             other => {
-                log::warn!("the counts of links lack the connections in the switch: {other:?}");
+                log::warn!(
+                    "link statistics are incomplete: cannot get the connection counts from the \
+                     runner: {other:?}"
+                );
                 Vec::new()
             }
         }

@@ -175,14 +175,18 @@ impl ResidentProcesses {
 
         let Err(error) = Box::pin(self.renew(role, &current)).await else {
             log::info!(
-                "`discod {}` has a successor; process {} ends with its last connection",
+                "`discod {}` was replaced by a new process; the old process {} exits when its last \
+                 connection closes",
                 role.name(),
                 current.pid
             );
             return None;
         };
 
-        log::error!("`discod {}` keeps its program: {error}", role.name());
+        log::error!(
+            "cannot upgrade `discod {}`, so it keeps running its old binary: {error}",
+            role.name()
+        );
         dismiss_successor(self.place().home(role), None).await;
         self.failures.push(Failure {
             role,
@@ -347,7 +351,7 @@ impl ResidentProcesses {
             let given =
                 async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
             if let Err(error) = given.await {
-                log::warn!("cannot connect the process for clients to the one for links: {error}");
+                log::warn!("cannot connect `discod ingress` to `discod links`: {error}");
             }
         }
     }

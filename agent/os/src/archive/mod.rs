@@ -45,7 +45,7 @@ pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Resu
     let why = match fsetxattr(file, name, value, XattrFlags::empty()) {
         Err(Errno::OPNOTSUPP) => "this file system does not support it",
         Err(Errno::PERM) => "that needs root",
-        Err(Errno::INVAL) => "it is malformed, or names a user who does not exist here",
+        Err(Errno::INVAL) => "it is malformed, or refers to a user who does not exist here",
         set => return Ok(set?),
     };
 
@@ -56,7 +56,7 @@ pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Resu
         _ => format!("setfattr -x {shown}"),
     };
     Err(io::Error::other(format!(
-        "cannot keep its extended attribute {shown}: {why}; to go on without it, remove it from \
+        "cannot keep its extended attribute {shown}: {why}; to continue without it, remove it from \
          the original with `{remove} FILE`"
     )))
 }

@@ -61,7 +61,9 @@ pub fn place(from: impl Read, to: &Path, shape: Shape, owners: Owners) -> io::Re
     let mut next = tar.next_entry()?;
     let (top, target) = match (&next, shape) {
         (_, Shape::Any) if to.is_dir() => (PathBuf::new(), follow(to)?),
-        (_, Shape::Any) => return Err(refused(to, "an archive needs a folder that exists")),
+        (_, Shape::Any) => {
+            return Err(refused(to, "an archive can only be extracted into an existing folder"));
+        }
         (Some(first), _) => target_of(first, to)?,
         (None, _) => return Err(io::Error::other("the archive is empty")),
     };
@@ -97,7 +99,7 @@ fn target_of(first: &Entry, to: &Path) -> io::Result<(PathBuf, PathBuf)> {
     let top = relative(&first.path)?;
     let is_folder = first.kind == Kind::Folder;
     if top.components().count() > 1 || top.as_os_str().is_empty() && !is_folder {
-        return Err(refused(&top, "it was not asked for"));
+        return Err(refused(&top, "this archive entry is outside the requested path"));
     }
 
     let written = to.as_os_str().as_bytes();
@@ -123,7 +125,7 @@ fn follow(path: &Path) -> io::Result<PathBuf> {
         let Ok(target) = fs::read_link(&real) else { return Ok(real) };
         real = folder_of(&real).join(target).components().collect();
     }
-    Err(refused(path, "its links lead in a circle"))
+    Err(refused(path, "too many levels of symbolic links"))
 }
 
 struct Placing {
@@ -145,7 +147,7 @@ impl Placing {
     /// target.
     fn path_of(&self, name: &[u8]) -> io::Result<PathBuf> {
         let name = relative(name)?;
-        let unasked = || refused(&name, "it was not asked for");
+        let unasked = || refused(&name, "this archive entry is outside the requested path");
         let below = name.strip_prefix(&self.top).map_err(|_| unasked())?;
         if below.as_os_str().is_empty() {
             return Ok(self.target.clone());
@@ -314,7 +316,11 @@ fn relative(name: &[u8]) -> io::Result<PathBuf> {
     let parts = name.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
     let path: PathBuf = parts.map(OsStr::from_bytes).collect();
     let leads_up = path.iter().any(|part| part == "..");
-    if leads_up { Err(refused(&path, "its name has `..`")) } else { Ok(path) }
+    if leads_up {
+        Err(refused(&path, "an archive entry's path must not contain `..`"))
+    } else {
+        Ok(path)
+    }
 }
 
 fn folder_of(path: &Path) -> &Path {

@@ -291,9 +291,10 @@ async fn to_this_node(
     match exit::connect(shared, &open).await? {
         (socket, Some(used)) => Ok((Upstream::Sleeper(socket, used), place)),
         // The ingress must not get a socket of the proxy, which can reach all tasks.
-        (_, None) if is_relayed => {
-            Err(io::Error::new(ErrorKind::ConnectionRefused, "the task has just changed"))
-        }
+        (_, None) if is_relayed => Err(io::Error::new(
+            ErrorKind::ConnectionRefused,
+            "the task changed while the connection was being opened",
+        )),
         (socket, None) => Ok((Upstream::Socket(socket), None)),
     }
 }

@@ -89,7 +89,7 @@ pub(in crate::links) async fn serve(
     // predecessor running, and another lane can replace it.
     let place = (!for_lane).then(|| shared.places.take("", ""));
     let found = if matches!(place, Some(Err(_))) {
-        Err(io::Error::other("the relay node already carries as many connections as it can"))
+        Err(io::Error::other("the relay node has reached its connection limit"))
     } else if [caller.node, wanted]
         .iter()
         .all(|node| shared.setting().table.connects.contains(node))

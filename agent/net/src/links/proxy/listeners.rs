@@ -120,7 +120,8 @@ impl Listeners {
                     && let Err(error) = syscall::prefer_second_listener(&socket)
                 {
                     log::warn!(
-                        "connections of task {} may break while this process takes over: {error}",
+                        "connections of task {} may break while the new `discod links` process \
+                         takes over: {error}",
                         task.0
                     );
                 }
@@ -220,7 +221,7 @@ pub(in crate::links) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
     // An older runner ignores `only_ipv6` and also binds the IPv4 port, which the task needs.
     if only_ipv6 && !sockopt::ipv6_v6only(&socket)? {
         return Err(io::Error::other(
-            "the runner is too old to open it for IPv6: run `disco upgrade`",
+            "the runner is too old to open the port for IPv6: run `disco upgrade`",
         ));
     }
 

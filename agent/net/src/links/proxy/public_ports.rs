@@ -225,8 +225,8 @@ async fn report_datagrams(
     loop {
         if socket.recv_from(&mut [0]).await.is_ok() {
             let why = format!(
-                "a datagram to port {} was lost: only IPv4 is passed on, between nodes with root \
-                 and a TUN device",
+                "a UDP datagram to port {} was lost: UDP is forwarded only over IPv4, between \
+                 nodes that have root and a TUN device",
                 port.public
             );
             shared.facts.borrow_mut().failed("", &port.target, &why, false);

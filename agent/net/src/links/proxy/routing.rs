@@ -119,7 +119,11 @@ pub(in crate::links) async fn send_all(shared: Rc<LinksState>, tun: Rc<Async<Tun
     loop {
         match tun.read_with(|tun| send_some(&shared, tun, &mut batches)).await {
             Ok(()) => yield_now().await,
-            Err(error) => return log::warn!("cannot read the packets for other nodes: {error}"),
+            Err(error) => {
+                return log::warn!(
+                    "stopped forwarding packets to other nodes: cannot read the TUN device: {error}"
+                );
+            }
         }
     }
 }
@@ -284,13 +288,15 @@ async fn open_and_carry(shared: Rc<LinksState>, node: NodeId, number: u8, ended:
 /// Turns an offered or a new carrier into a lane to the node.
 async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<Lane>> {
     let address = address_of(shared, node)
-        .ok_or_else(|| io::Error::other("the node is not part of this node's network"))?;
+        .ok_or_else(|| io::Error::other("the other node is not part of this node's network"))?;
 
     let ask = async |carrier: Rc<Carrier>| {
         carrier.tell(&shared.buffers, FrameKind::Lane, &[number]).await?;
         let lane = Lane::new(carrier, number);
         let explain = |error: io::Error| match error.kind() {
-            ErrorKind::UnexpectedEof => io::Error::other("the node takes no packets from this one"),
+            ErrorKind::UnexpectedEof => {
+                io::Error::other("the other node accepts no packets from this node")
+            }
             _ => error,
         };
         while !within(OPENED, receive(shared, &lane)).await.map_err(explain)? {}

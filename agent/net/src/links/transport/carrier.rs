@@ -432,7 +432,7 @@ pub(in crate::links) async fn dial(address: &str) -> io::Result<Async<TcpStream>
         .ok_or(ErrorKind::InvalidInput)?;
     let addresses = resolve(host, port).await?;
 
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(ErrorKind::NotFound, "the host name resolves to no IP address");
     for address in addresses {
         match within(CONNECT, Async::<TcpStream>::connect(address)).await {
             Ok(socket) => return without_delay(socket),

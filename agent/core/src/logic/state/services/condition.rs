@@ -201,7 +201,7 @@ impl<'a> Assessor<'a> {
             Rollout::InProgress | Rollout::Done => {
                 let task =
                     self.current(service).find(|task| task.seen.state == TaskState::Failed)?;
-                let why = task.trouble().unwrap_or("it ended");
+                let why = task.trouble().unwrap_or("it exited");
                 Some((Reason::Exited, format!("task {} has failed: {why}", id(task))))
             }
         }

@@ -221,21 +221,26 @@ impl State {
         Some(match self.search(target) {
             Search::Open => return None,
             Search::Unwatched => format!("no node{named} has `docker` in its disco.toml"),
-            Search::Missing => format!("no node{named} has it; `disco list` shows the containers"),
+            Search::Missing => {
+                format!("no node{named} has this container; `disco list` shows the containers")
+            }
             Search::Several(nodes) => {
-                format!("{} each have one; choose with `external.node`", nodes.join(" and "))
+                format!(
+                    "{} each have one with that name; choose the node with `external.node`",
+                    nodes.join(" and ")
+                )
             }
             Search::Found(node, seen) => match seen.presence {
                 _ if node.state == NodeState::Lost => format!("its node {} is lost", node.name),
                 ContainerPresence::Absent | ContainerPresence::Stopped => {
-                    format!("it does not run; `docker start` on {} starts it", node.name)
+                    format!("it does not run; start it with `docker start` on {}", node.name)
                 }
                 ContainerPresence::WithoutAddress => format!(
                     "it has no address; `docker network connect` on {} gives it one",
                     node.name
                 ),
                 ContainerPresence::Running if seen.ports.is_empty() && spec.ports.is_empty() => {
-                    "it exposes no TCP port; name one in `ports`".into()
+                    "it exposes no TCP port; add a port to `ports`".into()
                 }
                 ContainerPresence::Running => return None,
             },

@@ -94,8 +94,8 @@ impl State {
             .node;
         let name = &self.nodes.get(&node).filter(|node| node.state == NodeState::Lost)?.name;
         Some(format!(
-            "`update.before` may still run on the lost node {name}; if that is gone for good: `disco \
-             node rm {name}`"
+            "`update.before` may still run on the lost node {name}; if that node will not return, \
+             run `disco node rm {name}`"
         ))
     }
 

@@ -142,11 +142,11 @@ impl State {
         let why = match milestone {
             WaitCondition::Started => format!("it waits for {name} to start"),
             WaitCondition::Healthy => format!("it waits for {name} to be healthy"),
-            WaitCondition::Done => format!("it waits for {name} to end with exit code 0"),
+            WaitCondition::Done => format!("it waits for {name} to exit with code 0"),
             WaitCondition::HealthyOrFailed => {
                 format!("it waits for {name} to be healthy, or to fail")
             }
-            WaitCondition::DoneOrFailed => format!("it waits for {name} to end"),
+            WaitCondition::DoneOrFailed => format!("it waits for {name} to exit"),
         };
         Some((other, why))
     }

@@ -146,8 +146,8 @@ impl State {
                 let name = &self.nodes[node].name;
                 match size {
                     None if has_size => notes.push(format!(
-                        "{path} on {name} is not compared with its original yet: if that lasts, \
-                         and the copy is whole, run `disco volume accept {path}`"
+                        "{path} on {name} is not compared with its original yet: if this persists \
+                         and the copy is complete, run `disco volume accept {path}`"
                     )),
                     None if copies.len() > 1 => {
                         notes.push(format!("{path} on {name} is not compared with its copies yet"));
@@ -159,14 +159,15 @@ impl State {
                         let place = original.map(|it| format!(" on {it}")).unwrap_or_default();
                         notes.push(format!(
                             "{path} on {name} differs from its original{place}, so tasks avoid \
-                             it: either copy the right folder over the other with its times and \
-                             deletions, or run `disco volume accept {path}`, or set \
-                             `place.on_each_node` if they are meant to differ"
+                             that node: either sync the correct folder to the other node \
+                             (including file times and deletions), or run `disco volume accept \
+                             {path}`, or set `place.on_each_node` if they are meant to differ"
                         ));
                     }
                     Some(size) if size.was_used && copies.len() > 1 && !self.is_present(*node) => {
                         notes.push(format!(
-                            "{name} is away: the copies of {path} may lack its last changes there"
+                            "{name} is away: the copies of {path} on other nodes may lack the \
+                             latest changes made on {name}"
                         ));
                     }
                     _ => {}
