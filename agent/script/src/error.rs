@@ -47,7 +47,7 @@ pub enum ScriptError {
     Overloaded { place: ScriptLocation },
     #[error("{place}: another process or the kernel killed the script executor (signal {signal})")]
     Killed { place: ScriptLocation, signal: i32 },
-    #[error("{place}: the script executor ended unexpectedly ({status}): {words}")]
+    #[error("{place}: the script executor exited unexpectedly ({status}): {words}")]
     Crashed { place: ScriptLocation, status: ExitStatus, words: String },
     /// The executor sent invalid frames, its socket is broken, or it ended twice before it read the
     /// request.

@@ -68,7 +68,9 @@ pub fn check_names(specifier: &str, names: Option<&[String]>) -> Result<(), Stri
         && names.unwrap_or_default().iter().any(is_lacking)
     {
         return Err(
-            "it has only `exec` and `execFile`: use these, or `await run(program, args)`".into()
+            "child_process has only `exec` and `execFile` here: use these, or `await run(program, \
+             args)`"
+                .into(),
         );
     }
     Ok(())
@@ -87,13 +89,21 @@ fn way_to_import(specifier: &str) -> String {
                  for the files of a service, call its exec()"
                 .into()
         }
-        "http" | "https" | "http2" => "for a request, call fetch(); a server is a service".into(),
+        "http" | "https" | "http2" => {
+            "to send a request, call fetch(); to run a server, declare a service".into()
+        }
         "net" | "tls" | "dgram" | "dns" => "a script has no sockets: call fetch(), or start a \
             program like nc, openssl or dig with run() or a service's exec()"
             .into(),
-        "os" => "cluster.nodes() and cluster.usage() describe the machines".into(),
-        "stream" | "readline" => "a body is whole in memory: split its text()".into(),
-        _ if specifier.starts_with("node:") => format!("of Node's modules, there are {OF_NODE}"),
+        "os" => {
+            "for information about the machines, call cluster.nodes() or cluster.usage()".into()
+        }
+        "stream" | "readline" => {
+            "scripts have no streams: read the whole body with text(), and split that".into()
+        }
+        _ if specifier.starts_with("node:") => {
+            format!("the available Node.js modules are {OF_NODE}")
+        }
         _ if specifier.ends_with(".js") => format!("write \"./{specifier}\""),
         _ => {
             let file = specifier.rsplit('/').next().unwrap_or_default();

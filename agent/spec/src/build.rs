@@ -111,9 +111,11 @@ impl BuildSpec {
             return Err("`build.inline` is the Dockerfile, so leave out `build.dockerfile`".into());
         }
         if build.on_node == Some(false) && build.has_cluster_secrets() {
-            return Err("`build.secrets`: secrets of the cluster do not reach your machine; \
-                        leave out `build.on`, or use { env: \"NAME\" }"
-                .into());
+            return Err(
+                "`build.secrets`: a build on your machine cannot use the cluster's secrets; leave \
+                 out `build.on`, or use { env: \"NAME\" }"
+                    .into(),
+            );
         }
 
         // If the build is a folder in the project without further options, the folder's path is the
@@ -175,8 +177,8 @@ fn context(at: &str, value: &Value) -> Result<String, String> {
     let rest = context.strip_prefix("https://").or(context.strip_prefix("http://"));
     if rest.is_some_and(|rest| rest.split('/').next().is_some_and(|host| host.contains('@'))) {
         return Err(format!(
-            "`{at}` has a login, which the cluster and other programs would see: use an address \
-             for SSH, or a clone"
+            "`{at}` has a login, which the cluster and other programs would see: use an SSH URL, \
+             or a local clone"
         ));
     }
     Ok(context)
@@ -224,7 +226,8 @@ fn values(
             Some(("secret", name)) if are_secrets => BuildValue::Secret(line(&at, name)?),
             Some(("secret", _)) => {
                 return Err(format!(
-                    "`{at}`: an image shows its arguments, so pass a secret in `build.secrets`"
+                    "`{at}`: build arguments are visible in the image, so pass a secret in \
+                     `build.secrets`"
                 ));
             }
             _ if are_secrets => {
@@ -279,10 +282,13 @@ mod tests {
             (json!("https://me:token@example.org/a.git"), "has a login"),
             (json!({ "inline": "FROM a", "dockerfile": "b" }), "leave out `build.dockerfile`"),
             (json!({ "args": { "A": 1 } }), "`build.args.A` must be a string"),
-            (json!({ "args": { "A": { "secret": "a" } } }), "an image shows its arguments"),
+            (
+                json!({ "args": { "A": { "secret": "a" } } }),
+                "build arguments are visible in the image",
+            ),
             (
                 json!({ "on": "here", "secrets": { "a": { "secret": "a" } } }),
-                "secrets of the cluster do not reach your machine",
+                "a build on your machine cannot use the cluster's secrets",
             ),
             (json!({ "secrets": { "a": "plain" } }), "`build.secrets.a` must be { file"),
             (json!({ "secrets": { "a,src=.disco/admin.key": { "env": "A" } } }), "invalid name"),

@@ -38,8 +38,8 @@ pub fn read(value: &Value) -> Result<BuildOptions, String> {
     // Refuse an image that belongs to a project, because a deploy certificate can replace the
     // images of its project.
     if owner(&options.image).is_some() {
-        return Err("`builds.image` must be a name under which `disco image push` sends the \
-                    image, not a path"
+        return Err("`builds.image` must be the name of an image that you push with `disco image \
+                    push`, not a path"
             .into());
     }
     if options.memory.is_some_and(|memory| memory < MEMORY_MIN) {

@@ -70,7 +70,8 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     };
     let project = project.ok_or_else(|| {
         format!(
-            "name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"
+            "the project must not be the cluster's first project, and its name must have 1 to \
+             {most} letters, digits, `-` and `_`"
         )
     })?;
     let name = service_of(&project);
@@ -99,7 +100,7 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     for name in fields.read("build_args", texts)?.unwrap_or_default() {
         let wanted = [APPLY_PREFIX, PREVIEW_PREFIX].map(|prefix| format!("{prefix}{name}"));
         if variables.iter().all(|(known, _)| !wanted.contains(known)) {
-            return Err(format!("`build_args` names {}, which `env` does not have", cut(&name)));
+            return Err(format!("`build_args` lists {}, which is not set in `env`", cut(&name)));
         }
     }
 
@@ -192,7 +193,7 @@ fn source(project: ProjectName, fields: &Fields) -> Result<DeploySource, String>
     }
 
     if has("tag") && has("branch") {
-        return Err("it follows either `branch` or `tag`: leave one out".into());
+        return Err("set either `branch` or `tag`, not both".into());
     }
     let ca = fields.read("ca", text)?;
     if ca
@@ -265,8 +266,8 @@ fn is_ssh(url: &str) -> Result<bool, String> {
     let (is_ssh, (host, _)) = parts
         .ok_or("`git` must be like https://HOST/PATH, ssh://git@HOST/PATH or git@HOST:PATH")?;
     if host.rsplit_once('@').is_some_and(|(user, _)| !is_ssh || user.contains(':')) {
-        return Err("`git` must not contain a login: put USER:TOKEN into a secret, and name that \
-                    in `login`"
+        return Err("`git` must not contain a login: put USER:TOKEN into a secret, and pass that \
+                    secret as `login`"
             .into());
     }
     Ok(is_ssh)
@@ -283,7 +284,7 @@ fn branch(at: &str, value: &Value) -> Result<String, String> {
 
 fn pattern(at: &str, value: &Value) -> Result<String, String> {
     Some(text(at, value)?).filter(|pattern| is_pattern(pattern)).ok_or_else(|| {
-        format!("`{at}` must be one name, in which only `*` stands for other characters")
+        format!("`{at}` must be one name or pattern, in which only `*` is a wildcard")
     })
 }
 
@@ -368,7 +369,7 @@ mod tests {
             (json!({ "ca": "./ca.pem" }), "in PEM"),
             (json!({ "every": 10 }), "at least"),
             (json!({ "allow": ["all"] }), "may list run"),
-            (json!({ "build_args": ["A"], "env": { "B": "1" } }), "`env` does not have"),
+            (json!({ "build_args": ["A"], "env": { "B": "1" } }), "is not set in `env`"),
             (json!({ "tags": "v1" }), "no field `tags`"),
             (json!({ "tag": "v[0-9]" }), "only `*`"),
             (json!({ "tag": "v*", "branch": "main" }), "either"),
@@ -388,6 +389,9 @@ mod tests {
             let error = read("blog", &options).expect_err(expected);
             assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
         }
-        assert!(read("/", &json!({})).is_err_and(|error| error.contains("other than the first")));
+        assert!(
+            read("/", &json!({}))
+                .is_err_and(|error| error.contains("must not be the cluster's first project"))
+        );
     }
 }

@@ -57,7 +57,7 @@ impl<'a> Fields<'a> {
                 let question =
                     near.map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
                 return Err(format!(
-                    "{} has no field `{}` (it knows {}){question}",
+                    "{} has no field `{}` (valid fields: {}){question}",
                     what(),
                     cut(field),
                     known.join(", ")

@@ -106,8 +106,8 @@ fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> 
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
         if !is_name || value.chars().any(char::is_control) {
             return Err(format!(
-                "`{at}` needs names of letters, digits, `-` and `_`, and values of one line, \
-                 unlike `{}`",
+                "`{at}` has the invalid header `{}`: a name may have only letters, digits, `-` and \
+                 `_`, and a value must be one line",
                 cut(name)
             ));
         }
@@ -209,7 +209,10 @@ mod tests {
                 json!({ "tcp": 80, "headers": { "Host": "a" } }),
                 "`health.headers` needs `health.http`",
             ),
-            (json!({ "http": "/", "headers": { "Host": "a\r\nb: c" } }), "values of one line"),
+            (
+                json!({ "http": "/", "headers": { "Host": "a\r\nb: c" } }),
+                "a value must be one line",
+            ),
             (json!({ "command": [] }), "`health.command` must have 1 to 128 parts"),
             (json!({ "every": "5s" }), "`health.every` needs a check"),
             (json!({ "tcp": 80, "every": 5 }), "`health.every` must be at least 100 ms, not 5"),

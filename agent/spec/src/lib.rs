@@ -265,7 +265,7 @@ mod tests {
             (with(&json!({ "port": 80 })), "did you mean `ports`?"),
             (
                 with(&json!({ "replica": 3 })),
-                "the spec has no field `replica` (it knows command, cwd,",
+                "the spec has no field `replica` (valid fields: command, cwd,",
             ),
             (
                 with(&json!({ "replicas": 2.5 })),
@@ -317,7 +317,7 @@ mod tests {
             (with(&json!({ "stop": 5 })), "`stop` must be an object with signal, timeout, not 5"),
             (
                 with(&json!({ "stop": { "after": 5 } })),
-                "`stop` has no field `after` (it knows signal, timeout)",
+                "`stop` has no field `after` (valid fields: signal, timeout)",
             ),
             (
                 with(&json!({ "restart": { "policy": "sometimes" } })),

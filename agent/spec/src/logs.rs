@@ -59,7 +59,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     };
     if drain.requests.is_some() && fields.get("public").is_none() {
         return Err(
-            "`logs.requests` needs `public`: only the requests to a public name are known".into()
+            "`logs.requests` needs `public`: only requests to a public name can be logged".into()
         );
     }
     if drain.tag.as_deref().is_some_and(|tag| !is_tag(tag)) {
@@ -105,7 +105,7 @@ fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, Vec<TextOrSecret>
     let header = |(name, value): (&String, &Value)| {
         let at = format!("{at}.{}", cut(name));
         let name = HeaderName::try_from(name)
-            .map_err(|_| format!("`{at}`: no header can have this name"))?;
+            .map_err(|_| format!("`{at}`: this is not a valid header name"))?;
         let parts = if value.is_array() { words(&at, value)? } else { vec![content(&at, value)?] };
         let is_wrong = |text: &String| {
             HeaderValue::try_from(text).is_err() || text.contains("[object Object]")

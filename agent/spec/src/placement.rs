@@ -43,7 +43,9 @@ pub(crate) fn apply_at_most_one(spec: &mut ServiceSpec) -> Result<(), String> {
         return Ok(());
     }
     if !spec.has_one_task() || spec.update.insists_on_start_first() {
-        return Err("`place.at_most_one` excludes several `replicas`, and `start-first`".into());
+        return Err("`place.at_most_one` cannot be used with several `replicas` or with \
+                    `start-first`"
+            .into());
     }
     let container = spec.container.as_mut().ok_or("`place.at_most_one` needs an `image`")?;
     container.lease_ms = Some(AT_MOST_ONE_LEASE_MS);
@@ -57,7 +59,7 @@ fn ties(at: &str, value: &Value) -> Result<Vec<String>, String> {
     let is_tie = |name: &str| name.starts_with('/') || name == NETWORK || name == HOST_GATEWAY;
     if let Some(name) = names.iter().find(|name| !is_tie(name)) {
         return Err(format!(
-            "`{at}` lists absolute paths, `{NETWORK}` and `{HOST_GATEWAY}`, not `{name}`"
+            "`{at}` may list only absolute paths, `{NETWORK}` and `{HOST_GATEWAY}`, not `{name}`"
         ));
     }
     Ok(names)

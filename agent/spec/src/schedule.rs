@@ -46,7 +46,7 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         spec.restart.policy = RestartPolicy::Never;
     } else if spec.restart.policy == RestartPolicy::Always {
         return Err("`restart` must be \"never\" or \"on-failure\" together with `schedule`, so \
-                    that a run can end"
+                    that a run can finish"
             .into());
     }
     spec.schedule = Some(Box::new(schedule));

@@ -101,7 +101,7 @@ mod tests {
         for (env, expected) in [
             (json!({ "A": { "secret": "a b" } }), "`env.A`: no secret can have the name `a b`"),
             (json!({ "A": { "secret": 3 } }), "`env.A.secret` must be a string, not 3"),
-            (json!({ "A": { "key": "db" } }), "`env.A` has no field `key` (it knows secret)"),
+            (json!({ "A": { "key": "db" } }), "`env.A` has no field `key` (valid fields: secret)"),
             (
                 json!({ "DISCO_TASK": { "secret": "db" } }),
                 "`env.DISCO_TASK` cannot be set: the node sets all variables",

@@ -37,8 +37,8 @@ pub(super) async fn follow(
         // the daemon does not restart.
         if let Ok(new) = config.advertised(config.listen) {
             log::info!(
-                "the address of this machine has changed from {advertised} to {new}, so the \
-                 daemon starts again"
+                "the address of this machine has changed from {advertised} to {new}, so the daemon \
+                 restarts"
             );
             programs.start_again();
             return handle.report(Input::Restart);

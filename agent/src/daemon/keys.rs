@@ -31,7 +31,7 @@ pub(super) enum KeysError {
     Renewal(PkiError),
     #[error("the node has no certificate")]
     NoCertificate,
-    #[error("the present certificate does not belong to a node")]
+    #[error("the current certificate does not belong to a node")]
     NotOfNode,
     #[error("no leader is known")]
     NoLeader,

@@ -124,7 +124,10 @@ impl MainLoop {
             // Poll the timer first. Otherwise the replica would get no `Tick` during a flood of
             // inputs.
             let Some(first) = futures_lite::future::or(tick, self.inbox.next()).await else {
-                return LoopExit { failed: true, why: "all drivers have stopped".into() };
+                return LoopExit {
+                    failed: true,
+                    why: "internal error: all of the daemon's I/O drivers have stopped".into(),
+                };
             };
             if matches!(first, Input::Tick) {
                 set_for = None;

@@ -105,7 +105,7 @@ impl Provider {
     /// The result that every provider call gets if this node has no provider configured.
     pub(crate) fn absent() -> ProviderResult {
         ProviderResult::Failed {
-            why: "this node's configuration names no provider".into(),
+            why: "this node's configuration has no provider".into(),
             final_: false,
         }
     }

@@ -101,9 +101,9 @@ enum RunError {
     NoCluster(String),
     #[error("cannot join the cluster")]
     Join(#[from] JoinError),
-    #[error("cannot originate the cluster")]
+    #[error("cannot create the cluster")]
     Origin(#[from] CreateClusterError),
-    #[error("cannot use the image")]
+    #[error("cannot use the node image")]
     Image(#[from] ImageError),
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -124,7 +124,7 @@ enum RunError {
     Replica(String, #[source] replica::StartError),
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error("cannot determine which program to run")]
+    #[error("cannot determine which discod binary to run")]
     Programs(#[source] io::Error),
     #[error("cannot read the records of tasks in {0}")]
     Tasks(String, #[source] io::Error),
@@ -139,7 +139,7 @@ impl RunError {
         match self {
             RunError::Config(error) => error.hint(),
             RunError::DataDir(DataDirError::InUse { .. }) => {
-                Some("stop it first, or use a different --data-dir".into())
+                Some("stop the other discod first, or use a different --data-dir".into())
             }
             RunError::NoCluster(_) => Some(
                 "set `originate = true`, or `seeds` and `token` (from `disco token create`)".into(),
@@ -159,7 +159,7 @@ impl RunError {
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)
             | RunError::Mixed { .. } => {
-                Some(format!("restore only this file from a copy. Or {JOIN_AGAIN}"))
+                Some(format!("restore only this file from a backup. Or {JOIN_AGAIN}"))
             }
             _ => None,
         }
@@ -261,7 +261,7 @@ fn live(config: Config, build: BuildFeatures) -> Result<(), RunError> {
 
     if !ended.failed {
         upgrade::become_next(&programs)
-            .map_err(|error| RunError::System("start the next program", error))?;
+            .map_err(|error| RunError::System("start the next discod binary", error))?;
     }
     if ended.failed { Err(RunError::Ended(ended.why)) } else { Ok(()) }
 }

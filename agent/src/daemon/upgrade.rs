@@ -24,7 +24,7 @@ pub(crate) fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
         let error = programs.start(&start, arguments());
         log::error!("{error}");
         if start.within_s.is_none() {
-            log::error!("the installed program runs instead");
+            log::error!("falling back to the installed discod binary");
             break;
         }
     }

@@ -76,7 +76,7 @@ pub(super) fn start(
         );
     });
     if let Err(e) = spawned {
-        spare(Err(format!("cannot watch `{program}`: {e}")));
+        spare(Err(format!("cannot monitor the process of `{program}`: {e}")));
     }
 }
 
@@ -120,7 +120,7 @@ fn watch(mut child: Child, input: Vec<u8>, timeout: Duration) -> Result<Value, S
                     "wrote more than {} KiB and was stopped",
                     EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024
                 ),
-                RunError::Io(e) => format!("could not be watched: {e}"),
+                RunError::Io(e) => format!("could not be monitored: {e}"),
             })
         }
     }

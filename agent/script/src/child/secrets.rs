@@ -27,8 +27,9 @@ pub(super) const HIDDEN_BYTES_MIN: usize = 6;
 /// `/api/v1`, is not the secret part of the URL.
 const TOKEN_PATH_BYTES_MIN: usize = 16;
 
-pub(super) const MISPLACED: &str = "a secret is used where it cannot get its value: it works in \
-    `env` and `files` of a service, in fetch(), and as the key of an HMAC";
+pub(super) const MISPLACED: &str = "a secret is used where it cannot get its value: secret() works \
+                                    in `env` and `files` of a service, in fetch(), and as the key \
+                                    of an HMAC";
 
 /// Whether the script has created a mark. Until then, no text is searched for marks.
 static HAS_MARKS: AtomicBool = AtomicBool::new(false);

@@ -133,7 +133,7 @@ fn random(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsVa
     let mut bytes = vec![0; args.get_or_undefined(0).to_u32(context)? as usize];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| refusal("the kernel gives no random bytes"))?;
+        .map_err(|_| refusal("cannot get random bytes from the kernel"))?;
     array(&bytes, context)
 }
 

@@ -221,9 +221,9 @@ impl ScriptHost {
 }
 
 const OTHER_REGISTRATIONS: &str = "it registered different functions than last time (every, on): \
-                                   the script executor has restarted meanwhile, and Disco finds \
-                                   the functions again by their order, so this order must always \
-                                   be the same";
+                                   the script executor has restarted, and Disco identifies these \
+                                   functions by their order, so always register them in the same \
+                                   order";
 
 /// Discards console output. Used when a script is evaluated again to restore its registered
 /// functions. The first evaluation has already printed the same output.

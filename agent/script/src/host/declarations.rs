@@ -93,8 +93,8 @@ impl Declarations {
                 declaration.builds.as_ref().map(|builds| builds.labels.clone()).unwrap_or_default();
             if declaration.services.insert(name.clone(), spec).is_some() {
                 return Err(format!(
-                    "cluster.deploy(\"{project}\") needs the name `{name}` for its service: \
-                     rename yours"
+                    "cluster.deploy(\"{project}\") needs the name `{name}` for its service: give \
+                     your own service another name"
                 ));
             }
         }
@@ -103,9 +103,10 @@ impl Declarations {
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));
         }
-        let kinds = registrations
-            .iter()
-            .map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
+        let kinds = registrations.iter().map(|one| {
+            registration(one)
+                .ok_or_else(|| "the script registered a function with invalid options".to_owned())
+        });
 
         let warnings = value["warnings"]
             .as_array()
@@ -189,7 +190,8 @@ fn read_seeds(value: &Value) -> Result<Seeds, String> {
     let at = seeds::parse(text).filter(|at| !at.starts_with("file://"));
     let at = at.ok_or_else(|| {
         format!(
-            "`seeds` is a name like \"hub.example.org\" or the https URL of a list, not {text:?}"
+            "`seeds` must be a name like \"hub.example.org\" or the https URL of a list, not \
+             {text:?}"
         )
     })?;
     Ok(Seeds { at, has_function: value["has_function"] == true })

@@ -68,7 +68,8 @@ impl Exports {
                 "cluster.js exports `{name}`, which Disco does not use; did you mean `{meant}`?"
             ),
             None => format!(
-                "cluster.js exports `{name}`, which only `disco eval` can use; Disco knows {}",
+                "cluster.js exports `{name}`, which only `disco eval` can use; Disco itself uses \
+                 {}",
                 OF_CLUSTER.join(", ")
             ),
         };

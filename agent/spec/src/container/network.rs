@@ -103,12 +103,14 @@ pub fn check_owners(services: &BTreeMap<String, ServiceSpec>) -> Result<(), Stri
             Some(None) => "has no network of its own: use \"host\"".to_owned(),
             Some(Some(container)) => match container.network_mode() {
                 Some(NetworkMode::Service(other)) => {
-                    format!("shares that of `{other}`: name the service that has the network")
+                    format!(
+                        "shares the network of `{other}`: use the service that owns the network"
+                    )
                 }
                 _ => continue,
             },
         };
-        return Err(format!("service `{name}`: `network` names `{owner}`, which {why}"));
+        return Err(format!("service `{name}`: `network` refers to `{owner}`, which {why}"));
     }
     Ok(())
 }
@@ -119,7 +121,7 @@ fn mode(name: &str, declared: &str) -> Result<Option<NetworkMode>, String> {
         ("own" | "host", _) => Ok(None),
         ("none", _) => Ok(Some(NetworkMode::Off)),
         (_, Some(owner)) if owner == name => {
-            Err("`network` names this service itself: leave it out".into())
+            Err("`network` refers to this service itself: leave it out".into())
         }
         (_, Some(owner)) if is_name(owner) => Ok(Some(NetworkMode::Service(owner.into()))),
         _ => Err(format!(
@@ -150,7 +152,9 @@ fn check(spec: &ServiceSpec, options: &NetworkOptions, is_on_host: bool) -> Resu
     let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
     Err(match &options.mode {
         Some(NetworkMode::Service(owner)) => {
-            format!("the network is that of `{owner}`, so give `{field}` to that service")
+            format!(
+                "this service shares the network of `{owner}`, so set `{field}` on that service"
+            )
         }
         Some(NetworkMode::Off) => format!("`network` is \"none\", so leave out `{field}`"),
         None if is_on_host && spec.networks.is_some() => {
@@ -239,8 +243,8 @@ fn name_server(at: &str, text: String) -> Result<String, String> {
     let server = address(at, text)?;
     if server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
         return Err(format!(
-            "`{at}` cannot be {server}, because the node asks for the container: name an address \
-             of the server's machine"
+            "`{at}` cannot be {server}, because the node sends the container's DNS queries: use a \
+             non-loopback address of the DNS server's machine"
         ));
     }
     Ok(server)
@@ -324,7 +328,7 @@ mod tests {
             (json!({ "networks": ["a"], "network": "host" }), "use `links`"),
             (json!({ "internal": true, "network": "host" }), "leave out `internal`"),
             (json!({ "links": ["db"], "network": "none" }), "leave out `links`"),
-            (json!({ "ports": [80], "network": "service:vpn" }), "give `ports` to that service"),
+            (json!({ "ports": [80], "network": "service:vpn" }), "set `ports` on that service"),
             (json!({ "network": "service:web" }), "this service itself"),
             (json!({ "network": "service:blog/vpn" }), "`network` must be one of"),
             (json!({ "dns": ["a.org"] }), "`dns[0]` must be the IP address"),
@@ -345,7 +349,7 @@ mod tests {
             ),
             (
                 json!({ "ports": [at(80, "127.0.0.1"), at(90, "10.0.0.9")] }),
-                "leads public port 81 to both 80 and 90",
+                "maps public port 81 to both 80 and 90",
             ),
             (
                 json!({ "ports": [at(80, "127.0.0.1"), { "port": 80, "public": 81 }] }),

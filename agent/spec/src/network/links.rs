@@ -26,14 +26,14 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         _ => spec.external = fields.read("external", address)?,
     }
     if spec.docker.is_some() && spec.ports.iter().any(|port| port.udp) {
-        return Err("links to a container of Docker carry only TCP, so leave the UDP ports out \
-                    of `ports`"
+        return Err("links to a Docker container carry only TCP, so leave the UDP ports out of \
+                    `ports`"
             .into());
     }
     if spec.docker.is_some() && fields.get("place").is_some() {
-        return Err("`place` does not move a container of Docker: name its node in \
-                    `external.node`"
-            .into());
+        return Err(
+            "`place` cannot move a Docker container: set its node in `external.node`".into()
+        );
     }
     if spec.is_external() {
         if let Some(field) = OF_TASKS.iter().find(|field| fields.get(field).is_some()) {

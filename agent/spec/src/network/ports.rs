@@ -87,13 +87,14 @@ fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), Str
         // Release f15b0fb3 accepted this, and the scripts that it stored must still load.
         (None, None) => Ok(()),
         _ if one.port != other.port => Err(format!(
-            "`{at}` leads public port {public} to both {} and {}: choose another public port for \
-             one",
+            "`{at}` maps public port {public} to both {} and {}: choose another public port for \
+             one of them",
             one.port, other.port
         )),
         (Some(first), Some(second)) if first == second || !one.collides_with(other) => Ok(()),
         _ => Err(format!(
-            "`{at}` opens port {public} at one address and at all: leave out one of the two"
+            "`{at}` opens port {public} at one address and at all addresses: leave out one of the \
+             two"
         )),
     }
 }
@@ -127,7 +128,8 @@ fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     let scope = match fields.get("public") {
         Some(_) if is_closed => {
             return Err(format!(
-                "`{at}` cannot have both `public` and `private: false`: `at` narrows a public port"
+                "`{at}` cannot have both `public` and `private: false`: to limit a public port to \
+                 one address, use `at`"
             ));
         }
         None if is_host_mode => {

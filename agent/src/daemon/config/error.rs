@@ -77,15 +77,18 @@ impl ConfigError {
             }
             ConfigError::Value { allowed, .. } => Some(format!("allowed: {allowed}")),
             ConfigError::Timings { .. } => {
-                Some("two heartbeats must fit into election_timeout_min, which must be less than election_timeout_max".into())
+                Some("election_timeout_min must be at least twice heartbeat_interval, and less \
+                      than election_timeout_max".into())
             }
             ConfigError::NoDataDir => Some("pass --data-dir DIR, or set data_dir in the --config file".into()),
             ConfigError::NoAddress { .. } => Some("set `advertise = \"HOST:PORT\"` to the address at which other nodes reach this node".into()),
             ConfigError::Needs { other: "seeds", .. } => Some(
-                "seeds = [\"HOST\", …]: where this node looks for other nodes: addresses, DNS names, or the URL of a list (https://… or file:///…)"
+                "set seeds = [\"HOST\", …] to say where this node finds other nodes: addresses, \
+                 DNS names, or the URL of a list (https://… or file:///…)"
                     .into(),
             ),
-            ConfigError::TokenFile { .. } => Some("`disco token create` prints one: DISCO1-…".into()),
+            ConfigError::TokenFile { .. } => Some("create a token with `disco token create`, and \
+                put it (DISCO1-…) into that file".into()),
             _ => None,
         }
     }

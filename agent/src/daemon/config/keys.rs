@@ -25,7 +25,7 @@ const fn row(
 
 pub(crate) const KEYS: &[Key] = &[
     row("data_dir", "DIR", "where this node keeps its identity and state", "a path"),
-    row("name", "NAME", "what people call this node (default: the machine's name)", NAME),
+    row("name", "NAME", "the name of this node (default: the machine's name)", NAME),
     row(
         "listen",
         "IP:PORT",
@@ -92,31 +92,33 @@ pub(crate) const KEYS: &[Key] = &[
     row(
         "election_timeout_min",
         "TIME",
-        "shortest silence of the leader before an election (default 1000ms)",
+        "minimum time without a heartbeat from the leader before an election (default 1000ms)",
         "200ms to 60s",
     ),
     row(
         "election_timeout_max",
         "TIME",
-        "longest silence of the leader before an election (default 2000ms)",
+        "maximum time without a heartbeat from the leader before an election (default 2000ms)",
         "200ms to 60s",
     ),
     row(
         "lost_after",
         "TIME",
-        "silence after which the leader declares a node lost (default 5s)",
+        "time without a response after which the leader declares a node lost (default 5s)",
         "1s to 600s",
     ),
     row(
         "alone_after",
         "TIME",
-        "time to wait for a manager at startup before following the stored orders (default 30s)",
+        "time to wait for a manager at startup before running the last assigned tasks (default \
+         30s)",
         "1s to 3600s",
     ),
     row(
         "on_stop",
         "WHAT",
-        "at SIGTERM: keep the tasks (default), stop them, or leave: also hand over the vote",
+        "at SIGTERM: keep the tasks (default), stop them, or leave (stop them and hand over this \
+         node's vote)",
         "keep, stop or leave",
     ),
     row(
@@ -177,7 +179,7 @@ pub(crate) const KEYS: &[Key] = &[
     row("instance", "ID", "the provider's id of this machine", NAME),
     row("provider.kind", "KIND", "where new machines come from", "local, aws or script"),
     row("provider.root", "DIR", "local: the project's .disco folder", "a path"),
-    row("provider.binary", "FILE", "local: the discod program for new instances", "a path"),
+    row("provider.binary", "FILE", "local: the discod binary for new instances", "a path"),
     row(
         "provider.region",
         "NAME",
@@ -228,7 +230,7 @@ const SIGNALS: &str = "SIGTERM transfers leadership and stops discod (for its ta
 `log` again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.";
 const OTHER_FLAGS: [(&str, &str); 6] = [
     ("--config FILE", "the file to read (DISCO_CONFIG)"),
-    ("--check", "print the version and the log commands that this program knows"),
+    ("--check", "print the version and the Raft log commands that this binary supports"),
     ("--detach", "continue in the background and print the pid"),
     ("--man", "print the manual page, as roff"),
     ("-h, --help", "list the flags"),

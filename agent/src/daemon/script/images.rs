@@ -244,8 +244,8 @@ pub(super) async fn resolve<'a>(
             None if is_sent && registries.is_plan => continue,
             None if is_sent => {
                 return Err(format!(
-                    "service `{service}`: the cluster does not have the image {name} yet; `disco \
-                     apply` makes and sends it"
+                    "service `{service}`: the cluster does not have the image {name} yet; run \
+                     `disco apply` to build and push it"
                 ));
             }
             None if known.missing.contains(&full_name(&name)) => before.ok_or_else(|| {
@@ -274,16 +274,16 @@ pub(super) async fn resolve<'a>(
                 // happened.
                 (Err(ResolveError::LoginRefused(why)), _) => {
                     return Err(format!(
-                        "service `{service}`: {why}; `disco secret set registry/{}` stores a new \
-                         login",
+                        "service `{service}`: {why}; store a new login with `disco secret set \
+                         registry/{}`",
                         image.registry()
                     ));
                 }
                 (Err(ResolveError::Other(why)), Some(before)) => {
                     log::warn!("service {service} keeps its image {name}: {why}");
                     warnings.push(format!(
-                        "service `{service}` keeps its image, because the registry names none for \
-                         {name}: {why}"
+                        "service `{service}` keeps its image, because {name} cannot be looked up \
+                         in its registry: {why}"
                     ));
                     before
                 }
@@ -338,7 +338,7 @@ pub(super) async fn resolve<'a>(
                 ),
                 None if if_exposed => {
                     warnings.push(format!(
-                        "service `{service}` is not public: its image has no `EXPOSE`; name its \
+                        "service `{service}` is not public: its image has no `EXPOSE`; list its \
                          port in `expose`"
                     ));
                     spec.public = None;
@@ -390,8 +390,8 @@ pub(super) async fn resolve<'a>(
                 spec.container.iter().flat_map(|container| container.missing_files()).next()
         {
             return Err(format!(
-                "service `{service}`: the cluster does not have the files of {path} yet; `disco \
-                 apply` sends them"
+                "service `{service}`: the cluster does not have the files of {path} yet; run \
+                 `disco apply` to upload them"
             ));
         }
     }

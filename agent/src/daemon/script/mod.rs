@@ -43,12 +43,12 @@ use std::{collections::BTreeMap, env, path::PathBuf, sync::Arc};
 const HIDDEN_VARIABLES: [&str; 2] = ["DISCO_TOKEN", "NOTIFY_SOCKET"];
 
 /// The error of a call whose executor was ended because the node had too little memory.
-const OUT_OF_MEMORY: &str = "the node has too little memory left, so it ended the script";
+const OUT_OF_MEMORY: &str = "the node has too little memory left, so it stopped the script";
 
 /// What a script declares after it has caught that refusal is only its fallback.
 const PLAN_LACKS_SECRETS: &str = "fetch() got no secret for this plan, so the apply runs the \
-                                  script again, and may declare something else; a certificate \
-                                  with the permission `run` gets an exact plan";
+                                  script again, and its result may differ from the plan; for an \
+                                  exact plan, use a certificate with the permission `run`";
 
 enum LaneMessage {
     Call {
@@ -304,7 +304,7 @@ impl Runner {
                     Ok(LaneMessage::Call { id, .. }) => {
                         replica.report(Input::Scripted {
                             id,
-                            outcome: Err("another call of this script has not ended yet".into()),
+                            outcome: Err("another call of this script has not finished yet".into()),
                         });
                     }
                 }
@@ -322,7 +322,8 @@ impl Runner {
             Err(_) => {
                 if let ScriptHook::Registered { .. } = call.hook {
                     ops.log(
-                        "this call was cut off by a new version or leader, and is not repeated",
+                        "this call was interrupted by a new version or a change of leader, and is \
+                         not retried",
                     );
                 }
                 return self.stop();
@@ -375,7 +376,7 @@ impl Runner {
             // the script may not be the cause. If the executor is killed again, report the error,
             // because the script may be using too much memory.
             log::warn!(
-                "another process or the kernel killed the script executor; the call is repeated"
+                "another process or the kernel killed the script executor; retrying the call"
             );
             outcome = self.once(&mut loaded.host, call, ops).await;
         }

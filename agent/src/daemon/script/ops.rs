@@ -164,7 +164,7 @@ impl ScriptFunctions {
         {
             *output += &format!("{text}\n");
             if output.len() > SCRIPT_PRINTED_BYTES_MAX {
-                *output += "… the rest of the output is left out\n";
+                *output += "… the rest of the output is omitted\n";
             }
         }
     }
@@ -211,7 +211,7 @@ impl ScriptFunctions {
             "cluster.leader" => Ok(json::leader(&to_proto::status(self.status().await?))),
             "cluster.services" => self.services().await.map(Value::from),
             "cluster.usage" | "service.logs" if self.in_configure => Err(format!(
-                "{function}() does not work in configure(), which must declare the same each \
+                "{function}() does not work in configure(), which must give the same result each \
                  time: call it in every()"
             )),
             "cluster.usage" => script_queries::usage(&self.api, &self.project).await,
@@ -344,7 +344,7 @@ impl ScriptFunctions {
                 None => format!("signal {}", result["signal"]),
             };
             let name = self.project.short_name(service);
-            self.output_source.replace(Some(format!("exec() in `{name}` ended with {end}")));
+            self.output_source.replace(Some(format!("exec() in `{name}` finished with {end}")));
         }
         Ok(result)
     }
@@ -450,7 +450,10 @@ impl ScriptFunctions {
         match &found[..] {
             [] => Ok(None),
             [only] => Ok(Some(self.project.full_name(only))),
-            _ => Err(format!("cannot fetch from {host}: write {}", found.join(" or "))),
+            _ => Err(format!(
+                "cannot fetch from {host}: several services have that host name; write {}",
+                found.join(" or ")
+            )),
         }
     }
 

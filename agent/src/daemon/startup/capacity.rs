@@ -38,8 +38,8 @@ pub(in crate::daemon) fn of(config: &Config) -> ShareOffer {
 pub(super) fn warn_of_labels(config: &Config) {
     for (key, value) in config.labels.iter().filter(|(key, value)| looks_like_share(key, value)) {
         log::warn!(
-            "{key}={value} is a label and limits nothing; for a share, set `{key}` at the top of \
-             disco.toml"
+            "{key}={value} is a label and limits nothing; to set a resource limit, put `{key}` at \
+             the top of disco.toml"
         );
     }
 }

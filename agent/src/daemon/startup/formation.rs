@@ -88,7 +88,7 @@ pub(crate) async fn look_around(
                 let why = if is_blind {
                     "cannot be looked up"
                 } else {
-                    "leads to other machines only. To start one, add this node there"
+                    "leads to other machines only. To start a cluster, add this node to `seeds`"
                 };
                 log::warn!("this node waits, and starts no cluster: `seeds` {why}");
             }

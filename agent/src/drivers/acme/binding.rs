@@ -29,8 +29,8 @@ pub(super) fn read(secret: Option<&SecretValue>) -> Result<(&str, hmac::Key), St
         .and_then(|(id, key)| Some((id, hmac::Key::new(hmac::HMAC_SHA256, &decode(key)?))))
         .ok_or_else(|| {
             format!(
-                "it needs the credentials of your account there (EAB): give KEY_ID:HMAC_KEY to \
-                 `disco secret set {BINDING}`"
+                "it requires the credentials of your account (external account binding, EAB): give \
+                 KEY_ID:HMAC_KEY to `disco secret set {BINDING}`"
             )
         })
 }
@@ -52,7 +52,7 @@ pub(super) fn register(
     let (Some(url), Some(nonces)) =
         (directory["newAccount"].as_str(), directory["newNonce"].as_str())
     else {
-        return Err(Error::Str("the directory has no newAccount or newNonce"));
+        return Err(Error::Str("the ACME directory has no newAccount or newNonce"));
     };
     let bound = signed(&json!({ "alg": "HS256", "kid": id, "url": url }), &public, |text| {
         Ok(hmac::sign(&mac, text))

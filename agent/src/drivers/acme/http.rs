@@ -53,7 +53,7 @@ impl Http {
     pub(super) fn nonce(&self, url: &str) -> Result<String, Error> {
         let answer = self.agent.head(url).call().map_err(other)?;
         let nonce = answer.headers().get("replay-nonce").and_then(|nonce| nonce.to_str().ok());
-        nonce.map(str::to_owned).ok_or(Error::Str("there is no nonce"))
+        nonce.map(str::to_owned).ok_or(Error::Str("the response has no Replay-Nonce header"))
     }
 
     pub(super) fn post(&self, url: &str, signed: &Value) -> Result<(StatusCode, Vec<u8>), Error> {

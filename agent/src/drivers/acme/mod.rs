@@ -231,7 +231,9 @@ impl Session {
                             let is_served =
                                 block_on(answer_challenges(name, &mut order)).map_err(failed)?;
                             if !is_served && Instant::now() + 2 * LOOK_AGAIN > until {
-                                return Ok(not_now("the ingress does not serve its challenge yet"));
+                                return Ok(not_now(
+                                    "the ingress does not serve the ACME challenge yet",
+                                ));
                             }
                         }
                     }
@@ -342,7 +344,7 @@ fn failure(authority: &str, http: &Http, error: Error) -> CertificateResult {
         // RFC 8555, section 6.7: the server itself has a problem, so the order may still succeed.
         Error::Api(problem) if problem.status.is_some_and(|status| status >= 500) => {
             CertificateResult::NotNow {
-                why: format!("{host} has a problem: {}", text_of(&problem)),
+                why: format!("{host} reports a server error: {}", text_of(&problem)),
                 wait_ms,
             }
         }

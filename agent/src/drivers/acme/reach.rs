@@ -90,13 +90,13 @@ fn check(
                 if answer.split(' ').nth(1).is_some_and(|status| status.starts_with("30")) =>
             {
                 format!(
-                    "that redirects: let your CDN or proxy pass /.well-known/acme-challenge/ on \
-                     to port {port}"
+                    "that address answers with a redirect: let your CDN or proxy forward \
+                     /.well-known/acme-challenge/ to port {port}"
                 )
             }
             Ok(_) => format!(
-                "something other than this cluster answers there: let your router or proxy pass \
-                 port {port} on"
+                "something other than this cluster answers there: let your router or proxy forward \
+                 port {port} to the cluster"
             ),
             Err(error) => format!("port {port} cannot be reached there ({error}): open it"),
         };

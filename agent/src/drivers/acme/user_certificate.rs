@@ -43,7 +43,9 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     if key.tag() == "ENCRYPTED PRIVATE KEY"
         || key.headers().iter().any(|(header, _)| header == "DEK-Info")
     {
-        return Err("its private key has a passphrase: `openssl pkey` removes it".into());
+        return Err(
+            "its private key has a passphrase: remove the passphrase with `openssl pkey`".into()
+        );
     }
     let key = SecretValue::new(pem::encode(key).into_bytes());
     let usable = PrivateKeyDer::from_pem_slice(key.as_bytes())

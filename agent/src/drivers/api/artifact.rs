@@ -58,14 +58,13 @@ type Refused = (StatusCode, String);
 async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>, Refused> {
     let refusal = |status: StatusCode, why: &str| (status, why.to_owned());
     if request.method() != Method::GET {
-        return Err(refusal(StatusCode::METHOD_NOT_ALLOWED, "use GET to download a program"));
+        return Err(refusal(StatusCode::METHOD_NOT_ALLOWED, "use GET to download a binary"));
     }
     let named = request.uri().path().strip_prefix("/artifact/").and_then(Digest::parse);
     let wanted = named.ok_or_else(|| {
         refusal(
             StatusCode::BAD_REQUEST,
-            "the path must be /artifact/ followed by the program's SHA-256 in lower-case hex \
-             digits",
+            "the path must be /artifact/ followed by the binary's SHA-256 in lower-case hex digits",
         )
     })?;
 
@@ -73,19 +72,19 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
     let busy = || {
         refusal(
             StatusCode::TOO_MANY_REQUESTS,
-            "this node already sends as many programs as it can; ask another node, or try again \
-             later",
+            "this node is already sending as many binaries as it can; ask another node, or try \
+             again later",
         )
     };
     let place = api.fetches.clone().try_acquire_arc().ok_or_else(busy)?;
     api.activity.note(ActivityKind::Asked);
     let unreadable = |error: io::Error| {
-        (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the program: {error}"))
+        (StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the binary: {error}"))
     };
 
     let outgoing = api.artifacts.send(wanted).await.map_err(unreadable)?;
     let outgoing = outgoing
-        .ok_or_else(|| refusal(StatusCode::NOT_FOUND, "this node does not have that program"))?;
+        .ok_or_else(|| refusal(StatusCode::NOT_FOUND, "this node does not have that binary"))?;
 
     let length = outgoing.length;
     let sending = ArtifactStream::begin(

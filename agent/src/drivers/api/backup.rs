@@ -178,12 +178,15 @@ pub(super) async fn restore(
     let _one_at_a_time = api
         .snapshots
         .try_lock()
-        .ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
+        .ok_or_else(|| refuse("busy", "this node is already receiving a binary or a snapshot"))?;
     let mut content = Vec::new();
     let mut nodes = 0;
     while let Some(piece) = programs::next(&mut pieces).await? {
         if content.len() + piece.data.len() > BACKUP_BYTES_MAX {
-            return Err(refuse("limit", format!("a backup has at most {BACKUP_BYTES_MAX} bytes")));
+            return Err(refuse(
+                "limit",
+                format!("a backup may have at most {BACKUP_BYTES_MAX} bytes"),
+            ));
         }
         content.extend(piece.data);
         nodes = piece.nodes;

@@ -69,7 +69,7 @@ impl Build {
         let order = from_proto::build_order(start)?;
         match principal {
             _ if owner(name).as_ref() != Some(&order.project) => {
-                Err(refuse("invalid", "a build makes an image of its own project"))
+                Err(refuse("invalid", "the image to build must belong to the project of the build"))
             }
             Principal::Admin => Ok(order),
             Principal::Deploy(_, permissions) if permissions.is_none_or(Permissions::may_build) => {
@@ -136,7 +136,7 @@ impl Build {
             let news = match service.tasks.first() {
                 Some(task) if task.pid != 0 => return Ok((task.clone(), status)),
                 Some(v1::Task { fetched: Some(_), .. }) => {
-                    "the node fetches the builder image".into()
+                    "the node is pulling the builder image".into()
                 }
                 Some(task) => task.last_error.clone(),
                 None => service.unplaced.concat(),
@@ -167,7 +167,7 @@ impl Build {
                 Some(Output::ExitCode(code)) => {
                     return Err(refuse(
                         "invalid",
-                        format!("the build ended with exit code {code}"),
+                        format!("the build failed with exit code {code}"),
                     ));
                 }
                 Some(Output::ExitSignal(_)) | None => return Err(gone()),

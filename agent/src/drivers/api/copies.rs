@@ -407,7 +407,7 @@ impl CopyEndpoint {
         match next {
             Some(Ok(v1::VolumeOutput { output: Some(Out::Piece(piece)) })) => Ok(piece),
             Some(Err(status)) => Err(status),
-            _ => Err(gone(self.what, "has ended the connection")),
+            _ => Err(gone(self.what, "has closed the connection")),
         }
     }
 
@@ -440,7 +440,7 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
     let Some(task) = &order.task else { return Ok(()) };
     let late = async {
         async_io::Timer::after(BEFORE_MAX).await;
-        Err(refuse("unavailable", "it has not ended within an hour"))
+        Err(refuse("unavailable", "it did not finish within an hour"))
     };
     let done = exec::to_its_end(api, &order.holder, task, "backup.before", &order.how.before)
         .or(late)

@@ -31,7 +31,13 @@ const MEASURE_MAX: Duration = Duration::from_secs(150);
 pub(super) async fn here(api: &Api) -> Result<Vec<v1::DiskUse>, Status> {
     let of_runner = api.runner.disk_use().await;
     let of_runner = of_runner.map_err(|error| {
-        refuse("unavailable", format!("its runner does not answer, or is too old: {error}"))
+        refuse(
+            "unavailable",
+            format!(
+                "the node's runner (the process that runs tasks) does not answer, or is too old: \
+                 {error}"
+            ),
+        )
     })?;
     let folder = api.programs.data_dir().to_owned();
     let all = helpers::unblock(move || of_daemon(&folder)).await.into_iter().chain(of_runner);

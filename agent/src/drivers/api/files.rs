@@ -56,7 +56,10 @@ pub(super) async fn anywhere(
         let volume = volume
             .ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
         if !is_usable(&volume) {
-            return Err(refuse("busy", "the volume is moving to another node; try again then"));
+            return Err(refuse(
+                "busy",
+                "the volume is moving to another node; try again after the move",
+            ));
         }
         &volume.node
     } else {
@@ -68,7 +71,9 @@ pub(super) async fn anywhere(
     };
 
     let node = status.nodes.iter().find(|known| known.id == *node);
-    let node = node.ok_or_else(|| refuse("not_found", "its node is not in the cluster"))?;
+    let node = node.ok_or_else(|| {
+        refuse("not_found", "the node of that task or volume is not in the cluster")
+    })?;
     let id = from_proto::node_id(&node.id)?;
 
     ask.files = Some(files);
@@ -188,7 +193,7 @@ async fn of_backup(
 }
 
 fn broken_off() -> Status {
-    refuse("unavailable", "the process that copies the files has ended early")
+    refuse("unavailable", "the process that copies the files stopped before it had finished")
 }
 
 /// Forwards the child's messages. `beside` runs as long as the result lives, and ends only with a

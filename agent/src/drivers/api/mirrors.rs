@@ -30,7 +30,7 @@ pub(crate) fn order(
         let within = if order.step == MirrorStep::Look { LOOK_WITHIN } else { STEP_WITHIN };
         let call = v1::MirrorCall { cbor: codec::encode(&order) };
         let reply = if node == own.node {
-            let late = || Err(refuse("unavailable", "its runner does not answer"));
+            let late = || Err(refuse("unavailable", "the node's runner does not answer"));
             with_timeout(within, here(&own, &call)).await.unwrap_or_else(late)
         } else {
             own.peers.mirror(node, &address, call, within).await
@@ -53,6 +53,8 @@ pub(super) async fn here(api: &Api, call: &v1::MirrorCall) -> Result<v1::MirrorC
     match api.runner.mirror(folder, order).await {
         Ok(Ok(answer)) => Ok(v1::MirrorCall { cbor: codec::encode(&answer) }),
         Ok(Err(why)) => Err(refuse("invalid", why)),
-        Err(error) => Err(refuse("unavailable", format!("its runner does not answer: {error}"))),
+        Err(error) => {
+            Err(refuse("unavailable", format!("the node's runner does not answer: {error}")))
+        }
     }
 }

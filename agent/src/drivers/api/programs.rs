@@ -47,15 +47,12 @@ impl Api {
     ) -> Result<Done, Status> {
         let first = next(&mut pieces)
             .await?
-            .ok_or_else(|| refuse("invalid", "the stream with the program is empty"))?;
+            .ok_or_else(|| refuse("invalid", "the upload of the binary is empty"))?;
         let digest = digest(&first.sha256)?;
         if first.total > PROGRAM_BYTES_MAX {
             return Err(refuse(
                 "limit",
-                format!(
-                    "a program may have at most {PROGRAM_BYTES_MAX} bytes, not {}",
-                    first.total
-                ),
+                format!("a binary may have at most {PROGRAM_BYTES_MAX} bytes, not {}", first.total),
             ));
         }
         if self.has_program(digest.clone()).await {
@@ -63,7 +60,7 @@ impl Api {
         }
 
         let _one_at_a_time = self.snapshots.try_lock().ok_or_else(|| {
-            refuse("busy", "this node is already receiving a program or a snapshot")
+            refuse("busy", "this node is already receiving a binary or a snapshot")
         })?;
         self.activity.note(ActivityKind::Asked);
 
@@ -77,7 +74,7 @@ impl Api {
         while let Some(v1::ProgramPiece { data, .. }) = piece {
             left = left
                 .checked_sub(data.len() as u64)
-                .ok_or_else(|| refuse("invalid", "the program is longer than announced"))?;
+                .ok_or_else(|| refuse("invalid", "the binary is larger than its announced size"))?;
             // The channel is closed only if storing the program has failed. `taken` returns that
             // error.
             if sender.send(data).await.is_err() {
@@ -149,8 +146,8 @@ impl Api {
     ) -> Result<(), Status> {
         let sha256 = digest.as_str().to_owned();
         let outgoing = self.artifacts.send(digest).await.map_err(refused)?;
-        let outgoing = outgoing
-            .ok_or_else(|| refuse(NO_PROGRAM, "this manager does not have that program"))?;
+        let outgoing =
+            outgoing.ok_or_else(|| refuse(NO_PROGRAM, "this manager does not have that binary"))?;
         self.peers.keep_program(node, address, sha256, outgoing).await
     }
 
@@ -228,7 +225,10 @@ impl Api {
             let program = crate::drivers::programs::short(&trial.program).to_owned();
             return Err(refuse(
                 "busy_upgrading",
-                format!("program {program} is on trial on this node; one upgrade at a time"),
+                format!(
+                    "binary {program} is still on trial on this node; only one upgrade can run at \
+                     a time"
+                ),
             ));
         }
         let next = self
@@ -243,7 +243,7 @@ impl Api {
     fn expect_trial_of(&self, sha256: &str) -> Result<(), Status> {
         match self.programs.trial() {
             Some(trial) if trial.program == sha256 => Ok(()),
-            _ => Err(refuse("invalid", "that program is not on trial on this node")),
+            _ => Err(refuse("invalid", "that binary is not on trial on this node")),
         }
     }
 
@@ -329,7 +329,7 @@ fn refused(error: io::Error) -> Status {
 pub(super) async fn next<T>(pieces: &mut Streaming<T>) -> Result<Option<T>, Status> {
     let timeout = async {
         async_io::Timer::after(PIECE_TIMEOUT).await;
-        Err(refuse("unavailable", "the sender was silent for too long"))
+        Err(refuse("unavailable", "timed out waiting for data from the sender"))
     };
     or(pieces.message(), timeout).await
 }

@@ -37,7 +37,10 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
             Ok(CopyOutcome::Ready) => Ok(()),
             Ok(CopyOutcome::Damaged { why, .. }) => failed(why, true),
             Ok(CopyOutcome::Failed(why)) => failed(why, false),
-            Ok(other) => failed(format!("the process has answered {other:?}"), false),
+            Ok(other) => failed(
+                format!("the process that prunes backups sent an unexpected answer: {other:?}"),
+                false,
+            ),
             Err(status) => failed(status.message().into(), false),
         };
         api.replica.report(Input::Pruned {
@@ -51,11 +54,12 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
 async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Status> {
     let keeper = CopyEndpoint::of_keeper(api, &order.keeper, order.repository, PRUNE).await?;
     let stream = start("__prune", None).await.map_err(|error| {
-        refuse("unavailable", format!("cannot start the process that prunes: {error}"))
+        refuse("unavailable", format!("cannot start the process that prunes backups: {error}"))
     })?;
-    let mut child = CopyEndpoint::new("the process that prunes", |pieces| -> VolumeReplies {
-        copies::talk_to_child(api, stream.into(), pieces)
-    });
+    let mut child =
+        CopyEndpoint::new("the process that prunes backups", |pieces| -> VolumeReplies {
+            copies::talk_to_child(api, stream.into(), pieces)
+        });
     child.send(codec::encode(&(&order.secret, &order.retention))).await?;
     copies::relay(child, keeper, None, |_| {}).await
 }

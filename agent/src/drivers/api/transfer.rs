@@ -39,7 +39,7 @@ async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
     // Copy only the files that the destination lacks.
     let mut files = from.files().await?;
     if files.is_empty() {
-        return Err(refuse("not_found", "their folder is gone"));
+        return Err(refuse("not_found", "the folder of the backups is missing or empty"));
     }
     for name in to.files().await?.keys() {
         files.remove(name);
@@ -50,8 +50,11 @@ async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
         return Err(wrong_reply());
     };
     if bytes > room {
-        let why =
-            format!("they have {}, and the new node has room for {}", size(bytes), size(room));
+        let why = format!(
+            "the backups need {}, but the new node has space for only {}",
+            size(bytes),
+            size(room)
+        );
         return Err(refuse("unavailable", why));
     }
 
@@ -65,7 +68,10 @@ async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
         for at in (0..length).step_by(PART_BYTES as usize) {
             let part = from.read(&name, at).await?;
             if bytes_of(&part) != PART_BYTES.min(length - at) {
-                return Err(refuse("unavailable", format!("the file {name} has changed")));
+                return Err(refuse(
+                    "unavailable",
+                    format!("the backup file {name} changed during the move"),
+                ));
             }
             to.write(part).await?;
         }

@@ -292,7 +292,10 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: RequestStream) -> Answer
                 // The caller will delete the partial data, so first wait until the runner has
                 // stopped writing it.
                 let _ = connection.answer().await;
-                return Err(refuse("unavailable", "the data ended early"));
+                return Err(refuse(
+                    "unavailable",
+                    "the upload stopped before all data had arrived",
+                ));
             }
         }
 
@@ -380,7 +383,10 @@ async fn until_usable(
         async_io::Timer::after(Duration::from_secs(1)).await;
         status = api.leaders_status(principal.clone()).await?;
     }
-    Err(refuse("unavailable", format!("its disk is not ready: {}", status.problems.join("; "))))
+    Err(refuse(
+        "unavailable",
+        format!("the new volume's disk is not ready: {}", status.problems.join("; ")),
+    ))
 }
 
 async fn write(api: &Arc<Api>, principal: Principal, op: Op) -> Result<(), Status> {

@@ -23,7 +23,7 @@ pub(crate) async fn end(tasks: PathBuf) {
         }
         if has_records(&tasks)? {
             log::info!(
-                "ending the tasks that an earlier release has started; they start again, each \
+                "stopping the tasks that an earlier release has started; they will restart, each \
                  service with its own user"
             );
         }
@@ -32,7 +32,7 @@ pub(crate) async fn end(tasks: PathBuf) {
     };
     // Retry until this succeeds: the tasks' new copies must not run alongside the old ones.
     while let Err(error) = helpers::unblock(end.clone()).await {
-        log::error!("cannot end the tasks that an earlier release has started: {error}");
+        log::error!("cannot stop the tasks that an earlier release has started: {error}");
         async_io::Timer::after(FORMER_AGAIN).await;
     }
 }

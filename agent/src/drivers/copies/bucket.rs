@@ -42,10 +42,9 @@ impl BucketFiles {
         BucketAccess { folder, key }: &BucketAccess,
         spool: PathBuf,
     ) -> io::Result<BucketFiles> {
-        let (bucket, prefix) = folder
-            .path
-            .split_once('/')
-            .ok_or_else(|| io::Error::other("a repository needs a folder of its own"))?;
+        let (bucket, prefix) = folder.path.split_once('/').ok_or_else(|| {
+            io::Error::other("a backup repository needs its own folder in the bucket")
+        })?;
         let s3 = if folder.uses_role() {
             S3::new(
                 &folder.endpoint,
@@ -98,7 +97,10 @@ impl BucketFiles {
     fn key(&self, name: &str) -> io::Result<String> {
         let key = is_name(name).then(|| format!("{}{name}", self.prefix));
         key.ok_or_else(|| {
-            io::Error::new(ErrorKind::InvalidInput, "no file of a repository has this name")
+            io::Error::new(
+                ErrorKind::InvalidInput,
+                "this is not a valid file name in a backup repository",
+            )
         })
     }
 

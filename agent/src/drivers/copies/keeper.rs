@@ -43,7 +43,7 @@ fn check_disk(declared: &Path, of_cluster: &Path, own: &Path) -> io::Result<()> 
                  disco {shown}`"
             ),
             ErrorKind::PermissionDenied => {
-                format!("discod may not write to {shown}: `chown disco {shown}` allows it")
+                format!("discod may not write to {shown}: run `chown disco {shown}` on the node")
             }
             ErrorKind::ReadOnlyFilesystem => format!(
                 "{shown} is read-only: check its disk, or add `ReadWritePaths=-{shown}` to \
@@ -206,7 +206,7 @@ pub(crate) fn serve(
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {
             _ if prunes && lock.is_err() => {
-                Err(io::Error::other("the repository cannot be locked"))
+                Err(io::Error::other("the backup repository cannot be locked"))
             }
             Ok(FromChild::Ask(ask)) => answer(files, prunes, ask, asks, answers),
             _ => Err(io::Error::new(ErrorKind::InvalidData, "an unknown request")),
@@ -275,9 +275,10 @@ fn answer(
             format!("deleting {name} is not allowed"),
         )),
         FileRequest::Room => send(answers, &FileAnswer::Room(files.room(prunes)?)),
-        FileRequest::Data(_) => {
-            Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file"))
-        }
+        FileRequest::Data(_) => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "received backup data that belongs to no file",
+        )),
     }
 }
 
@@ -351,7 +352,7 @@ impl Read for Content<'_> {
                     self.read = 0;
                     return Err(io::Error::new(
                         ErrorKind::InvalidData,
-                        "the file's data ended early",
+                        "the file's data is incomplete",
                     ));
                 }
             };

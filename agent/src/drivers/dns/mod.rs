@@ -14,7 +14,7 @@ use std::net::IpAddr;
 /// Why a record was not set. `String::from` gives the whole message with its causes.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
-    #[error("the cluster sets no DNS records")]
+    #[error("the cluster is not configured to set DNS records")]
     NoProvider,
     #[error(transparent)]
     Route53(Box<sigv4_ec2::Error>),

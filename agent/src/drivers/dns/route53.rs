@@ -24,7 +24,7 @@ const TTL_SECS: u32 = 30;
 /// seconds.
 const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
-const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";
+const NO_ZONE: &str = "the AWS account has no public zone for this name in Route 53";
 
 /// Sets the A and AAAA records of `name`. A TXT record marks the records that this cluster has
 /// created, and other records are never changed.

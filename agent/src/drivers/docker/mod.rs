@@ -94,7 +94,7 @@ impl DockerWatch {
         let trouble = known
             .trouble
             .clone()
-            .or_else(|| known.containers.is_none().then(|| "it has not answered yet".into()));
+            .or_else(|| known.containers.is_none().then(|| "Docker has not answered yet".into()));
         (
             known.containers.iter().flatten().map(|(_, container)| container.clone()).collect(),
             trouble,
@@ -119,7 +119,7 @@ impl DockerWatch {
                     .containers
                     .take()
                     .is_none()
-                    .then(|| "it ends the connection for its events".into());
+                    .then(|| "Docker closes its event stream immediately".into());
                 known.trouble = trouble.or(never_listed);
             });
             Timer::after(pause).await;
@@ -157,7 +157,7 @@ impl DockerWatch {
             == LIST_BYTES_MAX
         {
             return Err(io::Error::other(format!(
-                "its list has over {} MiB: remove stopped containers",
+                "Docker's list of containers is larger than {} MiB: remove stopped containers",
                 LIST_BYTES_MAX >> 20
             )));
         }

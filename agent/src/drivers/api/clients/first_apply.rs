@@ -117,5 +117,5 @@ pub(crate) async fn push(channel: &Channel, name: String, archive: File) -> Resu
             return Ok(pushed.digest);
         }
     }
-    Err(Status::aborted("the push of an image has ended early"))
+    Err(Status::aborted("the push of an image was interrupted"))
 }

@@ -145,5 +145,5 @@ fn succeeds(mut child: Child) -> io::Result<()> {
 }
 
 fn ended_early() -> Status {
-    Status::aborted("the node has ended the connection")
+    Status::aborted("the node has closed the connection")
 }

@@ -144,6 +144,9 @@ fn scope_of(asked: &v1::IssueAdminRequest) -> Result<AdminScope, Status> {
                 .ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
             Ok(AdminScope::Deploy(projects::named(project)?, permissions))
         }
-        _ => Err(refuse("invalid", "`allow` needs `deploy`, and `read` excludes both")),
+        _ => Err(refuse(
+            "invalid",
+            "`allow` needs `deploy`, and `read` cannot be combined with either",
+        )),
     }
 }

@@ -178,7 +178,7 @@ impl Disco for DiscoService {
         &self,
         request: Request<tonic::Streaming<v1::ProgramPiece>>,
     ) -> Result<Response<v1::Done>, Status> {
-        self.0.authorizer.admin_or_manager(&request, "send programs to nodes")?;
+        self.0.authorizer.admin_or_manager(&request, "send binaries to nodes")?;
         self.0.keep_program(request.into_inner()).await.map(Response::new)
     }
 
@@ -186,7 +186,7 @@ impl Disco for DiscoService {
         &self,
         request: Request<v1::ProgramRequest>,
     ) -> Result<Response<v1::ProgramReply>, Status> {
-        self.0.authorizer.admin_or_manager(&request, "choose the program that a node runs")?;
+        self.0.authorizer.admin_or_manager(&request, "choose the binary that a node runs")?;
         self.0.program(request.into_inner()).await.map(Response::new)
     }
 
@@ -208,7 +208,9 @@ impl Disco for DiscoService {
     }
 
     async fn usage(&self, request: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
-        self.0.authorizer.admin_manager_or_reader(&request, "see what nodes and tasks use")?;
+        self.0
+            .authorizer
+            .admin_manager_or_reader(&request, "see the resource usage of nodes and tasks")?;
         self.0.activity.note(ActivityKind::Asked);
         usage::everywhere(&self.0).await.map(Response::new)
     }
@@ -249,12 +251,12 @@ impl Disco for DiscoService {
         &self,
         request: Request<tonic::Streaming<v1::VolumeInput>>,
     ) -> Result<Response<Self::VolumeStream>, Status> {
-        let principal = self.0.authorizer.admin_or_manager(&request, "see and fill volumes")?;
+        let principal = self.0.authorizer.admin_or_manager(&request, "read and write volumes")?;
         self.0.activity.note(ActivityKind::Asked);
         let api = self.0.clone();
         let (caller, input) = split_caller(request);
         let allowed =
-            move || api.authorizer.admin_or_manager(&caller, "see and fill volumes").map(drop);
+            move || api.authorizer.admin_or_manager(&caller, "read and write volumes").map(drop);
         Ok(Response::new(logs::while_allowed(
             volumes::anywhere(&self.0, principal, input).await?,
             allowed,

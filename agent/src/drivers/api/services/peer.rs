@@ -239,7 +239,7 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::AddMemberRequest>,
     ) -> Result<Response<Done>, Status> {
-        let from = self.0.authorizer.manager(&request, "make nodes Raft members")?;
+        let from = self.0.authorizer.manager(&request, "add nodes as Raft members")?;
         let request = request.into_inner();
         let member = member(request.member)?;
         let keyring: Keyring = codec::decode(&request.keyring)
@@ -253,7 +253,7 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::RemoveMemberRequest>,
     ) -> Result<Response<Done>, Status> {
-        let from = self.0.authorizer.manager(&request, "end the Raft membership of nodes")?;
+        let from = self.0.authorizer.manager(&request, "remove Raft members")?;
         let member = member(request.get_ref().member)?;
         self.settled(
             self.0.replica.put(|ticket| Input::RemoveMember { ticket, from, member }).await,
@@ -279,7 +279,7 @@ impl Peer for PeerService {
     }
 
     async fn node_usage(&self, request: Request<Done>) -> Result<Response<v1::NodeUsage>, Status> {
-        self.0.authorizer.manager(&request, "see what a node and its tasks use")?;
+        self.0.authorizer.manager(&request, "see the resource usage of a node and its tasks")?;
         usage::here(&self.0).await.map(Response::new)
     }
 
@@ -297,10 +297,10 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::VolumeInput>>,
     ) -> Result<Response<Self::NodeVolumeStream>, Status> {
-        self.0.authorizer.manager(&request, "see and fill volumes")?;
+        self.0.authorizer.manager(&request, "read and write volumes")?;
         let api = self.0.clone();
         let (caller, input) = crate::drivers::api::split_caller(request);
-        let allowed = move || api.authorizer.manager(&caller, "see and fill volumes").map(drop);
+        let allowed = move || api.authorizer.manager(&caller, "read and write volumes").map(drop);
         Ok(Response::new(logs::while_allowed(volumes::here(&self.0, input).await?, allowed)))
     }
 
@@ -334,7 +334,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::ProgramPiece>>,
     ) -> Result<Response<Done>, Status> {
-        self.0.authorizer.manager(&request, "send programs to nodes")?;
+        self.0.authorizer.manager(&request, "send binaries to nodes")?;
         self.0.keep_program(request.into_inner()).await.map(Response::new)
     }
 
@@ -342,7 +342,7 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::ProgramRequest>,
     ) -> Result<Response<v1::ProgramReply>, Status> {
-        self.0.authorizer.manager(&request, "choose the program that a node runs")?;
+        self.0.authorizer.manager(&request, "choose the binary that a node runs")?;
         self.0.program_here(request.into_inner()).await.map(Response::new)
     }
 
@@ -427,7 +427,7 @@ impl PeerService {
                 None if silence_max.is_some_and(|silence_max| since.elapsed() > silence_max) => {
                     return Err(refusal::refuse(
                         "unavailable",
-                        "the sender was silent for too long",
+                        "timed out waiting for data from the sender",
                     ));
                 }
                 None => {}

@@ -79,7 +79,7 @@ pub(crate) async fn to_its_end(
             Some(Out::ExitSignal(signal)) => break format!("signal {signal}"),
             Some(Out::Err(_)) => has_output = true,
             Some(_) => {}
-            None => break "its task has ended".into(),
+            None => break "its task has stopped".into(),
         }
     };
     Err(refuse("unavailable", if has_output { format!("{end} {SEE_LOG}") } else { end }))
@@ -230,7 +230,7 @@ pub(super) async fn keep_awake(api: &Api, task: TaskNumber) -> Result<impl Send 
     api.links
         .keep_awake(task)
         .await
-        .map_err(|why| refuse("unavailable", format!("task {} does not wake: {why}", task.0)))
+        .map_err(|why| refuse("unavailable", format!("cannot wake task {}: {why}", task.0)))
 }
 
 async fn run(
@@ -261,8 +261,7 @@ async fn run(
         Ok(None) => {
             return Err(refuse(
                 "busy",
-                "this node already runs as many programs of `disco exec` as it can; try again \
-                 later",
+                "this node already runs as many `disco exec` commands as it can; try again later",
             ));
         }
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
@@ -310,7 +309,7 @@ async fn run(
             ) => return None,
             Err(error) => Err(refuse(
                 "unavailable",
-                format!("the runner (the process that runs tasks) has ended: {error}"),
+                format!("the runner (the process that runs tasks) has stopped answering: {error}"),
             )),
         };
         Some((output.map(|output| v1::ExecOutput { output: Some(output) }), (beside, kept)))

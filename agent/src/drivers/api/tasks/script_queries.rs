@@ -116,7 +116,7 @@ pub(crate) async fn exec(
                 Some(Some(Output::ExitCode(code))) => break (Some(code), None),
                 Some(Some(Output::ExitSignal(signal))) => break (None, Some(signal)),
                 Some(None) => {}
-                None => return Err(format!("the task has ended while `{program}` ran")),
+                None => return Err(format!("the task stopped while `{program}` was running")),
             }
             if stdout.len() + stderr.len() > EXTERNAL_COMMAND_OUTPUT_BYTES_MAX {
                 let most = EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024;

@@ -75,12 +75,12 @@ async fn start_of(input: &mut Streaming<v1::TunnelPiece>) -> Result<v1::TunnelPi
     let first = input.message().await?;
     first
         .filter(|piece| !piece.task.is_empty())
-        .ok_or_else(|| refuse("invalid", "the first piece must name a task"))
+        .ok_or_else(|| refuse("invalid", "the first message must specify a task"))
 }
 
 fn place(api: &Api) -> Result<SemaphoreGuardArc, Status> {
     api.tunnels.try_acquire_arc().ok_or_else(|| {
-        refuse("busy", "this node already carries as many connections of `disco forward` as it can")
+        refuse("busy", "this node already serves as many `disco forward` connections as it can")
     })
 }
 
@@ -142,7 +142,7 @@ async fn connect(
         let read = (&*reading.task).read(&mut data).await;
         let piece = read
             .map_err(|error| {
-                refuse("unavailable", format!("the task has broken the connection: {error}"))
+                refuse("unavailable", format!("the connection to the task was lost: {error}"))
             })
             .map(|bytes| {
                 data.truncate(bytes);

@@ -17,12 +17,15 @@ impl Filters {
         let text =
             given.get("filters").filter(|text| !text.is_empty()).map_or("{}", String::as_str);
         let Ok(Value::Object(all)) = serde_json::from_str(text) else {
-            return Err(refuse("invalid", "`filters` is no JSON object"));
+            return Err(refuse("invalid", "`filters` is not a JSON object"));
         };
         let filter = |(name, values): (String, Value)| match values {
             _ if !known.contains(&name.as_str()) => Err(refuse(
                 "invalid",
-                format!("invalid filter '{name}': there are [{}]", known.join(", ")),
+                format!(
+                    "invalid filter '{name}': the supported filters are [{}]",
+                    known.join(", ")
+                ),
             )),
             Value::Object(values) => {
                 Ok((name, values.into_iter().map(|(value, _)| value).collect()))

@@ -37,8 +37,8 @@ use std::{
 use tonic::Status;
 
 const VERSION: &str = "1.44";
-const ONLY_READS: &str = "this socket is Disco's: it lists and inspects containers, with their \
-                          networks, images, events, logs and stats; `disco` changes them";
+const ONLY_READS: &str = "this socket is Disco's: it only lists and inspects containers, with \
+                          their networks, images, events, logs and stats; `disco` changes them";
 /// A client inspects each container after a list. These calls share one answer of the leader.
 const FRESH: Duration = Duration::from_millis(500);
 
