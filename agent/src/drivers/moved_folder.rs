@@ -28,7 +28,11 @@ pub(crate) fn exit_if_moved() {
         && path != *known
         && path.join("lock").exists()
     {
-        log::error!("the data dir is now {}: `disco up` starts the node there", path.display());
+        log::error!(
+            "the data dir was moved to {}, so discod exits: run `disco up` in the moved project \
+             folder to start the node again",
+            path.display()
+        );
         std::process::exit(2);
     }
 }

@@ -96,8 +96,8 @@ impl ProgramStore {
                 Err(error) => {
                     let aside = folder.join("record.damaged");
                     log::error!(
-                        "the record of programs is damaged ({error}); it was moved to {}, and the \
-                         installed program runs",
+                        "the list of this node's discod binaries is damaged ({error}); it was \
+                         moved to {}, and the installed binary runs",
                         aside.display()
                     );
                     fs::rename(folder.join("record"), &aside)?;
@@ -180,7 +180,8 @@ impl ProgramStore {
         })?;
         if let Some(tried) = tried.filter(|tried| tried.begun) {
             log::warn!(
-                "program {} ended before it was confirmed: this node returns to {}",
+                "discod binary {} exited before the upgrade was confirmed: this node rolls back \
+                 to {}",
                 short(&tried.program),
                 short(&start.program)
             );
@@ -197,12 +198,12 @@ impl ProgramStore {
         self.0.starts_again.store(false, Ordering::Relaxed);
         let ended = self.change(|record| match &record.trial {
             Some(trial) if !trial.begun => {
-                record.give_up("the node was stopped before it tried the program")
+                record.give_up("the node was stopped before it tried the new binary")
             }
             _ => {}
         });
         if let Err(error) = ended {
-            log::error!("cannot record that the trial has ended: {error}");
+            log::error!("cannot record that the trial of the new binary was cancelled: {error}");
         }
     }
 
@@ -223,7 +224,7 @@ impl ProgramStore {
             return None;
         }
         self.change(InstalledPrograms::next_start)
-            .inspect_err(|error| log::error!("cannot start another program: {error}"))
+            .inspect_err(|error| log::error!("cannot switch to another discod binary: {error}"))
             .ok()
     }
 
@@ -253,7 +254,7 @@ impl ProgramStore {
         if start.within_s.is_some()
             && let Err(unwritten) = self.change(|record| record.give_up(&error.to_string()))
         {
-            log::error!("cannot record that the trial has ended: {unwritten}");
+            log::error!("cannot record that the trial of the new binary has failed: {unwritten}");
         }
         error
     }
@@ -274,15 +275,18 @@ impl ProgramStore {
         if std::process::id() == 1 {
             // Process 1 receives only signals for which it has a handler (signal(7),
             // pid_namespaces(7)), so the trial's alarm could not kill it.
-            let why = "discod is process 1 of a container, so the kernel could not end a program \
-                       that hangs: replace the container's image";
+            let why = "discod is process 1 of a container, so the kernel could not kill a new \
+                binary that hangs: replace the container's image";
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
 
         let own = self.own()?;
         self.keep_own(&own)?;
         if !self.has(wanted) {
-            return Err(Error::new(ErrorKind::NotFound, "this node does not have that program"));
+            return Err(Error::new(
+                ErrorKind::NotFound,
+                "this node does not have the requested discod binary",
+            ));
         }
 
         let about = check(&self.path(wanted.as_str()))?;
@@ -333,7 +337,10 @@ impl ProgramStore {
         let path = self.path(wanted.as_str());
         let is_whole = self.is_whole(wanted.as_str());
         if !is_whole && path.is_file() {
-            log::warn!("the copy of program {} is damaged", short(wanted.as_str()));
+            log::warn!(
+                "the stored discod binary {} is damaged; deleting it",
+                short(wanted.as_str())
+            );
             let _ = fs::remove_file(&path);
         }
         is_whole
@@ -360,7 +367,7 @@ impl ProgramStore {
         if hasher.finish() != *wanted {
             return Err(Error::new(
                 ErrorKind::InvalidData,
-                "the received data is not the announced program",
+                "the received data does not match the checksum of the discod binary",
             ));
         }
         self.finish(file, &unfinished, wanted)
@@ -384,8 +391,8 @@ impl ProgramStore {
         let needed = length + DISK_RESERVE;
         if free < needed {
             let why = format!(
-                "a program of {length} bytes needs {needed} free bytes on the node's disk, which \
-                 has {free}"
+                "a discod binary of {length} bytes needs {needed} free bytes on the node's disk, \
+                 which has {free}"
             );
             return Err(Error::new(ErrorKind::StorageFull, why));
         }
@@ -477,7 +484,7 @@ pub fn short(program: &str) -> &str {
 fn check(path: &Path) -> io::Result<ProgramInfo> {
     let output = answer_of(path, &["--check"])?;
     ProgramInfo::parse(&output).ok_or_else(|| {
-        Error::new(ErrorKind::InvalidInput, "the program does not report its version")
+        Error::new(ErrorKind::InvalidInput, "the new binary does not report its version")
     })
 }
 

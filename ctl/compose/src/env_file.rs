@@ -26,8 +26,8 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
     let values: BTreeMap<String, String> = set.into_iter().collect();
     // The name may be a part of a password, so it is not shown.
     if named.take().iter().any(|name| !values.contains_key(name)) {
-        return Err("a value has a `$` that names no variable of the file: put it in single \
-                    quotes"
+        return Err("a value has a `$` that does not refer to a variable of the file: put the \
+            value in single quotes"
             .into());
     }
     Ok(values)

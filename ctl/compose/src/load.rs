@@ -173,8 +173,9 @@ impl Loader<'_> {
             documents.iter().find_map(|top| top.field("kind").and(top.field("apiVersion")));
         if let Some(version) = manifest {
             return Err(version.place.error(
-                "this is a Kubernetes manifest, but Disco reads Compose files: look for the app's \
-                 compose.yaml, or for its `docker run` line, which `disco add docker run …` takes",
+                "this is a Kubernetes manifest, but Disco reads Compose files: look for the \
+                 app's compose.yaml, or for its `docker run` line, which `disco add docker run \
+                 …` accepts",
             ));
         }
         let mut top = self.complete(self.merged(documents, variables)?, variables, 0)?;
@@ -234,7 +235,7 @@ impl Loader<'_> {
                 _ => {
                     return Err(document
                         .place
-                        .error("a Compose file begins with names like `services:`"));
+                        .error("a Compose file must have top-level keys like `services:`"));
                 }
             }
         }

@@ -121,7 +121,8 @@ pub(crate) fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
         match &*entry.name {
             OWN => notes.warn(
                 &entry.place,
-                "`x-disco` has no effect here: it belongs directly into a service, a volume or a secret",
+                "`x-disco` has no effect here: it belongs directly under a service, a volume or \
+                 a secret",
             ),
             name if is_like && name.starts_with("x-dis") => {
                 notes.warn(&entry.place, format!("`{name}` has no effect; did you mean `x-disco`?"))

@@ -82,8 +82,8 @@ impl ReadOptions {
                 }
                 "name" => {
                     return Err(format!(
-                        "`{value}` cannot be the name of a stack, which has small letters, \
-                         digits, `-` and `_`"
+                        "`{value}` cannot be the name of a stack, which may have only lowercase \
+                         letters, digits, `-` and `_`"
                     ));
                 }
                 "merge" => reading.merge = Some(paths()),

@@ -12,7 +12,7 @@ use super::{
 use disco_model::services::docker::is_socket;
 
 pub(crate) const NO_DOCKER: &str =
-    "it changes containers through the Docker API, of which Disco has only the calls that read";
+    "it changes containers through the Docker API, which is read-only in Disco";
 
 const TRAEFIK: &str = "traefik";
 const UPDATES: &str = "`disco service update --all` gets newer images";
@@ -70,7 +70,7 @@ pub(crate) fn split<'a>(
         notes.warn(
             &side.place,
             format!(
-                "`{}` is left out, because it needs Docker's socket; instead, {instead}",
+                "`{}` is skipped, because it needs Docker's socket; instead, {instead}",
                 side.name
             ),
         );

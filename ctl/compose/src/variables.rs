@@ -258,7 +258,7 @@ impl Expansion<'_> {
         let name = name_at_start(inside);
         let rest = &inside[name.len()..];
         if name.is_empty() {
-            return Err(format!("`${{{inside}}}` names no variable"));
+            return Err(format!("`${{{inside}}}` has no variable name"));
         }
         if rest.is_empty() {
             return self.plain(name, into);

@@ -18,11 +18,12 @@ const HINTS: &[(&str, &str)] = &[
     ),
     (
         "run --restart,run --network,run --net,run --mount,run --hostname,run --device",
-        "`disco run` takes a service; `disco add docker run …` makes one of an image",
+        "`disco run` needs a service; to create a service from an image, use `disco add docker \
+         run …`",
     ),
     (
         "setup,server,machine",
-        "`disco init --host USER@HOST` names your server, and `disco up` installs Disco there",
+        "`disco init --host USER@HOST` sets your server, and `disco up` installs Disco there",
     ),
     ("pause", "`disco stop` stops services"),
     ("unpause", "`disco start` starts stopped services"),
@@ -30,27 +31,30 @@ const HINTS: &[(&str, &str)] = &[
     ("images", "`disco ps` shows the images in use, `disco image ls` those that were pushed"),
     ("push,load", "`disco image push` sends an image to the cluster"),
     ("rmi,down --rmi", "`disco image rm` removes a pushed image"),
-    ("volumes", "`disco volume ls` lists them"),
+    ("volumes", "`disco volume ls` lists the volumes"),
     ("network", "`disco link ls` shows which services may call each other"),
     ("inspect", "`disco service inspect SERVICE` shows a service"),
     ("attach", "`disco logs -f` follows the output, and `disco exec` opens a shell"),
     (
         "node add",
-        "`disco scale N` adds machines; a host goes into hosts.js, then `disco bootstrap`",
+        "`disco scale N` adds machines; to add your own server, list it in hosts.js and run \
+         `disco bootstrap`",
     ),
     (
         "events --since",
-        "`disco events` shows all that are kept, and `disco logs --since` the output",
+        "`disco events` shows all stored events; `disco logs --since` filters the services' \
+         output by time",
     ),
     ("info,apps:info,checks", "`disco status` shows the cluster"),
     ("rollback,releases:rollback", "`disco apply --rollback` brings back the previous version"),
     (
         "exec -d,exec --detach",
-        "a program in the background stays: `disco exec web sh -c 'PROGRAM >/dev/null 2>&1 &'`",
+        "to leave a program running in the background, use `disco exec web sh -c 'PROGRAM \
+         >/dev/null 2>&1 &'`",
     ),
     (
         "releases,releases:*",
-        "`disco history` lists the versions, and `disco apply --rollback` brings one back",
+        "`disco history` lists the versions, and `disco apply --rollback` rolls back",
     ),
     (
         "config:set,config set,secrets,secrets:*",
@@ -59,7 +63,7 @@ const HINTS: &[(&str, &str)] = &[
     ),
     (
         "config:unset,config unset",
-        "take it out of `env` in cluster.js, or out of .env, and run `disco apply`",
+        "remove the variable from `env` in cluster.js, or from .env, and run `disco apply`",
     ),
     (
         "env,config:*,config get,config show,config env",
@@ -82,10 +86,10 @@ const HINTS: &[(&str, &str)] = &[
     ("logs:*", "`disco logs -f` follows the output"),
     (
         "domains,domains:*,certs,certs:*",
-        "`public: \"example.org\"` in a service gives it a name and a certificate; `disco status` \
-         shows them",
+        "`public: \"example.org\"` in a service gives it a domain name and a certificate; `disco \
+         status` shows them",
     ),
-    ("proxy,ps:forward", "`disco forward` brings a port to this machine"),
+    ("proxy,ps:forward", "`disco forward` forwards a service's port to this machine"),
     ("dashboard", "`disco ui` shows the cluster in a browser"),
     ("login,auth,auth:*", "`disco connect` gives this folder access to a cluster"),
 ];

@@ -40,7 +40,7 @@ const FAMILIES: &[(&str, &str)] = &[
     ("node", "inspect, drain and remove nodes"),
     ("instance", "start, stop and replace the provider's machines"),
     ("token", "create and revoke the tokens with which nodes join"),
-    ("ca", "give people access, and take it back"),
+    ("ca", "give people access, and revoke it"),
 ];
 
 /// Like [`help::text`], which it returns unless standard output is a terminal.

@@ -51,7 +51,7 @@ impl StoredImages {
         name: &str,
         image: Digest,
     ) -> Result<(), Failure> {
-        let what = format!("cannot take {} from the backups", plain(name));
+        let what = format!("cannot restore the image {} from the backups", plain(name));
         Archive::send_written(client, out, name, &what, move |to| self.write(image, to)).await
     }
 

@@ -128,8 +128,10 @@ impl Storage {
         }
 
         Err(io::Error::other(match stored.oldest_time() {
-            Some(time) => format!("there is none of that time; `--at {time}` takes the oldest one"),
-            None => "there are no daily ones; leave out --at to take the newest one".into(),
+            Some(time) => format!(
+                "there is no backup from that time or earlier; `--at {time}` takes the oldest one"
+            ),
+            None => "there are no daily backups; leave out --at to use the newest backup".into(),
         }))
     }
 

@@ -49,7 +49,8 @@ pub fn rewrite(rewriter: &mut Rewriter, mut step: Instruction) -> Result<(), Str
         prelude += &format!("{TOOLS}/touch-above {}; ", nested_targets.join(" "));
     } else if !nested_targets.is_empty() {
         rewriter.warn(
-            "on a node, root may get the folders above a mount, because SHELL is no POSIX shell",
+            "on a node, root may become the owner of the folders above a mount, because SHELL is \
+             not a POSIX shell",
         );
     }
 
@@ -71,7 +72,7 @@ pub fn rewrite(rewriter: &mut Rewriter, mut step: Instruction) -> Result<(), Str
 fn hint_for_failure(rewriter: &Rewriter, text: &str) -> &'static str {
     let opens_output = text.contains("/dev/stdout") || text.contains("/dev/stderr");
     if text.contains("mknod") {
-        "on a node, a step cannot make devices"
+        "on a node, a step cannot create device files"
     } else if opens_output && !rewriter.stage.is_root {
         "on a node, only root can open /dev/stdout and /dev/stderr; write >&1 or >&2"
     } else {
@@ -96,8 +97,9 @@ fn check_source(rewriter: &mut Rewriter, mount: &mut Mount) -> Result<(), String
         None => !from.is_empty() && (from.contains('$') || !from.contains([':', '/'])),
     };
     if hides_changes {
-        rewriter
-            .warn("on a node, a step that mounts a stage or a link runs again after any change");
+        rewriter.warn(
+            "on a node, a step that mounts a stage or a symbolic link runs again after any change",
+        );
         let digest =
             rewriter.build.digest().map_err(|it| format!("cannot read a context: {it}"))?;
         rewriter.insert("ARG", cache_key(digest));

@@ -58,8 +58,9 @@ pub fn arg(rewriter: &mut Rewriter, mut step: Instruction) {
         if !rewriter.build.arguments.contains_key(&name)
             && platform_arguments().any(|(builtin, actual)| builtin == name && actual != value)
         {
-            rewriter
-                .warn(&format!("on a node, {name} describes the node, whatever its default is"));
+            rewriter.warn(&format!(
+                "on a node, {name} is set from the node's platform, and its default is ignored"
+            ));
         }
 
         // A global argument affects the cache only where a stage declares it again.

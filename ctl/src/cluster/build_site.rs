@@ -42,7 +42,8 @@ pub async fn choose<'a>(
                 && planned.is_none_or(|planned| planned.options.is_none()) =>
         {
             Err(here.inside(recipe.cannot().what()).hint(
-                "start it, or let a node build: DISCO_BUILD_ON=cluster, or `cluster.builds()`",
+                "start the builder on this machine, or let a node build: DISCO_BUILD_ON=cluster, \
+                 or `cluster.builds()`",
             ))
         }
         Err(here) => nodes.map_err(|failure| failure.because(here.in_one_line())),
@@ -75,7 +76,7 @@ fn nodes<'a>(
     planned: Option<&'a PlannedBuilds>,
 ) -> Result<&'a PlannedBuilds, Failure> {
     let planned = planned.ok_or_else(|| {
-        Failure::negative("that needs a finished upgrade")
+        Failure::negative("building on a node requires the cluster's upgrade to be finished")
             .hint("run `disco upgrade`, or install a builder")
     })?;
     if !planned.may_build {
@@ -95,14 +96,14 @@ fn nodes<'a>(
         (
             build.ssh.iter().any(|agent| !agent.contains('=')),
             "your SSH agent",
-            "name a key, like `default=./key`",
+            "specify a key file, like `default=./key`",
         ),
         (
             begins("git@") || begins("ssh://"),
             "your SSH keys for a Git address",
-            "name a clone of the repository",
+            "use a local clone of the repository",
         ),
-        (begins("oci-layout://"), "an OCI layout as a context", "name an image in a registry"),
+        (begins("oci-layout://"), "an OCI layout as a context", "use an image in a registry"),
         (
             build.network.as_deref() == Some("none"),
             "a build without a network",
@@ -110,7 +111,7 @@ fn nodes<'a>(
         ),
     ];
     if let Some((_, what, way)) = only_here.into_iter().find(|(is_needed, ..)| *is_needed) {
-        return Err(Failure::negative(format!("a node cannot have {what}"))
+        return Err(Failure::negative(format!("building on a node does not support {what}"))
             .hint(format!("{way}, or build on your machine")));
     }
 

@@ -63,7 +63,7 @@ impl Builder {
             }
         }
         Err(failure
-            .hint("install or start one of them, or name an archive: `image: \"./app.tar\"`"))
+            .hint("install or start one of them, or use an image archive: `image: \"./app.tar\"`"))
     }
 
     /// Whether a build can write an OCI layout, and leaves out the files that it finds there. That is
@@ -482,7 +482,7 @@ impl<'a> BuildRecipe<'a> {
         let _ = fs::remove_file(&note);
         if !status.success() {
             let failure =
-                self.cannot().because(format!("`{} build` ended with {status}", builder.0));
+                self.cannot().because(format!("`{} build` failed with {status}", builder.0));
             let needs_plugin = builder.0 == "docker" && self.needs_buildkit();
             return Err(if needs_plugin {
                 failure.hint("`secrets`, `ssh` and `contexts` need Docker's plugin buildx")
@@ -577,7 +577,7 @@ impl<'a> BuildRecipe<'a> {
                 BuildValue::Secret(_) => {
                     return Err(self
                         .cannot()
-                        .because("secrets of the cluster do not reach your machine"));
+                        .because("a build on your machine cannot use the cluster's secrets"));
                 }
             };
             flags.push(("secret", format!("id={name},{source}")));

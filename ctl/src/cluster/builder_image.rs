@@ -60,13 +60,14 @@ pub fn archives(
         Some(architecture) if planned.is_admin => {
             let make = format!("`scripts/builder-image {architecture}` makes it from the source");
             let hint = format!(
-                "put that file of your release there, or name its folder with DISCO_BUILDER; \
-                 {make}"
+                "copy the builder image of your release to that path, or set DISCO_BUILDER to \
+                 its folder; {make}"
             );
             Err(lacks.because(format!("there is no {}", path(architecture).display())).hint(hint))
         }
-        Some(_) => Err(lacks
-            .hint("an administrator sends it by applying `cluster.builds()` in the first project")),
+        Some(_) => Err(lacks.hint(
+            "ask an administrator to send it by applying `cluster.builds()` in the first project",
+        )),
     }
 }
 

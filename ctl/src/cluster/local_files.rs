@@ -89,8 +89,9 @@ impl LocalFiles {
                     &path[2..]
                 ));
                 return Err(failure.hint(
-                    "only files in it are sent to the nodes: run `disco` in a folder that has \
-                     both, with -f",
+                    "only files in the project folder are sent to the nodes: run `disco` in a \
+                     folder that contains both this path and the Compose file, and pass the file \
+                     with -f",
                 ));
             } else if is_here {
                 let volume = volume_name(&path);
@@ -118,7 +119,7 @@ impl LocalFiles {
             let pack = move || PackedFiles::with_copies(&folder, &name, &copies);
             let packed = match smol::unblock(pack).await {
                 Ok(None) if is_unsent && (!written || is_named_like_a_file(&path)) => {
-                    let what = format!("a local run has made {path}, so it is not sent");
+                    let what = format!("a local run has created {path}, so it is not sent");
                     return Err(Failure::negative(what).hint(format!("add `--send-files {path}`")));
                 }
                 // The folder may hold the large or foreign files of a trial on this machine. The
@@ -322,7 +323,7 @@ fn name_on_node(
     let there = there
         .to_str()
         .filter(|text| !text.contains(char::is_control))
-        .ok_or_else(|| refuse().because("its path is no plain text"))?;
+        .ok_or_else(|| refuse().because("its path is not UTF-8, or contains control characters"))?;
     list.on_node.insert(path.to_owned(), there.to_owned());
     Ok(())
 }

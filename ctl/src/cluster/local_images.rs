@@ -298,8 +298,8 @@ fn compare_unmounted(
     });
     if is_covered && recipe.draft.asked_build.is_none() {
         out.say(plain(&format!(
-            "a mount covers the edits to the image {}; unless a step of its Dockerfile needs them, \
-             `disco up --no-build` is enough",
+            "the edited files of the image {} are also mounted into its container; unless a step \
+             of its Dockerfile needs them, `disco up --no-build` is enough",
             recipe.name
         )));
     }
@@ -432,7 +432,7 @@ pub async fn save(
                 if !status.success() {
                     return Err(recipe
                         .cannot()
-                        .because(format!("the builder ended with {status}")));
+                        .because(format!("the builder failed with {status}")));
                 }
             }
         }
@@ -601,5 +601,5 @@ async fn send_built(
     let status = smol::unblock(move || saving.wait()).await.map_err(|e| cannot().caused_by(&e))?;
     sent?
         .map(|pushed| pushed.digest)
-        .ok_or_else(|| cannot().because(format!("the builder ended with {status}")))
+        .ok_or_else(|| cannot().because(format!("the builder failed with {status}")))
 }

@@ -54,7 +54,7 @@ pub async fn until_in_step(
     let mut told = String::new();
     let mut moved = Instant::now();
     loop {
-        let status = watch.next(client).await.context("cannot look at the mirrors")?;
+        let status = watch.next(client).await.context("cannot check the volume mirrors")?;
         let is_behind =
             |one: &&v1::Volume| one.mirror.is_some() && !is_in(one, MirrorState::InStep);
         let Some(volume) = status.volumes.iter().filter(is_behind).find(|one| counts(one)) else {
@@ -63,7 +63,10 @@ pub async fn until_in_step(
 
         let state = volumes::mirror(volume, status).unwrap_or_default();
         if volume.mirror.as_ref().is_some_and(|mirror| mirror.differs) {
-            let what = format!("volume `{}` waits for your choice", volume.name);
+            let what = format!(
+                "volume `{}` differs from its mirror, and waits for your choice of which to keep",
+                volume.name
+            );
             return Err(Failure::negative(what).because(state));
         }
         if state != told {
@@ -75,11 +78,11 @@ pub async fn until_in_step(
             moved = Instant::now();
         } else if moved.elapsed() > STILL_MAX {
             return Err(Failure::negative(format!(
-                "the mirror of volume `{}` is not in step",
+                "the mirror of volume `{}` is not in sync",
                 volume.name
             ))
             .because(told)
-            .hint("mend that and try again, or remove `mirrors` from the volume"));
+            .hint("fix the cause and try again, or remove `mirrors` from the volume"));
         }
     }
 }

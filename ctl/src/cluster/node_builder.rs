@@ -47,8 +47,9 @@ const KEPT: &str = "\u{1e}kept";
 /// With this one, it says that steps of a base image may read any file of the context.
 const NEEDS_ALL: &str = "\u{1e}all";
 const OLD_BUILDER: &str = "warning: the cluster's builder image is of an earlier release, which \
-    makes no user namespace and differs more from Docker; after `disco image rm disco-builder`, \
-    an administrator's next build sends the one that lies beside `disco`";
+    uses no user namespace and differs more from Docker; to replace it, run `disco image rm \
+    disco-builder`: an administrator's next build then sends the builder image that is installed \
+    beside `disco`";
 
 /// What the log of one attempt has told.
 #[derive(Default)]
@@ -117,7 +118,10 @@ pub async fn build(
                     continue;
                 }
                 if (is_refused || log.needs_all) && !recipe.part.is_empty() {
-                    out.say("the build begins again, with the whole folder in place of a part");
+                    out.say(
+                        "the build begins again, this time with the whole folder instead of a \
+                         part of it",
+                    );
                     return Ok(None);
                 }
                 return Err(log.last_line.into_iter().fold(failure, Failure::because));

@@ -274,7 +274,10 @@ impl DrainSender {
         if bytes > 0 {
             // The count does not outlast this process.
             if self.dropped.is_none() {
-                log::warn!("output of {} is lost to `logs.to`: {bytes} bytes so far", self.service);
+                log::warn!(
+                    "output of {} was dropped before it reached `logs.to`: {bytes} bytes so far",
+                    self.service
+                );
             }
             self.dropped =
                 Some((Instant::now(), self.dropped.map_or(0, |(_, before)| before) + bytes));

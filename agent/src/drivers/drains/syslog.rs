@@ -92,7 +92,9 @@ impl Syslog {
         match stream.read(&mut [0]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => socket.set_nonblocking(false),
             Err(error) => Err(error),
-            Ok(_) => Err(io::Error::other("it closes the connection, or does not speak syslog")),
+            Ok(_) => Err(io::Error::other(
+                "the receiver closes the connection, or does not speak syslog",
+            )),
         }
     }
 
@@ -179,7 +181,8 @@ fn tls(host: &str, drain: &LogDrain) -> io::Result<ClientConnection> {
     trusted.add_parsable_certificates(roots::of(drain).iter().map(|root| root.der().into()));
     if trusted.is_empty() {
         return Err(io::Error::other(
-            "the node trusts no authority: install ca-certificates there, or set `logs.root`",
+            "the node has no trusted CA certificates: install ca-certificates there, or set \
+             `logs.root`",
         ));
     }
     let config = ClientConfig::builder_with_provider(proto::crypto_provider());

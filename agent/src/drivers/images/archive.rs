@@ -147,7 +147,7 @@ fn join(store: &BlobStore, image: Digest, others: &[Digest]) -> Result<Digest, I
     let own =
         ImageRecord::read_one(image, true, &mut |document| store.document(document))?.manifests;
     if own.is_empty() {
-        return Err("the image does not name its architecture".into());
+        return Err("the image does not specify its architecture".into());
     }
     parts.extend(own);
     Ok(store.add(bundle(&parts).as_bytes()).map_err(ImageStoreError::Disk)?.digest)

@@ -379,7 +379,7 @@ impl PartialBlob {
         if bytes.len() as u64 > self.left() {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,
-                "there are more bytes than the manifest says",
+                "a file of the image has more bytes than the manifest says",
             ));
         }
         if let Some((file, _)) = &mut self.file {

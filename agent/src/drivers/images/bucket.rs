@@ -86,7 +86,7 @@ impl Images {
         if may_wait {
             self.fetch_as(ANY_ORIGIN, None, image, None, |_| {}).await?;
         }
-        Ok((digest, self.files(digest).await.ok_or("the leader lacks it")?))
+        Ok((digest, self.files(digest).await.ok_or("the leader does not have the image")?))
     }
 }
 
@@ -114,7 +114,7 @@ impl Folder {
             .collect();
         // A piece is never replaced, so it must be right.
         if !missing.is_empty() && self.store.delete_damaged(&file.digest)? {
-            return Err(io::Error::other("a file of it was damaged on the leader's disk"));
+            return Err(io::Error::other("a file of the image was damaged on the leader's disk"));
         }
         for (name, offset, bytes) in missing {
             let mut piece = vec![0; bytes as usize];

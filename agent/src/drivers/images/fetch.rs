@@ -498,7 +498,7 @@ impl Job {
                         format!("cannot unpack the layer {}: {why}{again}", blob.digest).into()
                     );
                 }
-                Ok(None) => return Err("the process that runs tasks has ended".into()),
+                Ok(None) => return Err("the process that runs tasks has exited".into()),
                 Err(error) => {
                     return Err(cannot("give a layer to the process that runs tasks")(error));
                 }

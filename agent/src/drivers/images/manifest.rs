@@ -173,7 +173,10 @@ struct Descriptor {
 impl Descriptor {
     fn blob(&self) -> Result<Blob, String> {
         if self.size > LAYER_BYTES_MAX {
-            return Err(format!("{} has {} bytes, which is too much", self.digest, self.size));
+            return Err(format!(
+                "{} has {} bytes, which is more than a layer may have",
+                self.digest, self.size
+            ));
         }
         Ok(Blob { digest: self.digest.parse()?, bytes: self.size })
     }
@@ -199,7 +202,9 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
         .map_err(|error| format!("its manifest is malformed: {error}"))?;
     match document {
         Document { fs_layers: Some(_), .. } => {
-            Err("it has the old format \"schema 1\"; push it again with a current program".into())
+            Err("it has the old format \"schema 1\"; push it again with a current version of \
+                Docker or Podman"
+                .into())
         }
         Document { manifests: Some(choices), config: None, layers: None, .. } => {
             const NAMES: [&str; 2] =
@@ -294,7 +299,7 @@ pub(crate) fn parse_config(
     let digests = document.rootfs.ok_or("it is not an image of a container")?.diff_ids;
     if digests.len() != layers || layers == 0 {
         return Err(format!(
-            "its manifest names {layers} layers, but its configuration names {}",
+            "its manifest lists {layers} layers, but its configuration lists {}",
             digests.len()
         ));
     }
@@ -393,7 +398,7 @@ mod tests {
             ),
             (
                 format!(r#"{{"config":{{{one}}},"layers":[{{{}}}]}}"#, blob(1, u64::MAX).1),
-                "too much",
+                "more than a layer may have",
             ),
             (
                 format!(r#"{{"config":{{{}}},"layers":[]}}"#, blob(1, 5 << 20).1),
@@ -416,7 +421,7 @@ mod tests {
         let table = [
             ("{}".to_owned(), "not an image of a container"),
             (r#"{"os":"windows","architecture":"amd64"}"#.to_owned(), "there are windows/amd64"),
-            (config("{}", 2), "names 1 layers, but its configuration names 2"),
+            (config("{}", 2), "lists 1 layers, but its configuration lists 2"),
             (config(&long, 1), "at most"),
         ];
         for (json, words) in table {

@@ -228,7 +228,7 @@ impl Images {
         let failed = |why: String| vec![Err(ResolveError::Other(why)); names.len()];
         let answers = match self.child(RESOLVE_PATIENCE, FetchWork::LookUp(queries), |_| {}).await {
             Ok(FetchReport::LookedUp(answers)) if answers.len() == names.len() => answers,
-            Ok(_) => failed("cannot find out which image it is".into()),
+            Ok(_) => failed("cannot resolve the image name to a digest".into()),
             Err(error) => failed(error.into()),
         };
         names.into_iter().zip(answers).collect()
@@ -269,7 +269,7 @@ impl Images {
             FetchReport::Volumes(volumes, port) => {
                 Ok(ImageConfig { volumes, port, ..ImageConfig::default() })
             }
-            _ => Err("its registry does not describe it".into()),
+            _ => Err("cannot get the image's configuration from its registry".into()),
         }
     }
 

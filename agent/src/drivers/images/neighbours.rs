@@ -178,7 +178,7 @@ impl Images {
         from: (NodeId, &str),
         progress: impl Fn(u8),
     ) -> Result<(), ImageStoreError> {
-        let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
+        let neighbours = self.neighbours.as_ref().ok_or("this node cannot contact other nodes")?;
         let source = neighbours.peers.image_source(from.0, from.1, digest, ANY_ORIGIN, true);
         let copy = async |_: &_| match self.config(digest).await {
             Some(_) => Ok(()),
@@ -197,7 +197,7 @@ impl Images {
         digest: Digest,
         from: (NodeId, String),
     ) -> Result<(), ImageStoreError> {
-        let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
+        let neighbours = self.neighbours.as_ref().ok_or("this node cannot contact other nodes")?;
         let mut answer = neighbours.ask(digest, ANY_ORIGIN, &[from], true).await;
         if answer.0.is_none() {
             let sources = neighbours.sources(digest).await;
@@ -317,11 +317,11 @@ impl Images {
 /// image that the cluster lists, even if no node has it.
 pub(super) fn how_to_send_again(name: &str) -> String {
     if owner(name).is_none() {
-        format!("`disco image push {name}` sends it again")
+        format!("run `disco image push {name}` to send it again")
     } else if local_files::is_image_name(name) {
-        "after an edit to those files, `disco apply` sends them again".into()
+        "to send the mounted files again, edit one of them and run `disco apply`".into()
     } else {
-        "`rm -f .disco/images; disco apply` sends it again".into()
+        "run `rm -f .disco/images; disco apply` to send it again".into()
     }
 }
 

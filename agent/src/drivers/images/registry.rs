@@ -306,7 +306,7 @@ impl Registry {
             // Registries do not tell anonymous clients which private images exist.
             None => HttpError::Permanent(format!(
                 "login needed: {registry} does not show {} to everyone, or there is no such \
-                 image; `disco secret set registry/{registry}` stores a login",
+                 image; store a login with `disco secret set registry/{registry}`",
                 self.name
             )),
         }

@@ -135,7 +135,7 @@ impl Carrier {
             let started = Instant::now();
             let ended = self.channel.peer_client().raft(self.stream(first)).await;
             let why = ended.err().map_or_else(
-                || "the node ended the stream".to_owned(),
+                || "the node closed the stream".to_owned(),
                 |status| status.message().to_owned(),
             );
             if started.elapsed() > HEALTHY {

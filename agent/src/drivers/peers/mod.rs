@@ -159,7 +159,7 @@ impl Peers {
         let mut client = self.client(node, address);
         let replica = self.0.replica.clone();
         self.spawn(async move {
-            let ok = accepted("give a seat to", node, client.enlist(request).await);
+            let ok = accepted("give the manager role to", node, client.enlist(request).await);
             replica.report(Input::MemberAdded { node, member, ok });
         });
     }
@@ -170,7 +170,7 @@ impl Peers {
         let replica = self.0.replica.clone();
         self.spawn(async move {
             let ok = accepted(
-                "take the seat from",
+                "remove the manager role from",
                 node,
                 client.discharge(v1::RemoveMemberRequest { member: member.0 }).await,
             );

@@ -155,9 +155,9 @@ pub(super) async fn send(
                     && !peers.0.is_unknown.swap(true, Ordering::Relaxed)
                 {
                     log::warn!(
-                        "the manager at {} does not know this node. If it has started from the \
-                         same image while this cluster was off, it is a second cluster: stop it, \
-                         and let it join with an empty data dir",
+                        "the manager at {} does not recognize this node. If that manager has \
+                         started from the same image while this cluster was off, it is a second \
+                         cluster: stop it, and let it join with an empty data dir",
                         way.address
                     );
                 }

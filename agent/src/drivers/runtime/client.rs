@@ -381,7 +381,9 @@ impl Client {
     }
 
     fn note_end(&self, number: TaskNumber, ending: Ending) {
-        self.change_logs("note how a task has ended", move |logs| logs.note_end(number, ending));
+        self.change_logs("record a task's exit status in its log", move |logs| {
+            logs.note_end(number, ending)
+        });
     }
 
     fn change_logs(

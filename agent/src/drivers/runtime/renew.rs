@@ -54,7 +54,7 @@ pub async fn renew(
         Some(RenewResult::Refused(why)) => Err(io::Error::other(why)),
         None => Err(io::Error::new(
             ErrorKind::UnexpectedEof,
-            "the runner has ended, or it is too old to be replaced while tasks run",
+            "the runner has exited, or it is too old to be replaced while tasks run",
         )),
     }
 }

@@ -87,7 +87,7 @@ impl Renewals {
                 };
                 log::log!(
                     level,
-                    "cannot find out which programs this node's processes run: {error}"
+                    "cannot find out which binaries this node's processes run: {error}"
                 );
                 Vec::new()
             });
@@ -168,7 +168,10 @@ impl Renewals {
                 let Err(error) = renew::renew(runner.socket(), move || Ok(digest)).await else {
                     return Ok(old);
                 };
-                log::warn!("the process that runs the tasks keeps its program: {error}");
+                log::warn!(
+                    "cannot upgrade the runner (the process that runs tasks), so it keeps its \
+                     old binary: {error}"
+                );
                 memory.failure = Some((error.to_string(), Instant::now()));
                 OldProcessCause::Failed(error.to_string())
             }

@@ -13,7 +13,7 @@ pub enum StoreError {
     Unexpected { path: PathBuf },
     #[error("{} is not a store of discod", path.display())]
     Foreign { path: PathBuf },
-    #[error("the store {} has format {found}, but this program can read only format {known}", path.display())]
+    #[error("the store {} has format {found}, but this discod can read only format {known}", path.display())]
     Version { path: PathBuf, found: u8, known: u8 },
     #[error("the store {} is damaged: {what}", path.display())]
     Corrupt { path: PathBuf, what: String },
@@ -26,7 +26,7 @@ pub enum StoreError {
     #[error("the store {} has failed earlier, and accepts no more writes", path.display())]
     Broken { path: PathBuf },
     /// The caller has a bug. Nothing was written.
-    #[error("refused a batch: {what}")]
+    #[error("internal error: the store refused a batch: {what}")]
     Batch { what: String },
 }
 

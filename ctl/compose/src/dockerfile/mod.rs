@@ -58,8 +58,8 @@ pub(crate) fn as_compose(
     if !passed.is_empty() {
         for argument in others.iter().filter(|argument| given.get(argument).is_some()) {
             let why = format!(
-                "`ARG {argument}` gets no value: cluster.deploy() passes the texts of `env`, and a \
-                 secret only with `build_args: [\"{argument}\"]`"
+                "`ARG {argument}` gets no value: cluster.deploy() passes the plain values of \
+                 `env`, and a secret only with `build_args: [\"{argument}\"]`"
             );
             files.notes.warn(&name, why);
         }
@@ -71,7 +71,7 @@ pub(crate) fn as_compose(
         Some(port) => service["expose"] = json!([port]),
         None if reading.at_localhost => files.notes.warn(
             &name,
-            "no port is published, because its last stage names none: add a line like `EXPOSE \
+            "no port is published, because its last stage exposes none: add a line like `EXPOSE \
              8080`",
         ),
         None => {}

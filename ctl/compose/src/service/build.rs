@@ -158,7 +158,8 @@ fn option(
             let why = "build the image yourself, send it with `disco image push`, and take \
                        `build` out of the file";
             return Err(place.error(format!(
-                "`build.{name}` is not supported, because it gives the build your machine: {why}"
+                "`build.{name}` is not supported, because it gives the build control of your \
+                 machine: {why}"
             )));
         }
         name if WITHOUT_EFFECT.contains(&name) => {

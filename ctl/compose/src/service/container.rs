@@ -69,8 +69,8 @@ fn hook(node: &Node) -> Result<Json, String> {
             _ if super::is_empty(value) => {}
             _ => {
                 return Err(value.place.error(format!(
-                    "`{field}` of `post_start` is not supported: the command gets that of its \
-                     service"
+                    "`{field}` of `post_start` is not supported: the command uses the settings \
+                     of its service"
                 )));
             }
         }

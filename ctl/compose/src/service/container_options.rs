@@ -82,7 +82,7 @@ fn security(service: &mut Service) -> Result<(), String> {
                 .notes
                 .warn(place, format!("`security_opt: {option}` of `{name}` has no effect")),
             _ => service.unprotected.push(place.error(format!(
-                "`{name}` does not get `security_opt: {option}`, which Disco cannot give"
+                "`{name}` does not get `security_opt: {option}`, which Disco does not support"
             ))),
         }
     }

@@ -238,7 +238,8 @@ fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
                 _ => service.shared.notes.warn(
                     &item.place,
                     format!(
-                        "`{text}` has no effect: only `==` with a label or `node.hostname` does"
+                        "`{text}` has no effect: only `==` with a label or `node.hostname` is \
+                         supported"
                     ),
                 ),
             }

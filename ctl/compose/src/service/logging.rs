@@ -55,7 +55,7 @@ fn read_size(service: &mut Service, node: &Node, mut file_bytes: Option<u64>, mu
             "mode" if value == "non-blocking" => {}
             // These only change the format of Docker's own log files.
             "compress" | "tag" | "labels" | "env" => {}
-            _ => lost("Disco reads max-size and max-file"),
+            _ => lost("Disco supports only max-size and max-file"),
         }
     }
 
@@ -119,12 +119,12 @@ fn read_syslog(service: &mut Service, node: &Node) {
             "syslog-format" => lost("messages have the format rfc5424"),
             "mode" if value == "non-blocking" => {}
             "mode" | "max-buffer-size" => {
-                lost("the task never waits, and its log of 4 MiB is the buffer")
+                lost("logging never blocks the task, and the task's 4 MiB log is the buffer")
             }
             "syslog-tls-ca-cert" | "syslog-tls-skip-verify" => {
                 lost("the receiver needs a certificate that the nodes trust, or `logs.root`")
             }
-            _ => lost("Disco reads syslog-address, syslog-facility and tag"),
+            _ => lost("Disco supports only syslog-address, syslog-facility and tag"),
         }
     }
     service.set("logs", logs);

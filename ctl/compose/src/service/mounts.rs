@@ -275,7 +275,7 @@ fn short(service: &Service, place: &FilePosition, text: &str) -> Result<Mount, S
             other => service.shared.notes.warn(
                 place,
                 format!(
-                    "`{other}` of {target} in `{}` is no volume option, and has no effect",
+                    "`{other}` of {target} in `{}` is not a volume option, and has no effect",
                     service.name
                 ),
             ),
@@ -289,7 +289,7 @@ fn propagate(service: &Service, place: &FilePosition, how: &str, mount: &mut Mou
         service.shared.notes.warn(
             place,
             format!(
-                "`{how}` is only `rslave`: what `{}` mounts does not appear on the node",
+                "`{how}` is treated as `rslave`: what `{}` mounts does not appear on the node",
                 service.name
             ),
         );
@@ -442,7 +442,7 @@ fn volume(service: &Service, name: &str, place: &FilePosition) -> Result<Named, 
         }
         (kind, _) => Err(node.place.error(format!(
             "the volume `{name}` is on `{kind}`, which is not supported: mount it on the node, \
-             and name its folder"
+             and bind-mount that folder"
         ))),
     }
 }

@@ -57,8 +57,8 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
             })
         {
             let why = format!(
-                "`{}` has a resolv.conf of its own: its questions for names leave from the node, \
-                 not through a tunnel of `{}`",
+                "`{}` has a resolv.conf of its own: its DNS queries are sent by the node, not \
+                 through a tunnel of `{}`",
                 service.name, owner.name
             );
             service.shared.notes.warn(&mode.place, why);
@@ -68,7 +68,7 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
         return Ok(&first.name);
     }
     Err(mode.place.error(format!(
-        "`network_mode` of `{}` leads in a circle: one service must have the network",
+        "`network_mode` of `{}` forms a cycle: one of the services must have its own network",
         service.name
     )))
 }
@@ -95,8 +95,10 @@ fn named<'a>(service: &Service<'a>, node: &Node) -> Result<&'a Entry, String> {
         }
     };
     let owner = found.ok_or_else(|| {
-        node.place
-            .error(format!("`network_mode: {mode}` names nothing in this stack: put both into one"))
+        node.place.error(format!(
+            "`network_mode: {mode}` refers to no service of this stack: put both services into \
+             one stack"
+        ))
     })?;
     service.must_run(&owner.name, &node.place).map(|()| owner)
 }
@@ -192,7 +194,7 @@ fn names(
                 notes.warn(
                     place,
                     format!(
-                        "the address {} of `{}` has no effect: call it by its name",
+                        "the address {} of `{}` has no effect: reach the service by its name",
                         value.string()?,
                         service.name
                     ),
@@ -210,7 +212,7 @@ fn names(
             notes.warn_once(
                 &format!("host {name}"),
                 place,
-                format!("other services cannot call `{name}`: choose another host name"),
+                format!("other services cannot reach `{name}`: choose another host name"),
             );
         } else if !kept.contains(&name) {
             kept.push(name);

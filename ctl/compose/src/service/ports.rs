@@ -126,8 +126,8 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
             && !service.shared.at_localhost
         {
             let why = format!(
-                "port 80 is not limited to {at}: `port_80: \"ingress\"` in cluster.js gives it to \
-                 the public names"
+                "port 80 is not limited to {at}: `port_80: \"ingress\"` in cluster.js uses that \
+                 port for the public domain names"
             );
             service.shared.notes.warn(&node.place, why);
         }
@@ -159,14 +159,14 @@ fn is_kept(service: &Service, entry: &Published, at: Option<IpAddr>) -> bool {
         && (at.is_some() || entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside))
     {
         warn(format!(
-            "`ports` of `{name}` has no effect: in the node's network, its own ports are the \
-             node's"
+            "`ports` of `{name}` has no effect: it uses the node's network, so it listens \
+             directly on the node's ports"
         ));
         return false;
     }
     if let (Some(at), None) = (at, &entry.outside) {
         warn(format!(
-            "port {port} of `{name}` is not published: name the port that it gets at {at}"
+            "port {port} of `{name}` is not published: specify a host port for it at {at}"
         ));
         return false;
     }

@@ -82,7 +82,8 @@ fn warn_of_numbers(service: &Service) {
             service.shared.notes.warn(
                 place,
                 format!(
-                    "{name} is `{number}`, as with Compose: for `{}`, put it in quotes",
+                    "{name} is read as the number `{number}`, as with Compose: to keep `{}`, put \
+                     it in quotes",
                     text.text
                 ),
             );
@@ -100,7 +101,8 @@ fn read_command(service: &mut Service) -> Result<(), String> {
             service.shared.notes.warn(
                 &node.place,
                 format!(
-                    "`{name}` ends before the `{operator}`, as with Compose: no shell reads it"
+                    "`{name}` is cut off before the `{operator}`, as with Compose: it is not run \
+                     by a shell"
                 ),
             );
         }

@@ -56,14 +56,15 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         notes.warn(
             place,
             format!(
-                "the labels of `{name}` are left to a Traefik in the network `{network}`; \
-                 `public` in `x-disco` needs none"
+                "the labels of `{name}` are left to a Traefik in the network `{network}`; to \
+                 publish it without Traefik, set `public` in `x-disco`"
             ),
         );
         return Ok(());
     }
     if service.options.contains_key("network") && !service.is_on_host() {
-        let why = "it has no network of its own; give them to the service that has";
+        let why =
+            "it has no network of its own; move the labels to the service whose network it uses";
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
         return Ok(());
     }

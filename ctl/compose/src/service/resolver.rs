@@ -51,7 +51,7 @@ fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
         // Disco's own name server is always asked first.
         Ok(address) if address == NAME_SERVER => return Ok(false),
         Ok(address) if address.is_loopback() && !service.is_on_host() => {
-            "the node asks for the container"
+            "the node, not the container, sends the DNS queries"
         }
         _ if is_neighbour(service, server) => return Ok(true),
         _ if fixed.any(|address| address.string().is_ok_and(|address| address == server)) => {
@@ -60,7 +60,7 @@ fn can_ask(service: &Service, server: &str) -> Result<bool, String> {
         _ => return Ok(true),
     };
     let why = format!(
-        "`dns: {server}` of `{}` has no effect: {why}; publish the server's port 53, and name a \
+        "`dns: {server}` of `{}` has no effect: {why}; publish the server's port 53, and use a \
          node's address",
         service.name
     );

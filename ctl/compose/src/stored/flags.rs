@@ -23,10 +23,15 @@ impl VariableFlags {
     /// A flag would not do what it says.
     pub fn check(&self, found: &Findings, names_services: bool) -> Result<(), String> {
         if self.send.iter().chain(&self.remove).any(|name| name.is_empty() || name.contains('=')) {
-            return Err("--send-var and --remove-var take only names; values belong in .env".into());
+            return Err(
+                "--send-var and --remove-var accept only names; values belong in .env".into()
+            );
         }
         if names_services && !self.remove.is_empty() {
-            return Err("--remove-var concerns all services, so name none".into());
+            return Err(
+                "--remove-var applies to all services: run the command without service names"
+                    .into(),
+            );
         }
         let is_used = |name: &String| found.entries.iter().any(|entry| entry.name == *name);
         for name in &self.send {
@@ -35,8 +40,8 @@ impl VariableFlags {
             };
             if !found.digests.iter().any(has_value) {
                 return Err(format!(
-                    "cannot send {name}: this folder has no such line that a stack uses; `disco \
-                     plan` names the lines that are held back"
+                    "cannot send {name}: this folder does not set it, or no stack uses it; \
+                     `disco plan` lists the variables that are held back"
                 ));
             }
         }
@@ -48,8 +53,8 @@ impl VariableFlags {
             }
             if found.removed.iter().all(|entry| entry.name != *name) {
                 return Err(format!(
-                    "cannot remove {name}: the project has no such variable; `disco plan` names \
-                     those that it keeps"
+                    "cannot remove {name}: the project has no such variable; `disco plan` lists \
+                     the variables that the project keeps"
                 ));
             }
         }

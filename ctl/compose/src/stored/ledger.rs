@@ -240,7 +240,8 @@ impl Ledger {
         }
         Err(format!(
             "the variable {name} is not set here, and the project's value cannot be kept in a \
-             field that is no secret: set {name} in the shell or in .env; `{name}=` clears it"
+             field that does not support secrets: set {name} in the shell or in .env; `{name}=` \
+             clears it"
         ))
     }
 
@@ -327,8 +328,8 @@ impl Ledger {
                 && memory.before_edit.get(name).is_some_and(|(line, _)| line.contains(digest))
             {
                 warnings.push(format!(
-                    "the line {name} is back at an outdated value: the project had a newer one \
-                     before your edit, which only a rollback to that version brings back"
+                    "the line {name} is back at an outdated value: the project had a newer value \
+                     before your edit, and only a rollback to that version restores it"
                 ));
             }
         }
@@ -526,7 +527,7 @@ impl Ledger {
 fn cannot_hold_back(name: &str) -> String {
     format!(
         "the line {name} is held back, because the project has a newer value, but the cluster \
-         cannot fill that in here: write the new value into the line, or set {name} in the shell; \
-         `disco up --send-var {name}` deploys your older value"
+         cannot use its stored value in this field: write the new value into the line, or set \
+         {name} in the shell; `disco up --send-var {name}` deploys your older value"
     )
 }

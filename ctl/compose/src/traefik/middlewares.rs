@@ -125,7 +125,7 @@ impl Middlewares {
             .and_then(Option::as_ref);
         let settings = match settings {
             Some(settings) if effects.steps <= STEPS_MAX => settings,
-            _ => return Err(format!("its middleware `{name}` may be a login")),
+            _ => return Err(format!("its middleware `{name}` may require a login")),
         };
         for (key, value) in settings {
             effects.bytes += key.len() + value.text.len();

@@ -77,12 +77,9 @@ impl Traefik {
             ),
             (
                 has("http.middlewares"),
-                "an entry point of Traefik has a middleware, which may be a login",
+                "an entry point of Traefik has a middleware, which may require a login",
             ),
-            (
-                has("127.0.0.1:80:") || has("127.0.0.1:443:"),
-                "Traefik is only open to its own machine",
-            ),
+            (has("127.0.0.1:80:") || has("127.0.0.1:443:"), "Traefik listens only on localhost"),
         ];
         let unused = reasons.into_iter().find_map(|(is_true, why)| is_true.then_some(why));
 
@@ -131,7 +128,8 @@ impl Traefik {
         let chosen = self.claim(choose(&routers, warn), warn);
         for (name, _, router) in chosen.iter().filter(|(.., router)| router.protects) {
             if chosen.iter().any(|(wider, _, other)| includes(wider, name) && !other.protects) {
-                let why = format!("unlike with Traefik, a path like {}.php is open", name.path);
+                let why =
+                    format!("unlike with Traefik, a path like {}.php is not protected", name.path);
                 warn(
                     router.place,
                     format!(
@@ -229,7 +227,7 @@ fn choose<'a>(routers: &'a [Router<'a>], warn: &dyn Fn(&FilePosition, String)) -
                 warn(
                     router.place,
                     format!(
-                        "{name} is not published: clients would get past the route `{}`",
+                        "{name} is not published: clients could bypass the route `{}`",
                         guard.name
                     ),
                 );

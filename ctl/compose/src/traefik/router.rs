@@ -154,7 +154,7 @@ fn add_service(
         || option("server.url").is_some()
         || !(services.is_empty() || services.contains_key(service))
     {
-        return Err(format!("it leads to `{service}`"));
+        return Err(format!("it leads to `{service}`, which is not a port of this container"));
     }
 
     match option("server.port") {
@@ -164,7 +164,7 @@ fn add_service(
         None if only_port == Some(PORT_OF_IMAGE) => {}
         None => {
             options["port"] =
-                only_port.ok_or("no label names the port (`loadbalancer.server.port`)")?.into()
+                only_port.ok_or("no label specifies the port (`loadbalancer.server.port`)")?.into()
         }
     }
 

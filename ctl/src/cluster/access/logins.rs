@@ -42,10 +42,10 @@ pub async fn removal_warning(
     }
     let names = Vec::from_iter(logins.iter().map(|login| format!("`{}`", plain(&login.name))));
     let has_hosts = context.remote_cluster().is_some_and(|cluster| cluster.provider == "hosts");
-    let unless = if has_hosts { ", unless their folders have the present hosts.js" } else { "" };
+    let unless = if has_hosts { ", unless their folders have the current hosts.js" } else { "" };
     Some(format!(
-        "warning: without {}, these logins may know no manager: {}; issue them again with `disco \
-         ca issue`{unless}",
+        "warning: without {}, these logins may not be able to reach any manager: {}; issue them \
+         again with `disco ca issue`{unless}",
         removed.name,
         names.join(", ")
     ))

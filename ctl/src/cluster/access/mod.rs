@@ -97,7 +97,7 @@ impl Access {
         let access: Access =
             serde_json::from_str(line.trim()).map_err(|e| invalid().caused_by(&e))?;
         if access.cluster.cluster_id().is_none() {
-            return Err(invalid().because("it names no cluster"));
+            return Err(invalid().because("it contains no valid cluster id"));
         }
         if access.managers.iter().any(|id| id.parse::<NodeId>().is_err()) {
             return Err(invalid().because("it contains an invalid manager id"));

@@ -146,9 +146,9 @@ impl ConnectionHint {
                  new cluster from the backups"
             }
             ConnectionHint::Login => {
-                "if the cluster has other servers by now, copy its present hosts.js into this folder, \
-                 or get a new login with `disco ca issue`; if it is down, `disco bootstrap` in the \
-                 folder that made it starts stopped instances again"
+                "if the cluster has other servers by now, copy its current hosts.js into this \
+                 folder, or get a new login with `disco ca issue`; if it is down, `disco \
+                 bootstrap` in the folder that made it starts stopped instances again"
             }
             ConnectionHint::SecurityGroup => {
                 "if your public address has changed, the security group keeps you out: `disco \
@@ -158,7 +158,7 @@ impl ConnectionHint {
                  makes a new cluster from the backups"
             }
             ConnectionHint::Overloaded => OVERLOADED_HINT,
-            ConnectionHint::Busy => "try again when other commands have ended",
+            ConnectionHint::Busy => "try again when other commands have finished",
             ConnectionHint::SshLogin => {
                 "this folder reaches the cluster through SSH, so `ssh` must be able to log in. \
                  Without a terminal, `ssh-add` your key first, or set SSH_ASKPASS"
@@ -168,10 +168,11 @@ impl ConnectionHint {
                  HOST:PORT into .disco/addresses"
             }
             ConnectionHint::Certificate => {
-                "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or \
-                 after 6 to 12 months without use: `disco bootstrap` gets one in the folder that made \
-                 the cluster. For another folder, run `disco ca issue DIR` in one that has access. A \
-                 wrong clock has the same effect: `disco doctor` compares them"
+                "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, \
+                 or after 6 to 12 months without use: `disco bootstrap` gets one in the folder \
+                 that made the cluster. For another folder, run `disco ca issue DIR` in one that \
+                 has access. A wrong clock has the same effect: `disco doctor` compares the \
+                 clocks"
             }
             ConnectionHint::Expired => {
                 "this folder's login has expired: in the folder that made the cluster, `disco \
@@ -404,8 +405,8 @@ impl Client {
                 cluster.name
             ))
             .hint(
-                "`disco bootstrap` continues; `disco destroy` ends its machines, which in a cloud \
-                 cost money",
+                "`disco bootstrap` continues the creation; `disco destroy` deletes the cluster's \
+                 machines, which cost money in a cloud",
             ));
         };
         if !disco_provider::LocalProvider::moved_instances(&context.disco()).is_empty() {

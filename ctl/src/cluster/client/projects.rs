@@ -11,7 +11,7 @@ use proto::v1::{
 };
 
 const ONLY_ONE: &str =
-    "the cluster's nodes run an older release, which knows one project only; upgrade them first";
+    "the cluster's nodes run an older release, which supports only one project; upgrade them first";
 const TOO_OLD: &str =
     "the cluster's nodes run an older release, which cannot do this; upgrade them first";
 

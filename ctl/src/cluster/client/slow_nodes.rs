@@ -18,9 +18,9 @@ pub(super) const TIMED_OUT_AFTER: Duration = Duration::from_millis(2_500);
 const PATIENCE: Duration = Duration::from_secs(45);
 const PROBE_MAX: Duration = Duration::from_secs(1);
 
-pub const OVERLOADED_HINT: &str = "the server accepts connections, so it runs, but it seems overloaded: try again in a minute. \
-     `free -m` and `top` there show what takes its memory or processor; if you cannot log in, \
-     reboot it";
+pub const OVERLOADED_HINT: &str = "the server accepts connections, so it runs, but it seems \
+    overloaded: try again in a minute. `free -m` and `top` there show what uses its memory or \
+    CPU; if you cannot log in, reboot it";
 
 /// Returns the limits for TCP connections. Streams get extra time, because a build or low memory
 /// can stall a small node, and a running stream cannot switch to another node.

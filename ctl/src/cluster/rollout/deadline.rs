@@ -18,7 +18,7 @@ impl Deadline {
         let outcome = with_timeout(*left, Box::pin(wait)).await;
         *left = left.saturating_sub(started.elapsed());
         outcome.ok_or_else(|| {
-            Failure::negative("the services do not run within --wait-timeout")
+            Failure::negative("the services were not ready within --wait-timeout")
                 .hint("the cluster keeps trying; `disco ps` shows them")
         })?
     }

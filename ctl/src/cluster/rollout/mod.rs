@@ -218,7 +218,7 @@ pub async fn until_settled(
         undone.and_then(|project| restored::last_line(&status, project, !waiting.is_empty()));
     Err(match (returned, line) {
         (Err(other), _) => {
-            failure.because(format!("going back has failed too: {}", other.in_one_line()))
+            failure.because(format!("the rollback has failed too: {}", other.in_one_line()))
         }
         (Ok(()), Some(line)) => failure.hint(shown(&line)),
         (Ok(()), None) => failure,
