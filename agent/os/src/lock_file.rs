@@ -15,7 +15,7 @@ use std::{
 pub enum LockError {
     /// Another process holds the lock. Until that process calls [`write_pid`], `pid` is empty or is
     /// the id of an earlier holder.
-    #[error("process {pid} holds it")]
+    #[error("process {pid} holds the lock")]
     Held { pid: String },
     #[error(transparent)]
     File(#[from] io::Error),

@@ -58,7 +58,7 @@ pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
     if process.is_some_and(|process| !process.wait(ANSWERS_WITHIN).unwrap_or(false)) {
         child.kill()?;
         child.wait()?;
-        return Err(unfit(format!("it does not answer within {} s", ANSWERS_WITHIN.as_secs())));
+        return Err(unfit(format!("it did not exit within {} s", ANSWERS_WITHIN.as_secs())));
     }
 
     let status = child.wait()?;

@@ -247,8 +247,8 @@ pub(crate) fn ca_cluster(certificate: &[u8]) -> Result<ClusterId, PkiError> {
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     let id = name
         .and_then(|name| name.strip_prefix("disco "))
-        .ok_or_else(|| damaged("it names no cluster"))?;
-    id.parse().map_err(|_| damaged("it names no cluster"))
+        .ok_or_else(|| damaged("it contains no cluster id"))?;
+    id.parse().map_err(|_| damaged("it contains no cluster id"))
 }
 
 fn ca_name(cluster: ClusterId) -> String {

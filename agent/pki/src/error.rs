@@ -37,15 +37,15 @@ pub enum PkiError {
     #[error("this node belongs to no cluster yet")]
     NoCluster,
     /// The certificate does not name a disco node or administrator.
-    #[error("the certificate names neither a node nor an administrator of a cluster")]
+    #[error("the certificate belongs to neither a node nor an administrator of a cluster")]
     NoSubject,
     /// Another CA signed it.
     #[error("the certificate was not signed by this cluster's CA ({0})")]
     NotSigned(String),
     /// The cluster has replaced its CA while this node was not connected to it.
     #[error(
-        "the cluster's CA was replaced while this node was away, so its certificate is no longer \
-         valid; remove the node with `disco node rm`, and let it join again"
+        "the cluster's CA was replaced while this node was disconnected, so its certificate is no \
+         longer valid; remove the node with `disco node rm`, and let it join again"
     )]
     LeftBehind,
     /// The certificate belongs to another cluster.
@@ -77,7 +77,7 @@ pub enum PkiError {
     #[error("node {0} does not prove that it is a manager")]
     NotAManager(NodeId),
     /// The user's `.disco` folder does not list this manager.
-    #[error("node {0} is not one of the managers that this folder knows")]
+    #[error("node {0} is not one of the managers listed in this folder's .disco")]
     UnknownManager(NodeId),
     /// A node's certificate is needed, but this one is an administrator's.
     #[error("the certificate is not a node's")]

@@ -194,7 +194,8 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
             "a manager that is not in the list",
             listed(&[3]),
             &boss,
-            Err("client: node 0000000000000001 is not one of the managers that this folder knows"),
+            Err("client: node 0000000000000001 is not one of the managers listed in this \
+                 folder's .disco"),
         ),
         ("a worker as itself", ExpectedServer::Node(NodeId(2)), &worker, Ok(())),
         ("a worker as a manager", ExpectedServer::Manager(None), &worker, no_manager),

@@ -128,7 +128,7 @@ fn parse<'a>(certificate: &'a [u8], what: &'static str) -> Result<X509Certificat
     let (rest, parsed) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|error| damaged(error.to_string()))?;
     if !rest.is_empty() {
-        return Err(damaged(format!("{} bytes too many", rest.len())));
+        return Err(damaged(format!("it has {} extra bytes at the end", rest.len())));
     }
     Ok(parsed)
 }

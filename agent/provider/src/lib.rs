@@ -242,7 +242,7 @@ pub enum ProviderError {
     Damaged { path: PathBuf, what: String },
     #[error("cannot start {}", path.display())]
     Start { path: PathBuf, source: io::Error },
-    #[error("cannot end process {pid} of instance `{id}`")]
+    #[error("cannot stop process {pid} of instance `{id}`")]
     End { id: String, pid: u32, source: io::Error },
 }
 
@@ -259,7 +259,7 @@ impl ProviderError {
             {
                 Some(format!(
                     "the nodes' role may not {what}: run `disco apply` in the folder with \
-                     client.js; if that names a role, see docs/reference/aws.md"
+                     client.js; if client.js sets its own role, see docs/reference/aws.md"
                 ))
             }
             _ => None,

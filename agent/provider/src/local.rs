@@ -176,7 +176,7 @@ impl LocalProvider {
 
         let tasks = folder.tasks();
         if tasks.exists() {
-            self.ask_runner(folder, "--end", &tasks).map_err(file("end the tasks of", tasks))?;
+            self.ask_runner(folder, "--end", &tasks).map_err(file("stop the tasks of", tasks))?;
         }
 
         match own {
@@ -219,8 +219,8 @@ impl LocalProvider {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "`discod runner {flag}` ended with {}: {}; it needs the `discod` of this release, \
-             beside `disco` or named by --discod",
+            "`discod runner {flag}` failed ({}): {}; put the `discod` of this release next to \
+             `disco`, or pass its path with --discod",
             ended.status,
             String::from_utf8_lossy(&ended.stderr).trim()
         )))
@@ -432,12 +432,12 @@ fn spawn(folder: &InstanceFolder, log: std::fs::File) -> io::Result<()> {
 
     let failed = |what: String| io::Error::other(format!("{what}; see its discod.log"));
     if !status.success() {
-        return Err(failed(format!("it ended with {status}")));
+        return Err(failed(format!("it failed ({status})")));
     }
     let pid: u32 =
         line.trim().parse().map_err(|_| failed(format!("it printed {line:?}, not a pid")))?;
-    let process =
-        ProcessRecord::of(pid)?.ok_or_else(|| failed(format!("process {pid} ended at once")))?;
+    let process = ProcessRecord::of(pid)?
+        .ok_or_else(|| failed(format!("process {pid} exited immediately")))?;
 
     // Record the process, and only then let it continue.
     process.write(&folder.pid())?;

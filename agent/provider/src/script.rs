@@ -99,7 +99,13 @@ impl ScriptProvider {
         }
         let seen = machine(&answer).map_err(|why| wrong("launch", why))?;
         if seen.operation != Some(operation) {
-            return Err(wrong("launch", format!("machine {} has another `operation`", seen.id)));
+            return Err(wrong(
+                "launch",
+                format!(
+                    "machine {} does not have the `operation` that was passed to launch()",
+                    seen.id
+                ),
+            ));
         }
         Ok(LaunchedInstance { operation, id: seen.id, address: seen.address })
     }
@@ -195,7 +201,8 @@ impl Provider for ScriptProvider {
             Some(own) => Err(wrong(
                 "list",
                 format!(
-                    "it lacks the leader's own machine ({own}); is the token of another project?"
+                    "it lacks the leader's own machine ({own}); does the API token belong to \
+                     another project of the cloud provider?"
                 ),
             )),
             None => Ok(seen),

@@ -83,7 +83,8 @@ async fn addresses(seeds: &[String]) -> Vec<String> {
 async fn read(url: &str) -> io::Result<Vec<String>> {
     let place = url.to_owned();
     let text = helpers::unblock(move || fetch(&place, None)).await?;
-    parse(&text.ok_or_else(|| io::Error::other("there is no such list"))?).map_err(io::Error::other)
+    parse(&text.ok_or_else(|| io::Error::other("the list was not found"))?)
+        .map_err(io::Error::other)
 }
 
 /// Parses a list of seeds into `host:port` addresses. Ignores comments and empty lines.

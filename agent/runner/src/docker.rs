@@ -42,7 +42,7 @@ pub async fn read(socket: &Path, path: &str) -> io::Result<Async<UnixStream>> {
         .map(|(_, value)| value.trim())
         .filter(|value| value.chars().all(|c| c.is_ascii_digit() || c == '.'));
     let version =
-        version.ok_or_else(|| io::Error::other("the program at this socket is no Docker"))?;
+        version.ok_or_else(|| io::Error::other("the program at this socket is not Docker"))?;
     Ok(get(socket, &format!("/v{version}{path}")).await?.1)
 }
 
@@ -54,7 +54,7 @@ async fn get(socket: &Path, path: &str) -> io::Result<(String, Async<UnixStream>
     let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() == HEAD_BYTES_MAX || stream.read(&mut byte).await? == 0 {
-            return Err(io::Error::other("it gives no HTTP answer"));
+            return Err(io::Error::other("it did not send an HTTP response"));
         }
         head.extend(byte);
     }

@@ -72,7 +72,7 @@ impl NodeLease {
             )
         };
         if let Err(error) = helpers::unblock(write).await {
-            log::warn!("cannot record the lease, so the next runner may end tasks early: {error}");
+            log::warn!("cannot record the lease, so the next runner may stop tasks early: {error}");
         }
     }
 

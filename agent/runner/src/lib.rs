@@ -342,7 +342,9 @@ impl PreparedRunner {
                     guard.switch_off().await;
                     let error = request.carry_out(&lock, &listener, &output).await;
                     supervisor.switch_guard();
-                    log::warn!("the runner keeps its program: {error}");
+                    log::warn!(
+                        "cannot replace the runner's binary, so it keeps the current one: {error}"
+                    );
                     // If this fails, the process that asked is gone.
                     let _ = request.refuse(&error).await;
                 }
@@ -597,7 +599,7 @@ async fn serve_exec(
 ) -> io::Result<()> {
     let (answer, beside) = async_channel::bounded(1);
     let _ = messages.send(Message::Exec { task: order.task, answer }).await;
-    let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
+    let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is shutting down".into()));
     let task = order.task;
     let is_single = beside.as_ref().is_ok_and(tasks::exec::ExecTarget::is_single);
     let served = tasks::exec::serve(stream, beside, order, user).await;

@@ -111,8 +111,8 @@ impl RenewRequest {
             None
         };
         let Some(_pause) = settled.or(late).await else {
-            let why = "a task is taking too long to end, or the output of tasks cannot be written \
-                       to the disk; try again later";
+            let why = "a task is taking too long to stop, or the output of tasks cannot be written \
+                to the disk; try again later";
             return io::Error::new(ErrorKind::TimedOut, why);
         };
         self.execute(lock, listener, &output.descriptors()).unwrap_or_else(|error| error)
@@ -135,7 +135,7 @@ impl RenewRequest {
             .map(|descriptor| descriptor.as_raw_fd().to_string())
             .collect::<Vec<_>>()
             .join(",");
-        log::info!("the runner continues with the program {}", self.program.display());
+        log::info!("the runner is switching to the binary {}", self.program.display());
         log::logger().flush();
         let mut command = Command::new(&self.program);
         command.arg0("discod").args(own_arguments()).arg(ARGUMENT).arg(numbers);

@@ -67,7 +67,7 @@ impl RunningTask {
         let with_owner = || StopRequest {
             signal: task.order.spec.stop_signal,
             timeout_ms: task.order.spec.stop_timeout_ms,
-            failure: Some("the task whose network it shares has ended".into()),
+            failure: Some("the task whose network it shares has exited".into()),
             drains: false,
             is_urgent: false,
         };

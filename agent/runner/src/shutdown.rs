@@ -84,7 +84,7 @@ pub(crate) fn settle_last_boot(tasks: &TaskRecords) {
             match tasks.write(&task) {
                 Ok(()) => tasks.set_doubt(task.number(), false),
                 Err(error) => log::warn!(
-                    "cannot record that a shutdown has ended task {}: {error}",
+                    "cannot record that a shutdown has stopped task {}: {error}",
                     task.id()
                 ),
             }

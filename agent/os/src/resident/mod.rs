@@ -125,7 +125,7 @@ pub fn launch(mut command: Command, role: ResidentProcess) -> io::Result<()> {
     }
     match child.wait()? {
         status if status.success() => Ok(()),
-        status => Err(io::Error::other(format!("`discod {}` ended with {status}", role.name()))),
+        status => Err(io::Error::other(format!("`discod {}` failed ({status})", role.name()))),
     }
 }
 
@@ -225,7 +225,7 @@ impl ProcessFiles<'_> {
         if self.role == ResidentProcess::Runner {
             return Err(io::Error::new(
                 ErrorKind::InvalidInput,
-                "the runner does not live in the data dir",
+                "the runner cannot be started from the daemon's data directory",
             ));
         }
 

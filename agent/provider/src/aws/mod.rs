@@ -377,7 +377,7 @@ impl Provider for AwsProvider {
         }
 
         let id = ids.first().ok_or_else(|| ProviderError::Answer {
-            what: "no instance can take the public address".into(),
+            what: "there is no instance to attach the public address to".into(),
         })?;
         self.client
             .associate_address(allocation, id)

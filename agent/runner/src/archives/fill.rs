@@ -89,7 +89,7 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
         }
         Some(Some(why)) => Err(io::Error::other(why)),
         None => Err(io::Error::other(format!(
-            "the process that reads the data ended early ({status:?})"
+            "the process that reads the data exited unexpectedly ({status:?})"
         ))),
     };
     if filled.is_err() {

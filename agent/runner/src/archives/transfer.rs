@@ -97,7 +97,11 @@ impl Read for Incoming<'_> {
             match receive(&mut self.daemon)? {
                 Some(ExecInput::Data(piece)) => self.piece = Cursor::new(piece),
                 Some(ExecInput::End) => self.is_over = true,
-                _ => return Err(io::Error::other("the data ended early")),
+                _ => {
+                    return Err(io::Error::other(
+                        "the transfer was interrupted before all data arrived",
+                    ));
+                }
             }
         }
         self.piece.read(into)

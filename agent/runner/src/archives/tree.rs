@@ -233,8 +233,9 @@ impl<'a> LayerFolder<'a> {
             }
             Kind::HardLink => {
                 let target = self::parts(&entry.link)?;
-                let (link, folder) =
-                    target.split_last().ok_or_else(|| invalid("it links to nothing"))?;
+                let (link, folder) = target
+                    .split_last()
+                    .ok_or_else(|| invalid("it is a hard link that links to nothing"))?;
                 let folder = self
                     .open(&folder.join(&b'/'), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC);
                 let linked = folder
@@ -264,7 +265,7 @@ impl<'a> LayerFolder<'a> {
         }
         // Reject these names. For example, `.wh...` would hide `..`, the parent folder.
         if matches!(hidden, b"" | b"." | b"..") {
-            return Err(invalid("it hides something that is not a file"));
+            return Err(invalid("it is a whiteout (`.wh.`) for something that is not a file"));
         }
         match kind_at(parent, hidden)? {
             None => Ok(fs::mknodat(parent, hidden, FileType::CharacterDevice, Mode::empty(), 0)?),

@@ -246,7 +246,7 @@ impl Layer {
             Some(Message::Failed(why)) => Err(io::Error::other(why)),
             Some(Message::Full(why)) => Err(io::Error::new(ErrorKind::StorageFull, why)),
             _ => Err(io::Error::other(format!(
-                "the process that unpacks the layer ended early ({status:?})"
+                "the process that unpacks the layer exited unexpectedly ({status:?})"
             ))),
         }
     }
@@ -333,7 +333,7 @@ pub(super) fn enter(unfinished: UnfinishedFolder) -> io::Result<File> {
         return Ok(unfinished.folder);
     }
     confine(&unfinished.path)
-        .map_err(|error| io::Error::other(format!("cannot give up rights: {error}")))?;
+        .map_err(|error| io::Error::other(format!("cannot drop privileges: {error}")))?;
     // Open the folder again, as the new root. The old descriptor in `unfinished` must not stay
     // open, because it gives access to the parent folders. It is closed when this function returns.
     File::open("/")
@@ -437,7 +437,7 @@ impl<R: Read> Read for LimitedReader<R> {
             if free_space::left(&self.disk)? == 0 {
                 return Err(io::Error::new(
                     ErrorKind::StorageFull,
-                    "this node's disk has no room for it",
+                    "this node does not have enough disk space for it",
                 ));
             }
         }

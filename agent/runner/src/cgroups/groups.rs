@@ -303,7 +303,7 @@ fn pass_down(group: &Path) -> io::Result<()> {
         (false, false) => {
             return Err(io::Error::new(
                 ErrorKind::Unsupported,
-                "no memory and cpu controllers here",
+                "the cgroup has neither a memory nor a cpu controller",
             ));
         }
     };
@@ -337,7 +337,7 @@ fn vacate(group: &Path) -> io::Result<()> {
         {
             return Err(io::Error::new(
                 ErrorKind::ResourceBusy,
-                "the group has processes of other programs",
+                "the cgroup has processes of other programs",
             ));
         }
         let leaf = group.join(OWN_LEAF);
@@ -349,7 +349,7 @@ fn vacate(group: &Path) -> io::Result<()> {
         if !fs::read_to_string(group.join("cgroup.procs"))?.is_empty() {
             return Err(io::Error::new(
                 ErrorKind::ResourceBusy,
-                "a process has just started in the group",
+                "a process has just started in the cgroup",
             ));
         }
     }

@@ -90,7 +90,7 @@ pub(crate) const BUILT: u8 = 0;
 pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), RunnerError> {
     let mut text = vec![0];
     if (&*from).read_exact(&mut text).await.is_err() {
-        return Err("the process that builds it has ended".into());
+        return Err("the process that sets up the container exited unexpectedly".into());
     }
     if text == [BUILT] {
         return Ok(());

@@ -134,7 +134,7 @@ fn build(plan: &ContainerPlan, control: &UnixStream) -> Result<Infallible, Runne
             .map_err(cannot("set up its network"))?;
     }
     if plan.root.has_links && matches!(plan.root.network, Network::Own { .. } | Network::Spare(_)) {
-        link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
+        link_rules::make().map_err(cannot("create the firewall rules for its links (nftables)"))?;
     }
     if plan.root.network == Network::Off {
         veth::configure_loopback().map_err(cannot("set up its network"))?;

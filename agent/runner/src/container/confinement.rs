@@ -70,7 +70,7 @@ pub(crate) fn become_process(process: &ProcessPlan) -> RunnerError {
 fn confine(process: &ProcessPlan) -> Result<ProcessUser, RunnerError> {
     let who = ProcessUser::of(process)?;
     set_limits(process)?;
-    drop_capabilities(process.capabilities).map_err(cannot("give up its capabilities"))?;
+    drop_capabilities(process.capabilities).map_err(cannot("drop its capabilities"))?;
     if process.no_new_privileges {
         set_no_new_privs(true).map_err(cannot("forbid new privileges"))?;
     }
@@ -182,8 +182,8 @@ fn run(process: &ProcessPlan, who: &ProcessUser) -> RunnerError {
             }
             _ if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {
                 return format!(
-                    "cannot run {shown}: it is made for another kind of processor, or is a script \
-                     whose first line names no program"
+                    "cannot run {shown}: it is built for another processor architecture, or is a \
+                     script without `#!` in its first line"
                 )
                 .into();
             }

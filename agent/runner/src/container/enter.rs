@@ -113,7 +113,10 @@ pub(crate) fn start_beside(
     };
     let sent = channel::send(&control, &errand);
     let done = block_on(channel::answer(control)).and_then(|()| {
-        sent.map_err(|source| RunnerError::Failed { what: "it ended too early".into(), source })
+        sent.map_err(|source| RunnerError::Failed {
+            what: "the process that enters the container exited too early".into(),
+            source,
+        })
     });
     done.map(|()| pid).inspect_err(|_| {
         wait_for(pid);

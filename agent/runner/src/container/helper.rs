@@ -32,7 +32,7 @@ pub(super) fn program(
 /// Like [`program`], for a helper that stays outside the container. No program in the container can
 /// see such a helper, so its executable needs no protection.
 pub(super) fn beside() -> Result<(Program, UnixStream), RunnerError> {
-    let file = File::open("/proc/self/exe").map_err(cannot("open the program of this process"))?;
+    let file = File::open("/proc/self/exe").map_err(cannot("open /proc/self/exe"))?;
     start(Arc::new(file.into()), 0, false)
 }
 
@@ -41,7 +41,8 @@ fn start(
     namespaces: u32,
     terminal: bool,
 ) -> Result<(Program, UnixStream), RunnerError> {
-    let (ours, theirs) = UnixStream::pair().map_err(cannot("make a connection to it"))?;
+    let (ours, theirs) =
+        UnixStream::pair().map_err(cannot("create a socket for the container's helper process"))?;
     let control = OwnedFd::from(theirs);
     let number = std::ffi::CString::new(control.as_raw_fd().to_string()).expect("digits only");
     let program = Program {
@@ -76,7 +77,7 @@ fn copied() -> Result<Arc<OwnedFd>, RunnerError> {
         )?;
         Ok(copy.into())
     };
-    copy().map(Arc::new).map_err(cannot("copy the program that builds it"))
+    copy().map(Arc::new).map_err(cannot("copy the binary that sets up the container"))
 }
 
 fn mounted() -> Result<Arc<OwnedFd>, RunnerError> {
@@ -89,7 +90,7 @@ fn mounted() -> Result<Arc<OwnedFd>, RunnerError> {
             "containers need mounts, but even root is not allowed to mount on this node".into()
         }
         io::ErrorKind::Unsupported => "containers need Linux 5.12 or newer".into(),
-        _ => cannot("open the program that builds it")(error),
+        _ => cannot("open the binary that sets up the container")(error),
     })?;
     Ok(FILE.get_or_init(|| Arc::new(opened)).clone())
 }

@@ -428,7 +428,7 @@ fn command(
     let arguments = if declared.is_empty() && !replaced { &image.command } else { declared };
     let command = [&entrypoint[..], arguments].concat();
     match command.first() {
-        None => Err("its image names no program: set `command`".into()),
+        None => Err("its image has no ENTRYPOINT or CMD: set `command`".into()),
         Some(first) if first.is_empty() => Err("the name of its program is empty".into()),
         Some(_) => Ok(command),
     }

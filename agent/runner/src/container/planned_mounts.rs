@@ -268,8 +268,8 @@ pub(super) fn inside(path: &str) -> Result<String, String> {
     let path = path.trim_end_matches('/');
     if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
         return Err(format!(
-            "`{path}` is not a path inside the container: it must begin with `/` and name a \
-             folder below it"
+            "`{path}` is not a path inside the container: it must begin with `/` and be a path \
+             below `/`, without `..`"
         ));
     }
     Ok(path.to_owned())

@@ -158,7 +158,7 @@ impl PendingContainer {
             let service = &order.service;
             return Err(format!(
                 "{path} is missing or empty since the boot: mount its disk or put it back, or run \
-                 `disco service restart {service}` (start empty)"
+                 `disco service restart {service}` to start with it empty"
             )
             .into());
         }
@@ -203,13 +203,17 @@ impl PendingContainer {
                 .map_err(cannot(what))?;
         }
 
-        let control = self.control.try_clone().map_err(cannot("tell it what to build"))?;
+        let control = self
+            .control
+            .try_clone()
+            .map_err(cannot("send the container's configuration to its setup process"))?;
         helpers::unblock(move || tell(&control, &errand)).await
     }
 }
 
 fn tell(control: &UnixStream, errand: &ChildCommand) -> Result<(), RunnerError> {
-    channel::send(control, errand).map_err(cannot("tell it what to build"))
+    channel::send(control, errand)
+        .map_err(cannot("send the container's configuration to its setup process"))
 }
 
 /// Lets the child execute the image's program as soon as the task's links are open.
@@ -469,7 +473,9 @@ fn begin(
     let builder = Builder(Some(child.pid));
     let pid = child.pid;
     child.release().map_err(|failure| {
-        cannot(format!("start the process that builds it ({:?})", failure.step))(failure.source)
+        cannot(format!("start the process that sets up the container ({:?})", failure.step))(
+            failure.source,
+        )
     })?;
     // `program` holds our copy of the child's end of the connection. Close that copy, or we would
     // never notice when the child closes its end.

@@ -71,7 +71,7 @@ pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<ProcessUse
     let known = users.into_iter().find(|fields| is_of(user, fields[0], fields[2]));
     let missing = |kind, name: &str, file| {
         format!(
-            "there is no {kind} `{name}` in the image's {file}: name another one, or use its \
+            "there is no {kind} `{name}` in the image's {file}: choose another one, or use its \
              number"
         )
     };

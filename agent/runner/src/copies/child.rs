@@ -141,7 +141,9 @@ fn carry_out(
         .into());
     }
 
-    let room = File::open(around).and_then(free_space::left).map_err(cannot("look at the disk"))?;
+    let room = File::open(around)
+        .and_then(free_space::left)
+        .map_err(cannot("check the free disk space"))?;
     let measure = || match &only {
         Some(name) => {
             let bytes = path.join(name).metadata()?.len();
@@ -269,8 +271,8 @@ fn size_refusal(
     if data.bytes > room / 2 {
         return Some((
             format!(
-                "it has {has}, more than half of the {free} that is free for backups (`disco node \
-                 df`)"
+                "it contains {has}, more than half of the {free} that is free for backups (`disco \
+                 node df`)"
             ),
             true,
         ));
@@ -279,7 +281,8 @@ fn size_refusal(
     waits.then(|| {
         (
             format!(
-                "its first backup transfers {has} or more: `disco volume backup {name}` begins it"
+                "its first backup transfers {has} or more: run `disco volume backup {name}` to \
+                 start it"
             ),
             false,
         )
@@ -325,7 +328,7 @@ mod tests {
             )
         );
         assert!(refusal(11, 22, true).is_some_and(
-            |(why, is_full)| !is_full && why.contains("`disco volume backup data` begins it")
+            |(why, is_full)| !is_full && why.contains("`disco volume backup data` to start it")
         ));
     }
 }

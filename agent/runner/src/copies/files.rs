@@ -107,7 +107,7 @@ impl RemoteRepository {
             Some(part) => Ok(Some(part)),
             None => Err(io::Error::new(
                 ErrorKind::UnexpectedEof,
-                "the connection to the node with the backups has ended",
+                "the connection to the node with the backups was closed",
             )),
         }
     }

@@ -60,7 +60,9 @@ pub(super) fn fill(
 
     match (path.exists(), order.is_standby) {
         (true, true) => {
-            return Err("the standby has become a volume, which no backup may change".into());
+            return Err(
+                "the standby is now the live volume, so a backup may not overwrite it".into()
+            );
         }
         // The leader repeats its order if it did not get the answer.
         (true, false) => {}
@@ -129,8 +131,8 @@ pub(super) fn fill_bind_mount(
         let not_data = || PLACEHOLDERS.into_iter().chain([WORK_INSIDE]);
         if entries.any(|entry| not_data().all(|name| entry.file_name() != name)) {
             return Err(format!(
-                "the folder has files, which no backup replaces: move them away, or go on with \
-                 them by `disco volume accept {shown}`"
+                "the folder has files, and a restore never overwrites them: move them away, or \
+                 keep them with `disco volume accept {shown}`"
             )
             .into());
         }
@@ -154,7 +156,7 @@ fn fill_file(
 ) -> Result<(), RunnerError> {
     let shown = target.path.display();
     let (around, name) =
-        target.path.parent().zip(target.path.file_name()).ok_or("it is no file")?;
+        target.path.parent().zip(target.path.file_name()).ok_or("the path has no file name")?;
     fs::create_dir_all(around).map_err(cannot(format!("make the folder of {shown}")))?;
     let (top, _) = target.at(around.to_owned()).enter()?;
     let work = Work::inside(&top, &format!("{WORK_INSIDE}-{}", name.display()), around)?;
@@ -163,8 +165,8 @@ fn fill_file(
     let _ = fs::remove_dir(&to);
     if fs::symlink_metadata(&to).is_ok_and(|about| !about.is_file() || about.len() > 0) {
         return Err(format!(
-            "the file exists, and no backup replaces it: move it away, or go on with it by `disco \
-             volume accept {shown}`"
+            "the file exists, and a restore never overwrites it: move it away, or keep it with \
+             `disco volume accept {shown}`"
         )
         .into());
     }
@@ -328,8 +330,8 @@ fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
     let room = units::size(room);
     let hint = if size.is_none() { " (`disco node df`)" } else { "" };
     format!(
-        "the data does not fit {place}: it needs at least {needed}, perhaps much more, and there \
-         is room for {room}{hint}"
+        "the data does not fit {place}: it needs at least {needed}, perhaps much more, but only \
+         {room} is available{hint}"
     )
 }
 

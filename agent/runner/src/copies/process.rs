@@ -121,7 +121,7 @@ async fn make_group(messages: &Sender<Message>) -> Option<(Arc<groups::Cgroups>,
 /// limits is better than no backup.
 pub(crate) fn enter_group(leaf: &Path) {
     if let Err(error) = groups::enter(leaf, std::process::id()) {
-        log::warn!("cannot enter the control group for copies: {error}");
+        log::warn!("cannot enter the control group for backups: {error}");
     }
 }
 

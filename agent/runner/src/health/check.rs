@@ -343,7 +343,7 @@ async fn accept(
         return Some(Ok(()));
     };
     Some(Err(match (open.first(), pid) {
-        (Some(other), _) => format!("nothing listens on port {closed}, but on {other}"),
+        (Some(other), _) => format!("nothing listens on port {closed}, but port {other} is open"),
         (None, Some(_)) => format!("nothing listens on port {closed} of 0.0.0.0"),
         (None, None) => format!("nothing listens on the node's port for {closed}"),
     }))
@@ -382,7 +382,7 @@ async fn run(
     let why = match exit {
         Some(ProcessExit::Code(0)) => return Some(Ok(())),
         Some(ProcessExit::Code(code)) => format!("exit code {code}"),
-        Some(ProcessExit::Signal(signal)) => format!("ended by signal {signal}"),
+        Some(ProcessExit::Signal(signal)) => format!("killed by signal {signal}"),
         Some(ProcessExit::Unknown) => "ended".into(),
         None => format!("no result within {} ms", patience.as_millis()),
     };

@@ -219,7 +219,7 @@ fn open(beside: &ExecTarget, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let network = container::network_of(task.pid);
     // Check after opening, so that the id cannot be that of another process.
     if !task.process().alive()? {
-        return Err(io::Error::new(ErrorKind::NotFound, "the task has ended"));
+        return Err(io::Error::new(ErrorKind::NotFound, "the task has exited"));
     }
     let made = container::inside(&network?, || socket(Ipv4Addr::LOCALHOST.into()))?;
     if task.has_own_relay() {

@@ -74,7 +74,8 @@ pub(super) fn check() -> io::Result<()> {
     match fs::read_to_string(format!("{MODULE}/parameters/usermode_helper"))?.trim() {
         HELPER => family().map(drop),
         other => Err(io::Error::other(format!(
-            "the module `drbd` is loaded for {other}: if nothing else uses it, run `rmmod drbd`"
+            "the module `drbd` was loaded with another usermode_helper ({other}): if nothing else \
+             uses it, run `rmmod drbd`"
         ))),
     }
 }
@@ -228,13 +229,13 @@ fn family() -> io::Result<u16> {
     let lacks = |why| Err(io::Error::new(ErrorKind::Unsupported, why));
     let answer = match socket::call(GENERIC, Message::new(CONTROLLER, 0, request)) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return lacks("DRBD does not answer: a node in a container has none");
+            return lacks("DRBD is not available: a node that runs in a container cannot use it");
         }
         answer => answer?,
     };
     let field = |kind| find(answer.get(4..)?, &[kind]);
     if field(3) != Some(&1_u32.to_ne_bytes()) {
-        return lacks("this kernel has DRBD 9 or later, and mirrors need its 8.4");
+        return lacks("this kernel has DRBD 9 or later, but mirrors need DRBD 8.4");
     }
     let id = field(1).and_then(<[u8]>::first_chunk).ok_or(ErrorKind::InvalidData)?;
     Ok(u16::from_ne_bytes(*id))

@@ -40,7 +40,7 @@ pub(super) struct Note {
 impl Note {
     pub(super) fn open(volume: &Path, number: u64) -> io::Result<Note> {
         let file = private().open(volume.with_file_name(format!(".{number}.turn")))?;
-        file.try_lock().map_err(|_| io::Error::other("an earlier step has not ended yet"))?;
+        file.try_lock().map_err(|_| io::Error::other("an earlier step has not finished yet"))?;
         let mut words = [[0; 8]; 5];
         file.read_at(words.as_flattened_mut(), 0)?;
         let [turn, pairing, steps, generation, at_step] = words.map(u64::from_le_bytes);
@@ -72,7 +72,9 @@ pub(super) fn reserve(path: &Path, bytes: u64) -> io::Result<()> {
     // A failed fallocate(2) would leave the disk full.
     if needed > free_space::left(&file)? {
         let needed = units::size(needed);
-        return Err(io::Error::other(format!("its disk has no room for {needed} more")));
+        return Err(io::Error::other(format!(
+            "it needs another {needed}, which is not free on the node's disk"
+        )));
     }
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
         Ok(()) | Err(Errno::OPNOTSUPP) => file.set_len(bytes)?,

@@ -113,7 +113,8 @@ impl Work<'_> {
     }
 
     fn attached(&self) -> io::Result<Resource> {
-        self.resource()?.ok_or_else(|| io::Error::other("its file is not attached"))
+        self.resource()?
+            .ok_or_else(|| io::Error::other("the volume's file is not attached to DRBD"))
     }
 
     fn status(&self) -> io::Result<MirrorStatus> {
@@ -358,7 +359,7 @@ pub(crate) fn stop_all(runner: &Path, tasks_run: bool, kill: Kill) {
             (false, true) => Ok(()),
         };
         if let Err(error) = stopped {
-            log::warn!("cannot end the DRBD resource {}: {error}", resource.name);
+            log::warn!("cannot stop the DRBD resource {}: {error}", resource.name);
         }
     }
 }

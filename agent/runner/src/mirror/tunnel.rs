@@ -56,6 +56,9 @@ pub(super) fn start(order: &TunnelOrder) -> io::Result<()> {
     let mut why = String::new();
     match ours.read_to_string(&mut why)? {
         0 => Ok(()),
-        _ => Err(io::Error::other(format!("no tunnel to {}: {why}", order.peer.address))),
+        _ => Err(io::Error::other(format!(
+            "cannot open the mirror's tunnel to {}: {why}",
+            order.peer.address
+        ))),
     }
 }

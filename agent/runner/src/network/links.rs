@@ -158,11 +158,11 @@ async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<Tas
 async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io::Result<Answered> {
     let (answer, beside) = async_channel::bounded(1);
     let _ = messages.send(Message::Exec { task, answer }).await;
-    let connected = match beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()))
-    {
-        Ok(beside) => probe::connection(beside, port, ACCEPTED).await,
-        Err(why) => Some(Err(why)),
-    };
+    let connected =
+        match beside.recv().await.unwrap_or_else(|_| Err("the runner is shutting down".into())) {
+            Ok(beside) => probe::connection(beside, port, ACCEPTED).await,
+            Err(why) => Some(Err(why)),
+        };
     let _ = messages.send(Message::ExecOver).await;
     let replaced = || Err("the program that runs the tasks is being replaced: try again".into());
     let socket = connected.unwrap_or_else(replaced).map_err(io::Error::other)?;

@@ -103,7 +103,7 @@ pub(crate) async fn watch_half_closed(switch: SharedSwitch) {
     loop {
         Timer::after(HALF_CLOSED_INTERVAL).await;
         if let Err(error) = switch.with(|switch| switch.keep_half_closed()).await {
-            log::warn!("cannot keep half-closed connections: {error}");
+            log::warn!("cannot keep half-closed connections open: {error}");
         }
     }
 }
@@ -161,7 +161,7 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
         if let Err(error) =
             switch.with(move |switch| switch.mend().and(reconnect(&folder, renews))).await
         {
-            log::warn!("cannot restore the rules for containers on this machine: {error}");
+            log::warn!("cannot restore the nftables rules for containers on this machine: {error}");
         }
 
         let again = async {

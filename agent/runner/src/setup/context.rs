@@ -194,7 +194,7 @@ impl TaskResources {
         pid: u32,
         ports: BTreeMap<u16, u16>,
     ) -> Result<(TaskFile, ProcessHandle), RunnerError> {
-        let gone = || "it ended before its program started".to_owned();
+        let gone = || "it exited before its program started".to_owned();
         let record = ProcessRecord::of(pid)?.ok_or_else(gone)?;
         let process = ProcessHandle::open(record.pid, record.started)?.ok_or_else(gone)?;
         let ProcessRecord { pid, started, boot } = record;
@@ -274,8 +274,8 @@ fn not_enforced(spec: &ServiceSpec, limits: Limits) -> String {
     let mut text = String::new();
     if spec.memory.is_some() && !limits.memory {
         text.push_str(
-            "disco: this node has no cgroup that limits memory: `memory` is not enforced; `disco \
-             doctor` says more\n",
+            "disco: this node has no cgroup that limits memory: `memory` is not enforced; run \
+             `disco doctor` for details\n",
         );
     }
     if spec.cpus_milli.is_some() && !limits.cpu {

@@ -179,7 +179,7 @@ pub(super) fn open_unused(device: &Path) -> io::Result<File> {
 /// Makes a file system on a blank device. Returns its UUID.
 fn format(device: &Path) -> io::Result<String> {
     if !is_blank(&open_unused(device)?)? {
-        let remedy = format!("`mkfs.ext4 -L {LABEL} {}` erases it for Disco", device.display());
+        let remedy = format!("erase it with `mkfs.ext4 -L {LABEL} {}`", device.display());
         return Err(io::Error::other(format!(
             "it is not blank; if you need none of its data, {remedy}"
         )));

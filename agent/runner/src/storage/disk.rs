@@ -48,7 +48,9 @@ impl DiskOrderRecord {
                 is_open: state == "open",
                 id: id.into(),
             })),
-            _ => Err(io::Error::other(format!("{} is not the note of a disk", path.display()))),
+            _ => {
+                Err(io::Error::other(format!("{} is not a valid disk state file", path.display())))
+            }
         }
     }
 
@@ -153,8 +155,8 @@ fn prepare(device: &Path, may_format: bool) -> io::Result<()> {
     }
     if !may_format {
         return Err(io::Error::other(
-            "its file system is gone, and it is not formatted again: `disco volume restore` \
-             restores a backup",
+            "its file system is gone, and the disk is not formatted again: run `disco volume \
+             restore` to restore a backup",
         ));
     }
     // A new encrypted disk returns random bytes, not zeros. So a disk counts as blank if blkid(8)

@@ -36,14 +36,14 @@ pub(crate) async fn check_present(
         {
             Err(format!(
                 "volume {name} is empty, but its backup has data: put the files back, or run \
-                 {restore} or `disco volume backup {name} --accept` (start empty)"
+                 {restore} or `disco volume backup {name} --accept` (to start empty)"
             )
             .into())
         }
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
             "the folder of volume {name} is gone: put it back, or run {restore} or `disco volume \
-             rm {name}` (start empty); it was {}",
+             rm {name}` (to start empty); its path was {}",
             path.display()
         )
         .into()),

@@ -236,7 +236,7 @@ pub fn mount(path: &Path) -> io::Result<DetachedMount> {
     // The node may have closed the disk since we first read the note, and the provider may then
     // detach it.
     if disk.is_some() && disk != Some(DiskOrderRecord::of_open(path)?) {
-        return Err(io::Error::other("its disk was closed on this node in the meantime"));
+        return Err(io::Error::other("this node has released its disk in the meantime"));
     }
     // A damaged volume must not be mistaken for one that was never filled: a task would start
     // without its data, and a resize would delete the volume's file.

@@ -115,7 +115,8 @@ pub(crate) async fn check(
     let is_first_start = task.restarts == 0;
     match report.shared.iter().find(|it| it.is_second_writer && (it.runs || is_first_start)) {
         Some(shared) => Err(format!(
-            "{} writes to {} too: remove it, or see `disco up --from-docker` and `other_writers`",
+            "{} writes to {} too: remove that writer, allow it with `other_writers: true`, or see \
+             `disco up --from-docker`",
             shared.other, shared.path
         )
         .into()),

@@ -74,7 +74,9 @@ pub(crate) fn is_converted(folder: &Path) -> bool {
 /// Finishes the conversion of a marked folder. Call this as the node's user under `KeepId`.
 pub(crate) fn convert(folder: &Path) -> io::Result<()> {
     if Owner::current().uid == 0 {
-        return Err(io::Error::other("a container has just begun to change its owners; try again"));
+        return Err(io::Error::other(
+            "a container has just begun to change the owners of these files; try again",
+        ));
     }
     let marker = File::options().write(true).open(marker_of(folder))?;
     marker.lock()?;

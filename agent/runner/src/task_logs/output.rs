@@ -221,13 +221,15 @@ impl LogWriterHandle {
                 .and_then(|hold| Ok((hold, StallAlarm::new()?)))
             {
                 Ok(both) => break both,
-                Err(error) => log::error!("cannot move the tasks' output: {error}"),
+                Err(error) => log::error!("cannot write the tasks' output to their logs: {error}"),
             }
         };
         let (hold, alarm) = hold;
         let alarm = match Async::new_nonblocking(alarm) {
             Ok(alarm) => alarm,
-            Err(error) => return log::error!("cannot move the tasks' output: {error}"),
+            Err(error) => {
+                return log::error!("cannot write the tasks' output to their logs: {error}");
+            }
         };
 
         let (mut scope_failures, mut failures) = (0, 0);
@@ -270,7 +272,7 @@ impl LogWriterHandle {
                 (failures + 1).min(FAILURES_MAX)
             };
             log::warn!(
-                "the process that moves the tasks' output has ended and will be restarted: {why}"
+                "the process that writes the tasks' logs has exited and will be restarted: {why}"
             );
             // While no mover runs, discard output from full pipes, so that no task is blocked.
             for _ in 0..1 << failures {

@@ -48,7 +48,7 @@ pub fn main() -> ExitCode {
     {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("disco: cannot move the tasks' output: {error}");
+            eprintln!("disco: cannot write the tasks' output to their logs: {error}");
             ExitCode::FAILURE
         }
     }
@@ -82,8 +82,9 @@ impl LogWriter {
         let Some((ToLogWriter::Begin { logs }, descriptors)) = runner.wait()? else {
             return Ok(None);
         };
-        let [hold, alarm] = <[OwnedFd; 2]>::try_from(descriptors)
-            .map_err(|_| io::Error::other("the first message lacks descriptors"))?;
+        let [hold, alarm] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| {
+            io::Error::other("the runner's first message lacks its file descriptors")
+        })?;
         let logs = PathBuf::from(logs);
         DirBuilder::new().recursive(true).mode(0o700).create(&logs)?;
         let lock = OpenOptions::new()

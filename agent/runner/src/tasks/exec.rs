@@ -98,7 +98,10 @@ impl ExecTarget {
     /// user that a service declares.
     pub(crate) fn with_user(mut self, user: Option<String>) -> Result<ExecTarget, String> {
         if self.task.image.is_none() && user.as_ref().is_some_and(|user| user.contains(':')) {
-            return Err("a group can be chosen only in a container: name the user alone".into());
+            return Err(
+                "a group can be chosen only in a container: specify the user without a group"
+                    .into(),
+            );
         }
         self.task.order.spec.user = user.or(self.task.order.spec.user);
         Ok(self)
@@ -627,7 +630,9 @@ async fn copy(
         }
         left = left.map(|left| left.saturating_sub(bytes));
         if left == Some(0) {
-            let note = b"disco: the program has ended; further output of its background processes is not shown\n";
+            let note =
+                b"disco: the program has exited; further output of its background processes is not \
+                    shown\n";
             let _ = to.send(ExecOutput::Err(note.to_vec())).await;
             return;
         }

@@ -68,7 +68,10 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
         if let Some((pid, error)) = failed.first()
             && failed.len() == count
         {
-            return Err(io::Error::new(error.kind(), format!("cannot end process {pid}: {error}")));
+            return Err(io::Error::new(
+                error.kind(),
+                format!("cannot kill process {pid}: {error}"),
+            ));
         }
     }
     Err(io::Error::new(io::ErrorKind::TimedOut, "some of its processes still run after SIGKILL"))
@@ -102,7 +105,7 @@ pub(crate) fn end_last_run(task: &TaskFile) -> io::Result<()> {
         return Ok(());
     }
     log::warn!(
-        "task {} must start again, and process {} of its last run has not ended: killing it",
+        "task {} must start again, and process {} of its last run is still running: killing it",
         task.id(),
         task.pid
     );

@@ -67,7 +67,7 @@ pub(crate) fn start(
         .map_err(cannot("read the record of its last run"))?;
     if let Some(before) = &before {
         end_last_run(before).map_err(|source| RunnerError::Failed {
-            what: "its last run has not ended".into(),
+            what: "cannot stop the processes of its last run".into(),
             source,
         })?;
     }
@@ -121,8 +121,8 @@ pub(crate) fn start(
         let closing = ports::closing(&task, address);
         for port in closing.iter().map(SocketAddr::port) {
             stage.note(&format!(
-                "closed connections keep port {port} for about a minute, so the program starts \
-                 later; SO_REUSEADDR avoids this"
+                "recently closed connections block port {port} for about a minute, so the \
+                 program's start is delayed; SO_REUSEADDR avoids this"
             ));
         }
 

@@ -429,7 +429,7 @@ fn try_finish(
     guard: &GuardHandle,
 ) -> Option<TaskEvent> {
     if let Err(error) = sweep(task, is_child) {
-        log::error!("task {} has not ended yet: {error}", task.id());
+        log::error!("cannot kill the remaining processes of task {}: {error}", task.id());
         return None;
     }
 
@@ -454,7 +454,7 @@ fn try_finish(
 
     task.exit = Some(exit);
     if let Err(error) = tasks.write(task) {
-        log::warn!("cannot record how task {} ended: {error}", task.id());
+        log::warn!("cannot record how task {} exited: {error}", task.id());
     }
     Some(task.end())
 }

@@ -61,9 +61,8 @@ impl PrivatePorts {
         for address in addresses {
             let ip = address.ip();
             if is_of_node(ip) {
-                return Err(
-                    Permission::Run.missing(&format!("only the leader itself reaches {ip}"))
-                );
+                return Err(Permission::Run
+                    .missing(&format!("{ip} is reachable only from the leader itself")));
             }
             if self.ports.contains(&address.port()) && self.is_node(ip.to_canonical()) {
                 let what = format!("{address} is a private port of another project");
@@ -95,7 +94,7 @@ mod tests {
             assert_eq!(check(open), Ok(()));
         }
         for (closed, reason) in [
-            ("[::1]:80", "only the leader itself reaches ::1"),
+            ("[::1]:80", "::1 is reachable only from the leader itself"),
             ("203.0.113.11:4000", "--allow projects"),
             ("[::ffff:203.0.113.11]:4000", "--allow projects"),
         ] {

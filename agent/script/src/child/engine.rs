@@ -179,7 +179,7 @@ impl Engine {
         } else if home.project.is_empty() {
             String::new()
         } else {
-            format!("; name an environment like `{exported}-staging`")
+            format!("; for another environment, use a project name like `{exported}-staging`")
         };
         Err(ScriptException::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
     }

@@ -78,7 +78,8 @@ pub(super) fn describe(error: JsError, context: &mut Context) -> ScriptException
     }
     if let Some(place) = place_of_missing_export(&trouble.message, context) {
         trouble.stack = format!("    at {place}");
-        trouble.message += "; if Node has it, Disco lacks it: see docs/reference/scripting.md";
+        trouble.message += "; if this is a Node.js API, Disco does not provide it: see \
+            docs/reference/scripting.md";
     }
     trouble
 }

@@ -214,7 +214,8 @@ impl Prepared {
     /// Changes this request into the request that follows a redirect.
     fn redirect_to(&mut self, location: &str, status: u16) -> Result<(), String> {
         let next = self.url.join(location).ok().filter(is_http);
-        let next = next.ok_or_else(|| format!("it redirects to {location}, which is no URL"))?;
+        let next =
+            next.ok_or_else(|| format!("it redirects to {location}, which is not an http(s) URL"))?;
         if status == 303 && self.method != "HEAD" || status < 303 && self.method == "POST" {
             self.method = "GET".into();
             self.body = None;
@@ -237,9 +238,11 @@ impl Prepared {
             Some(b"gzip" | b"x-gzip") => bytes = read_all(MultiGzDecoder::new(&bytes[..]))?,
             Some(b"deflate") => bytes = read_all(ZlibDecoder::new(&bytes[..]))?,
             Some(b"br" | b"zstd") => {
-                return Err("Disco unpacks only gzip and deflate: name no other coding in \
-                            `accept-encoding`"
-                    .into());
+                return Err(
+                    "Disco decompresses only gzip and deflate: remove other encodings from \
+                     `accept-encoding`"
+                        .into(),
+                );
             }
             _ => {}
         }

@@ -19,8 +19,8 @@ use crate::{
 };
 use disco_model::base::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
 
-const TYPESCRIPT: &str = "; Disco runs no TypeScript: compile it first, like `npx esbuild FILE.ts \
-                          --bundle --format=esm --outfile=FILE.js`, or write types as JSDoc";
+const TYPESCRIPT: &str = "; Disco does not run TypeScript: compile it first, like `npx esbuild \
+    FILE.ts --bundle --format=esm --outfile=FILE.js`, or write types as JSDoc";
 
 pub(super) struct Loader {
     source: Modules,
@@ -165,7 +165,8 @@ impl Loader {
                 texts.get(name).cloned().ok_or_else(|| format!("there is no module {name}"))
             }
             Modules::Folder(_) if name == CALLERS_ENV => Err(format!(
-                "\"{CALLERS_ENV}\" is for cluster.js: here, ENV has all your variables"
+                "\"{CALLERS_ENV}\" can be imported only in cluster.js: in this script, use ENV, \
+                 which has all your variables"
             )),
             Modules::Folder(folder) => Ok(read_file(folder, name)?),
         }

@@ -66,8 +66,8 @@ const NICE: i32 = 10;
 
 const PENDING_TIMER: &str = "warning: a delay() or setTimeout() was still pending at the end, so \
                              what follows it does not run; is an `await` or a clearTimeout() missing?";
-const LATE_TIMER: &str = "a timer is due only after the time limit of a hook: clear it, or store \
-                          the time in a key and look at that in every()";
+const LATE_TIMER: &str = "a timer would fire only after the time limit of a hook: clear it, or \
+    store the time in a key and check that key in every()";
 
 /// The main function of `disco` and `discod` when their first argument is `__script`. It never
 /// returns. The process exits with 0 when it is idle or its host has ended, with 1 if the executor

@@ -35,7 +35,9 @@ pub(super) fn install(program: &[Instruction], flags: libc::c_ulong) -> io::Resu
     match answer {
         0 => Ok(()),
         -1 => Err(io::Error::last_os_error()),
-        thread => Err(io::Error::other(format!("thread {thread} has a filter of its own"))),
+        thread => {
+            Err(io::Error::other(format!("thread {thread} already has a different seccomp filter")))
+        }
     }
 }
 

@@ -38,7 +38,7 @@ pub fn repair(
 ) -> Result<Vec<Drift>, ProviderError> {
     let mut repaired = Vec::new();
     for Change { drift, repair } in changes(provider, parameters)? {
-        let wrong = |error| aws_error("repair the changes that others have made", error);
+        let wrong = |error| aws_error("undo the changes that were made outside Disco", error);
         match repair {
             Repair::None => continue,
             Repair::OpenBetweenNodes(group) => {

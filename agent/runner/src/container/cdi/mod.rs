@@ -149,7 +149,7 @@ impl Catalog {
             let mut needed = edits.devices.iter().chain(&edits.mounts).map(|it| &it.on_node);
             if let Some(missing) = needed.find(|needed| !Path::new(needed).exists()) {
                 return Err(format!(
-                    "{path} names {missing}, which does not exist: load the driver, or {}",
+                    "{path} refers to {missing}, which does not exist: load the driver, or {}",
                     cdi_hint(name)
                 ));
             }

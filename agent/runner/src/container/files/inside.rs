@@ -114,7 +114,7 @@ fn enter_running(pid: u32, started: u64) -> io::Result<()> {
         entered => entered?,
     }
     if top()? == of_node {
-        return Err(io::Error::other("it is still being built; try again"));
+        return Err(io::Error::other("the container is still being set up; try again"));
     }
     // The links in /proc lead out of the container. Take it away, in a copy of the mounts.
     syscall::leave_namespaces()?;

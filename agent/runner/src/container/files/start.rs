@@ -168,8 +168,8 @@ fn stopped(
         let path = folders::path_of(runner, node.cluster, name, *number)?;
         if !current.contains(number) || path.symlink_metadata().is_err() {
             return Err(format!(
-                "its volume {name} is moving, or is not the one that it had: name the volume \
-                 itself, as {name}@volume:PATH"
+                "its volume {name} is being moved, or has been replaced: access the volume \
+                 directly, as {name}@volume:PATH"
             )
             .into());
         }
@@ -200,7 +200,7 @@ fn stopped(
 }
 
 fn never_started(what: &str) -> RunnerError {
-    format!("{what} has no files yet; those of a volume are at NAME@volume:PATH").into()
+    format!("{what} has no files yet; for a volume's files, use NAME@volume:PATH").into()
 }
 
 fn text(path: PathBuf) -> String {

@@ -60,8 +60,8 @@ pub(in crate::container) fn plug_in(
             && (at.is_loopback() || !switch.has_ipv6())
         {
             stage.note(&format!(
-                "port {port} is not open at {at} on this node, which cannot lead that address to \
-                 a container: use IPv4"
+                "port {port} is not open at {at} on this node, which cannot forward that address \
+                 to a container: use IPv4"
             ));
         }
     }
@@ -99,7 +99,7 @@ pub(in crate::container) fn join(
     tasks: &TaskRecords,
     owner: TaskNumber,
 ) -> Result<(File, Option<SwitchAttachment>), RunnerError> {
-    const MISSING: &str = "the task whose network it shares does not run";
+    const MISSING: &str = "the task whose network it shares is not running";
     let owner = tasks.read(owner).ok().flatten().ok_or(MISSING)?;
     // Check after opening, so that the id cannot be that of another process.
     let network = network_of(owner.pid).map_err(|_| MISSING)?;
@@ -141,8 +141,7 @@ pub(in crate::container) fn connect(
 
 fn note_firewall(stage: &TaskResources, trouble: Option<String>) {
     if let Some(trouble) = trouble {
-        stage
-            .note(&format!("the containers of this node have trouble with the network: {trouble}"));
+        stage.note(&format!("containers on this node have a network problem: {trouble}"));
     }
 }
 

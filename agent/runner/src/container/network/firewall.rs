@@ -58,7 +58,8 @@ impl Chain {
         let allow =
             |way| format!("`nft insert rule {family} {table} {name} {way} '\"{PREFIX}*\"' accept`");
         format!(
-            "its firewall may refuse their connections: run {} and {}, and add both to its rules",
+            "the node's firewall may refuse their connections: run {} and {}, and add both to its \
+             rules",
             allow("iifname"),
             allow("oifname")
         )
@@ -123,7 +124,11 @@ pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
     let allow = |way| format!("`iptables-legacy -I FORWARD -{way} {PREFIX}+ -j ACCEPT`");
     trouble.or_else(|| {
         legacy_iptables::refuses().then(|| {
-            format!("its firewall refuses their connections: run {} and {}", allow('i'), allow('o'))
+            format!(
+                "the node's firewall refuses their connections: run {} and {}",
+                allow('i'),
+                allow('o')
+            )
         })
     })
 }

@@ -81,7 +81,7 @@ impl PreparedHooks<'_> {
         let container_root = format!("{}/root", bundle.display());
         let config = json!({ "ociVersion": OCI_VERSION, "root": { "path": container_root } });
         fs::write(bundle.join("config.json"), config.to_string())
-            .map_err(cannot("describe it for the hooks of its devices"))?;
+            .map_err(cannot("write config.json for its CDI hooks"))?;
 
         // The node's /proc shows the id that this process has outside of the container.
         let pid = fs::read_link("/proc/self").map_err(cannot("read /proc/self"))?;
@@ -108,7 +108,7 @@ impl PreparedHooks<'_> {
         move_mount(&self.node_root, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
             .and_then(|()| pivot_root("/proc", format!("/proc{}", self.container_root)))
             .and_then(|()| chdir(&self.container_root))
-            .map_err(cannot("show the files of the node to the hooks of its devices"))?;
+            .map_err(cannot("mount the node's files for its CDI hooks"))?;
 
         for hook in self.hooks {
             run_hook(hook, &self.state)

@@ -28,7 +28,7 @@ pub(in crate::container) fn attach(
     }
     fs::create_dir(FOLDER).map_err(cannot("make a folder for `files`"))?;
     mount("tmpfs", FOLDER, "tmpfs", PLAIN, Some(c"mode=700"))
-        .map_err(cannot("make a place for `files`"))?;
+        .map_err(cannot("mount a tmpfs for `files`"))?;
     for (number, DeclaredFile { path, bytes, permissions }) in files.iter().enumerate() {
         let file = format!("{FOLDER}/{number}");
         let FilePermissions { uid, gid, mode, adapt } = *permissions;

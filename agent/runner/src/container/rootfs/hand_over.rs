@@ -24,14 +24,14 @@ pub(crate) fn take_files(tasks: &TaskRecords, order: &TaskOrder) -> Result<(), R
                 let [from, to] = [&tasks.folder(*before), &folder].map(|task| task.join(name));
                 if from.exists() {
                     owners::copy_marker(&from, &to)
-                        .map_err(cannot("take over the files of its predecessor"))?;
+                        .map_err(cannot("take over the files of the previous container"))?;
                 }
                 match with_all_files(|| fs::rename(from, to)) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     // Sync the folder: the predecessor's is deleted soon.
                     moved => moved
                         .and_then(|()| fs::File::open(&folder)?.sync_all())
-                        .map_err(cannot("take over the files of its predecessor"))?,
+                        .map_err(cannot("take over the files of the previous container"))?,
                 }
             }
         }
@@ -50,7 +50,7 @@ pub(in crate::container) fn earlier(
         return Ok(None);
     };
     let folder = tasks.folder(*number);
-    let task = tasks.read(*number).map_err(cannot("read the record of its predecessor"))?;
+    let task = tasks.read(*number).map_err(cannot("read the record of the previous container"))?;
     let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container))
     else {
         return Ok(None);

@@ -187,8 +187,8 @@ pub(in crate::container) fn open<'a>(
                     && (root.surroundings.docker_api.is_some() || !Path::new(path).exists()) => {}
             MountOrigin::Node(path) if has(BindOption::NoCreate) && !Path::new(path).exists() => {
                 return Err(format!(
-                    "this node has no {path}, and it must not be made: mount its disk, or make \
-                     the folder"
+                    "this node has no {path}, and this bind mount is set not to create it: mount \
+                     its disk, or create the folder"
                 )
                 .into());
             }
@@ -216,7 +216,8 @@ pub(in crate::container) fn open<'a>(
         // That task may have put a link in its place.
         MountOrigin::Task(task) if file_of_task(places, task, &mount.path).is_err() => {
             eprintln!(
-                "disco: {} is not shared with the service whose network it has: there, it is no plain file",
+                "disco: {} is not shared with the service whose network this container uses: it is \
+                 not a regular file in that service",
                 mount.path
             );
             false
@@ -270,10 +271,13 @@ fn open_volume(
             let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
             match openat2(files, &*mount.path, flags, Mode::empty(), resolve) {
                 Err(Errno::NOENT | Errno::NOTDIR) => Ok(InitialContent::Image),
-                opened => tree(
-                    &opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?,
-                )
-                .map(InitialContent::Earlier),
+                opened => {
+                    tree(&opened.map_err(cannot(format!(
+                        "open {} in the previous container",
+                        mount.path
+                    )))?)
+                    .map(InitialContent::Earlier)
+                }
             }
         }
     };
@@ -381,7 +385,8 @@ fn file_of_task(places: &HostPaths, task: u64, path: &str) -> io::Result<OwnedFd
 
 fn no_subpath(mount: &PlannedMount, subpath: &str) -> RunnerError {
     format!(
-        "the volume for {} has no `{subpath}`: let a service that mounts all of it make that first",
+        "the volume for {} has no `{subpath}`: create it first, from a service that mounts the \
+         whole volume",
         mount.path
     )
     .into()
@@ -395,7 +400,7 @@ fn open_subpath(open: &mut Open, volume: &Path) -> Result<(), RunnerError> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     let source = match openat2(volume, &**subpath, flags, Mode::empty(), resolve) {
         Err(Errno::NOENT) => return Err(no_subpath(open.mount, subpath)),
-        Err(Errno::XDEV) => return Err(format!("`{subpath}` leads out of its volume").into()),
+        Err(Errno::XDEV) => return Err(format!("`{subpath}` points outside its volume").into()),
         opened => opened.map_err(cannot(format!("open `{subpath}` in its volume")))?,
     };
     open.tree = Some(tree(&source)?);
@@ -448,7 +453,7 @@ fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), Runne
 fn refuse_own(real: &Path, own: &[String], path: &Path) -> Result<(), RunnerError> {
     match own.iter().find(|own| real.starts_with(own)) {
         Some(own) => Err(format!(
-            "{} is in {own}, which holds the keys of this node: no container can get it",
+            "{} is in {own}, which holds the keys of this node: containers may not mount it",
             path.display()
         )
         .into()),
@@ -488,7 +493,8 @@ pub(in crate::container) fn fill(
             open_subpath(open, &seen)?;
         }
         let Some(notes) = &volume.notes else { continue };
-        let notes = AttachedMount::new(notes).map_err(cannot("open the notes of a volume"))?;
+        let notes =
+            AttachedMount::new(notes).map_err(cannot("open the metadata folder of a volume"))?;
         let _locked = File::open(&*notes)
             .and_then(|folder| folder.lock().map(|()| folder))
             .map_err(cannot("lock a volume"))?;
@@ -509,7 +515,7 @@ pub(in crate::container) fn fill(
                 writer,
             };
             let (tree, files) =
-                part.prepare(&place).map_err(cannot(format!("bring {written} into its volume")))?;
+                part.prepare(&place).map_err(cannot(format!("copy {written} into its volume")))?;
             open.tree = Some(tree);
             held.extend(files);
         }
@@ -528,7 +534,7 @@ pub(in crate::container) fn fill(
 
     if let Some(mut file) = opened.held.take() {
         file.write_all(&codec::encode::<Vec<HeldFiles>>(&held))
-            .map_err(cannot("note which files are not delivered"))?;
+            .map_err(cannot("record which files were not copied into its volumes"))?;
     }
     let Some(copies) = opened.copies.take() else { return Ok(()) };
     let copies = AttachedMount::new(&copies).map_err(cannot("open the folder for its files"))?;
@@ -557,7 +563,7 @@ fn own_copy(
     let about = fs::metadata(from)?;
     let to = copy_path(mount, copies)?;
     if !mount.read_only && about.is_dir() {
-        return Err(io::Error::other("the folder can only be attached with `:ro`"));
+        return Err(io::Error::other("the folder can only be mounted with `:ro`"));
     }
     let permissions = if mount.read_only { 4 } else { 6 };
     let lacking = who.filter(|who| {
@@ -626,7 +632,9 @@ pub(in crate::container) fn attach(open: Open<'_>) -> Result<(), RunnerError> {
     let tree = File::from(tree);
     make_place(
         Path::new(path),
-        tree.metadata().map_err(cannot(format!("open what belongs at {path}")))?.is_dir(),
+        tree.metadata()
+            .map_err(cannot(format!("inspect the source of the mount at {path}")))?
+            .is_dir(),
     )?;
     if let Some(options) = &open.mount.tmpfs_options {
         shared_tmpfs::set_owner(&tree, options)
@@ -655,12 +663,12 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError
         return match path.is_dir() == is_folder {
             true => Ok(()),
             false if is_folder => Err(format!(
-                "{} is a file in the image, so a folder cannot be attached there",
+                "{} is a file in the image, so a folder cannot be mounted there",
                 path.display()
             )
             .into()),
             false => Err(format!(
-                "{} is a folder in the image, so a file cannot be attached there",
+                "{} is a folder in the image, so a file cannot be mounted there",
                 path.display()
             )
             .into()),
@@ -671,14 +679,14 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), RunnerError
     if path.is_symlink() {
         if path.parent().is_some_and(nfs::holds) {
             return Err(format!(
-                "{} is a link on an NFS share that leads nowhere: remove it, or choose another \
-                 path",
+                "{} is a link on an NFS share, and its target does not exist: remove it, or choose \
+                 another path",
                 path.display()
             )
             .into());
         }
         fs::remove_file(path)
-            .map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
+            .map_err(cannot(format!("replace the broken symbolic link {}", path.display())))?;
     }
 
     let around = path.parent().unwrap_or(Path::new("/"));

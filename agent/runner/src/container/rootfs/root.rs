@@ -282,7 +282,7 @@ fn mount_earlier(
 ) -> Result<(fs::File, OwnedFd), RunnerError> {
     let locked =
         fs::File::open(&before.folder).and_then(|folder| folder.lock_shared().map(|()| folder));
-    let locked = locked.map_err(cannot("open the files of its predecessor"))?;
+    let locked = locked.map_err(cannot("open the files of the previous container"))?;
     stack(
         root,
         &before.layers,
@@ -294,7 +294,7 @@ fn mount_earlier(
     Ok((
         locked,
         folder(&format!("{}/before", root.places.task))
-            .map_err(cannot("open the files of its predecessor"))?,
+            .map_err(cannot("open the files of the previous container"))?,
     ))
 }
 

@@ -66,13 +66,15 @@ pub(in crate::container) fn refuse_options(
     has_cgroups: bool,
 ) -> Result<(), String> {
     if container.has_nfs() {
-        return Err("an NFS share needs root on this node: mount it there, and name its folder \
-                    in `volumes`"
-            .into());
+        return Err(
+            "an NFS share needs root on this node: mount it there, and list that folder in \
+             `volumes`"
+                .into(),
+        );
     }
     if container.host_pids && !has_cgroups {
         return Err("`pid: \"host\"` needs root on this node: without control groups, the node \
-                    cannot end all of the container's processes"
+                    cannot kill all of the container's processes"
             .into());
     }
     let public = spec.ports.iter().filter_map(|port| Some((port.public?, port.port)));
@@ -106,7 +108,7 @@ fn of_further_ids(
         )
     };
     if with_entries(path).any(|(_, about)| has_shifted_id(&about, ranges)) {
-        let option = if declares_id(spec) { "" } else { "give it your id as `PUID`, " };
+        let option = if declares_id(spec) { "" } else { "set `PUID` to your user id, " };
         return Ok(Some(format!(
             "files of user {uid} in {path} are not yours: {option}{}",
             take_back(&format!(" --from={uid}"))
@@ -131,8 +133,8 @@ fn of_shared_volumes(spec: &ServiceSpec, all: &BTreeMap<String, ServiceSpec>) ->
     let is_shared = |name: &str| !name.starts_with('/') && spec.data().any(|own| own == name);
     let (other, _) = all.iter().find(|(_, it)| declares_id(it) && it.data().any(is_shared))?;
     Some(format!(
-        "what it writes to {path} as root is not yours, because it shares a volume with \
-         `{other}`: give it `user` with your id too"
+        "files that it writes to {path} as root will not belong to you, because it shares a volume \
+         with `{other}`: set its `user` to your id too"
     ))
 }
 
@@ -231,7 +233,7 @@ fn of_options(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
         if let Some((public, at)) = port.public.zip(port.address())
             && !at.is_loopback()
         {
-            warnings.push(format!("it does not see the addresses of visitors at port {public}"));
+            warnings.push(format!("it does not see the IP addresses of clients on port {public}"));
         }
     }
     warnings
@@ -295,11 +297,11 @@ fn of_bind_mount(
 
     let way_out = match is_among_own {
         true => format!(
-            "stop what else uses it, and take it over with `sudo chown -R {uid}:{gid} {}`; or \
-             run Disco with `sudo`",
+            "stop anything else that uses it, and take ownership with `sudo chown -R {uid}:{gid} \
+             {}`; or run Disco with `sudo`",
             quoted(closed)
         ),
-        false => "run Disco with `sudo` if it has to".into(),
+        false => "run Disco with `sudo` if the service needs that access".into(),
     };
     let is_readable = access(closed, Access::READ_OK).is_ok();
     let or_read = if is_written && is_readable { "; or add `:ro` if it only reads" } else { "" };

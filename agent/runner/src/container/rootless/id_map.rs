@@ -110,7 +110,7 @@ fn is_marked(root: &RootPlan) -> bool {
 fn keep_id(root: &mut RootPlan) -> Result<(), RunnerError> {
     let folders = folders_of(root);
     for folder in &folders {
-        owners::mark(folder).map_err(cannot("note the owners of its files"))?;
+        owners::mark(folder).map_err(cannot("record the owners of its files"))?;
     }
     root.keep_id = Some(folders.iter().map(|path| path.to_string_lossy().into_owned()).collect());
     Ok(())

@@ -161,7 +161,7 @@ fn set_aside(path: &Path) -> io::Result<()> {
         name.push(ASIDE);
     }
     eprintln!(
-        "disco: two folders became one, and both had {:?}: one is now {:?}",
+        "disco: two folders were merged, and both contained {:?}: one was renamed to {:?}",
         path.file_name().unwrap_or_default(),
         Path::new(&name).file_name().unwrap_or_default()
     );

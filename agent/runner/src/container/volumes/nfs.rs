@@ -66,7 +66,7 @@ fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
     move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
         .map_err(cannot("enter the node's network"))?;
 
-    let host = share.host().ok_or("it names no server")?;
+    let host = share.host().ok_or("the share has no server name")?;
     let addresses = (host, 0).to_socket_addrs().map_err(cannot(format!("find {host}")))?;
     let address =
         addresses.map(|address| address.ip()).min().ok_or("the server has no address")?.to_string();
@@ -114,7 +114,7 @@ fn explain(error: Errno) -> String {
                                   another with the option `vers`"
             .into(),
         Errno::CONNREFUSED => format!(
-            "{error}; does the server run? Version 3 also needs `nolock`, or rpcbind and \
+            "{error}; is the server running? Version 3 also needs `nolock`, or rpcbind and \
              rpc.statd on the node"
         ),
         _ => error.to_string(),

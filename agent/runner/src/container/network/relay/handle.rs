@@ -89,7 +89,7 @@ impl Relay {
         let routes = Routes { host: self.host, switch, ports, nodes: nodes.to_vec() };
         let opened = self.current().and_then(|stream| ask(&stream, Some(routes)));
         if opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-            log::warn!("the relay does not answer, and is replaced");
+            log::warn!("the containers' network relay is not responding: restarting it");
             end(&self.folder)?;
         }
         let has_failed = !matches!(opened, Ok(None));

@@ -77,7 +77,8 @@ pub(in crate::container) fn run(
     let edge = Edge::new(io::stdout().as_fd().try_clone_to_owned()?.into());
     let server = Server { executor: LocalExecutor::new(), edge, routes: RefCell::default() };
     let server: &'static Server = Box::leak(Box::new(server));
-    let outgoing = server.serve_outgoing().map_err(cannot("open the way out for containers"))?;
+    let outgoing =
+        server.serve_outgoing().map_err(cannot("set up outgoing connections for containers"))?;
     let runner = Async::new(resident::listen(&folder.join(SOCKET), None)?)?;
     let folder = File::open(folder)?;
     control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;

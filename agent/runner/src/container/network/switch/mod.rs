@@ -286,7 +286,7 @@ impl Switch {
             self.policy = policy;
             // The rules hold without this, so the order counts as carried out.
             if let Err(error) = self.forget_outdated() {
-                log::warn!("cannot end the connections of tasks that are gone: {error}");
+                log::warn!("cannot close the connections of tasks that no longer exist: {error}");
             }
         }
 

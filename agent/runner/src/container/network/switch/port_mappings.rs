@@ -126,7 +126,9 @@ pub(super) fn mend(
         return relay.open(frame.uplink().address, relayed(forwards).1, nodes);
     }
     if !tables::exist(&frame.name(), frame.uplink()) {
-        log::info!("the rules for containers are missing on this machine, and are made again");
+        log::info!(
+            "the nftables rules for containers are missing on this machine: recreating them"
+        );
         open(frame, forwards, Some(&[]), nodes)?;
     }
     frame.uplink().forward()?;
