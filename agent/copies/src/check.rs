@@ -116,7 +116,7 @@ impl Check<'_, '_> {
     fn tree(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
         // The snapshot's own tree is one level above the top folder.
         if depth > DEPTH_MAX + 1 {
-            return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
+            return Err(damaged(&format!("tree {id}"), "its folders are nested too deeply"));
         }
 
         // Folders with the same content share one tree, so this tree may have been visited already.

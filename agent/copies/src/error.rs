@@ -39,7 +39,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The files to restore do not fit on the disk.
-    #[error("the data needs at least {needed} bytes, and there is room for {room}")]
+    #[error("the data needs at least {needed} bytes, but only {room} are available")]
     NoRoom {
         /// A lower bound, in bytes.
         needed: u64,

@@ -153,7 +153,7 @@ impl PrunePass<'_> {
     /// Marks a tree, its subtrees and all their chunks as used.
     fn mark(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX + 1 {
-            return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
+            return Err(damaged(&format!("tree {id}"), "its folders are nested too deeply"));
         }
         if self.used[self.repository.position(id)?].replace(BlobKind::Tree) == Some(BlobKind::Tree)
         {

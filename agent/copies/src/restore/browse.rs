@@ -137,7 +137,10 @@ impl Browser<'_> {
         let (mut left, mut above, mut here, mut links) = (parts(path), Vec::new(), root, 0);
         while let Some(part) = left.pop() {
             if here.kind != NodeKind::Dir {
-                return Err(fails(ErrorKind::NotADirectory, "a part of it is not a folder"));
+                return Err(fails(
+                    ErrorKind::NotADirectory,
+                    "a component of the path is not a folder",
+                ));
             }
             if part == b".." {
                 here = above.pop().unwrap_or(here);
@@ -158,7 +161,7 @@ impl Browser<'_> {
             // Follow the link: its target's components are resolved next.
             links += 1;
             if links > LINKS_MAX {
-                return Err(fails(ErrorKind::InvalidInput, "its links lead in a circle"));
+                return Err(fails(ErrorKind::InvalidInput, "too many levels of symbolic links"));
             }
             if target_of(&node).starts_with(b"/") {
                 here = above.drain(..).next().unwrap_or(here);

@@ -120,7 +120,7 @@ pub(super) fn write(
 fn locate(repository: &Repository<'_>, chunk: &Chunk) -> Result<(Id, Blob), Error> {
     let (pack, blob) = repository.locate(repository.position(&chunk.id)?)?;
     if blob.plain_length() != chunk.length {
-        return Err(damaged(&format!("blob {}", chunk.id), "the index has another length for it"));
+        return Err(damaged(&format!("blob {}", chunk.id), "its length does not match the index"));
     }
     Ok((pack, blob))
 }

@@ -96,7 +96,7 @@ impl Files<'_, '_, '_> {
             return if is_linked {
                 Ok(())
             } else {
-                Err(damaged("a file", "it was lost under another name"))
+                Err(damaged("a file", "it is a hard link to a file that could not be restored"))
             };
         }
 

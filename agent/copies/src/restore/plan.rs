@@ -54,7 +54,7 @@ pub(super) fn is_lost(
 ) -> Result<bool, Error> {
     match (result, lost) {
         (Err(Error::Damaged { .. }), Some(lost)) => lost(path).map(|()| true).map_err(|source| {
-            Error::File { action: "note the loss of", path: path.to_owned(), source }
+            Error::File { action: "record the unreadable file", path: path.to_owned(), source }
         }),
         (result, _) => result.map(|()| false),
     }
@@ -129,7 +129,7 @@ impl Plan<'_, '_, '_> {
             entry.node.subtree.ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
         let wrong = |why| damaged(&format!("tree {tree}"), why);
         if entry.depth > DEPTH_MAX {
-            return Err(wrong("its folders are too deep"));
+            return Err(wrong("its folders are nested too deeply"));
         }
         let nodes = self.repository.nodes(&tree)?;
 
@@ -141,7 +141,7 @@ impl Plan<'_, '_, '_> {
             let name =
                 unquote(&node.name).ok_or_else(|| wrong("it contains an invalid file name"))?;
             if name <= last {
-                return Err(wrong("its names are not in order"));
+                return Err(wrong("its file names are not sorted"));
             }
             last.clone_from(&name);
             let old =

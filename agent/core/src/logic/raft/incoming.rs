@@ -102,7 +102,7 @@ impl RaftNode {
             | MessageType::MsgCheckQuorum
             | MessageType::MsgSnapStatus
             | MessageType::MsgUnreachable => {
-                return Err("a message that peers do not send".into());
+                return Err("unexpected type of Raft message".into());
             }
             _ => {}
         }

@@ -61,7 +61,12 @@ impl AppliedLog {
         let Some(consensus) = seat.consensus_mut() else { return };
         if config.on_trial.is_some() {
             if consensus.log_bytes() > TRIAL_LOG_BYTES_MAX {
-                outbox.stop(true, "this program was not confirmed before its log was full".into());
+                outbox.stop(
+                    true,
+                    "the Raft log reached its size limit before the upgrade to this release was \
+                     confirmed"
+                        .into(),
+                );
             }
             return;
         }

@@ -517,7 +517,7 @@ impl Replica {
                         return self.outbox.stop(
                             true,
                             format!(
-                                "log entry {} cannot be applied by this program: {error}; \
+                                "log entry {} cannot be applied by this release: {error}; \
                                  {OLD_PROGRAM_HINT}",
                                 entry.index
                             ),

@@ -102,7 +102,10 @@ impl Replica {
             if let Err(why) = &outcome {
                 self.outbox.log(
                     LogLevel::Warn,
-                    format!("cannot post whether this manager has a leader: {why}"),
+                    format!(
+                        "cannot send the notification about whether this manager has a leader: \
+                         {why}"
+                    ),
                 );
             }
             return self.monitors.outage.notices.answered(number, outcome, now);

@@ -101,8 +101,8 @@ impl Replica {
                 if *principal != Principal::Admin && writes_taken_over(&op) =>
             {
                 let why = format!(
-                    "only an administrator may write keys below {TAKEN_OVER_KEYS}; `disco ca \
-                     issue NAME` makes such a login"
+                    "only an administrator may write keys below {TAKEN_OVER_KEYS}; `disco ca issue \
+                     NAME` creates an administrator's login"
                 );
                 self.outbox.refuse(ticket, "denied", why)
             }
@@ -418,7 +418,9 @@ impl Replica {
                     return self.outbox.refuse(
                         ticket,
                         "too_old",
-                        "the new programs are not recorded yet; try again in a moment".to_owned(),
+                        "the cluster has not yet recorded that its nodes run the new release; try \
+                         again in a moment"
+                            .to_owned(),
                     );
                 }
                 Some(Ok(kinds)) => Command::KindsAllow(kinds),
@@ -540,7 +542,7 @@ impl Replica {
                 ticket,
                 "too_old",
                 format!(
-                    "node {name} runs an older release that does not know this command; upgrade \
+                    "node {name} runs an older release that does not support this command; upgrade \
                      it first"
                 ),
             ),
@@ -685,7 +687,7 @@ impl Replica {
                 .monitors
                 .stranded
                 .advice()
-                .unwrap_or("this node knows no leader yet")
+                .unwrap_or("this node has not found a leader yet")
                 .into();
         };
         let group = consensus.membership();
@@ -722,8 +724,8 @@ impl Replica {
     }
 }
 
-const ONLY_MANAGER: &str = "it is the only manager, and no other node can become one; to end the \
-                            whole cluster, run `disco destroy`";
+const ONLY_MANAGER: &str = "it is the only manager, and no other node can become one; to delete \
+                            the whole cluster, run `disco destroy`";
 
 fn lost_leadership() -> Answer {
     Answer::Unavailable {
@@ -798,8 +800,8 @@ fn may_write(
         return Err((
             "stale",
             format!(
-                "the script belongs to term {term}, in which this node was the leader; that term \
-                 has ended"
+                "the script ran while this node was the leader in term {term}, but there has been \
+                 an election since"
             ),
         ));
     }
@@ -808,8 +810,8 @@ fn may_write(
         // The services may still have rights that these modules lack.
         if state.script_of(project).is_some_and(|script| script.applied != script.version) {
             return denied(
-                "these modules of a deploy certificate are not in force, so they may change \
-                 nothing",
+                "this script was sent with a deploy certificate and is not the deployed version, \
+                 so it may not change anything",
             );
         }
         if op.topic() == CommandTopic::Size && project.is_first() {

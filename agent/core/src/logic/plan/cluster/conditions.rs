@@ -60,7 +60,8 @@ impl Conditions {
                 if !names.is_empty() && state.nodes.len() > 1 {
                     notes.push(format!(
                         "{} has not yet copied the images or files of {}, which cannot start there \
-                         if the nodes that have them are lost; if this lasts, its log says why",
+                         if the nodes that have them are lost; if this persists, see that node's \
+                         log",
                         node.name,
                         names.join(", ")
                     ));

@@ -115,8 +115,8 @@ pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
             if is_harmless(node, problem) =>
         {
             Some(format!(
-                "{leader} cannot reach {name} at {address}, as behind a router: it runs tasks, \
-                 but cannot be a manager"
+                "{leader} cannot reach {name} at {address}, perhaps because it is behind a router: \
+                 that node runs tasks, but cannot be a manager"
             ))
         }
         problem => Some(problem.to_string()),

@@ -47,7 +47,7 @@ pub fn kinds_to_allow(input: &PlanInput) -> Result<u32, String> {
     let old = counted(input.state, input.membership).find(|n| n.commands_known < newest);
     match old {
         Some(old) => Err(format!(
-            "node {} still runs an older program: upgrade it first, or remove it with `disco node \
+            "node {} still runs an older release: upgrade it first, or remove it with `disco node \
              rm`",
             old.name
         )),

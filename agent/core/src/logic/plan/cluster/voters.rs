@@ -165,20 +165,21 @@ pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), 
     let votes = choose(input, Some((id, role))).voters.iter().any(|n| n.id == id);
     match role {
         _ if input.state.is_leaving(node) => Err(format!("node {name} is leaving the cluster")),
-        Role::Manager if is_volunteer(node) => {
-            Err(format!("node {name} is a volunteer's, and a manager gets all keys of the cluster"))
-        }
+        Role::Manager if is_volunteer(node) => Err(format!(
+            "node {name} is a volunteer node and cannot be a manager, because managers get all of \
+             the cluster's keys"
+        )),
         Role::Manager if !votes && !input.is_alive(node) => {
             Err(format!("node {name} is {}", node.state.as_str()))
         }
         Role::Manager if !votes && !input.can_take_part(node) => Err(input.why_apart(node)),
         Role::Manager if !votes => Err(format!(
-            "no manager can give its seat to {name}: a person promoted each of them; demote one \
-             first"
+            "{name} cannot replace a manager, because each was promoted by hand; run `disco node \
+             demote` on one first"
         )),
         Role::Worker if votes => Err(format!(
-            "no node can take the seat of {name}: that needs a ready node that may vote and does \
-             not vote yet"
+            "no node can replace {name} as a manager: that needs a ready worker that is allowed to \
+             be a manager"
         )),
         _ => Ok(()),
     }

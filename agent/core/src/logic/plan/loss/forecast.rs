@@ -186,7 +186,7 @@ fn outage<'a>(
     let takes_visitors =
         |node: &NodeId| state.is_present(*node) && state.serves_public_names(*node);
     if service.spec().public.is_some() && !state.nodes.keys().any(takes_visitors) {
-        outage.why = Some("no other node serves visitors".into());
+        outage.why = Some("no other node serves public traffic".into());
         return Some(outage);
     }
     let needed = dependencies(service.spec(), specs);
@@ -249,7 +249,7 @@ fn volumes(
         } else if has_disk {
             Some("its disk waits for a machine in its zone that can run its services".into())
         } else if state.declared_mirror(name).is_some() {
-            Some("it has no mirror that is in step".into())
+            Some("it has no mirror that is in sync".into())
         } else {
             on_loss::restore(after, name, node).err()
         };

@@ -87,7 +87,7 @@ fn of_volume(
     if age_ms.is_some() || comes_soon {
         return None;
     }
-    Some(format!("volume {short} has no backup yet, which `disco volume backup {short}` makes"))
+    Some(format!("volume {short} has no backup yet (run `disco volume backup {short}`)"))
 }
 
 fn of_placement(input: &PlanInput, spec: &ServiceSpec) -> Option<String> {

@@ -66,7 +66,10 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         |to: u32, why: &str| (to != from).then(|| LoadChange::Nodes { from, to, why: why.into() });
 
     if from < range.min || from > range.max.max(present) {
-        return set(from.clamp(range.min, range.max.max(present)), "`nodes` has another range");
+        return set(
+            from.clamp(range.min, range.max.max(present)),
+            "the number of nodes was outside the range of `nodes`",
+        );
     }
     if state.machines().any(|machine| is_awaited(input, machine)) {
         return None;
@@ -92,7 +95,7 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         if to <= from.max(present) {
             return None;
         }
-        return set(to, &format!("tasks of {service} find no room"));
+        return set(to, &format!("tasks of {service} do not fit on the existing nodes"));
     }
 
     // Stop asking for machines that cannot be launched and are no longer needed.
@@ -102,7 +105,7 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         if !is_held_back {
             return None;
         }
-        return set(present.max(range.min), "no task waits for a further machine");
+        return set(present.max(range.min), "no task needs another machine any more");
     }
 
     // Scale down if even the recent peak needed fewer machines.
@@ -275,8 +278,7 @@ pub(in crate::logic::plan) fn note(input: &PlanInput) -> Option<String> {
     if !input.has_provider {
         return Some("`nodes` has no effect, because the leader cannot launch machines".into());
     }
-    let mut note =
-        format!("the cluster follows the load with {} to {} nodes", range.min, range.max);
+    let mut note = format!("the cluster autoscales between {} and {} nodes", range.min, range.max);
     if present >= range.max {
         note += ", and has reached `max`";
     }

@@ -114,7 +114,12 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
     let too_old = |name: &String| {
         let order = state.certificate(name)?.order.as_ref()?;
         (input.waited_ms(order.since_ms) >= ORDER_MS_MAX).then(|| {
-            order_failed(input, name, "the authority has not finished the order within a day", None)
+            order_failed(
+                input,
+                name,
+                "the certificate authority did not complete the order within a day",
+                None,
+            )
         })
     };
     decisions.push(match &step {

@@ -438,7 +438,10 @@ fn settings(old: &Settings, new: &Settings) -> Differences {
             && old != new
             && notice::shown(old) == notice::shown(new)
         {
-            found.push((option.into(), format!("{option} another URL at {}", notice::shown(new))));
+            found.push((
+                option.into(),
+                format!("{option} changes to another URL at {}", notice::shown(new)),
+            ));
         }
     }
     found

@@ -84,7 +84,7 @@ impl<'a> KeptData<'a> {
         {
             let paths: Vec<&str> = moved.iter().map(|mount| mount.path.as_str()).collect();
             let others = if self.state.tasks_of(name).filter(|task| task.wanted).count() > 1 {
-                " (the other tasks' are lost)"
+                " (the other tasks' files are lost)"
             } else {
                 ""
             };
@@ -396,25 +396,25 @@ impl<'a> KeptData<'a> {
             }
             UpdateCopyPlan::Tried => {
                 return format!(
-                    "volume `{volume}` is backed up first{pause}, but the update goes on if that \
+                    "volume `{volume}` is backed up first{pause}, but the update continues if that \
                      fails"
                 );
             }
             UpdateCopyPlan::First => {
                 return format!(
-                    "volume `{volume}` is backed up first, but the update goes on if that first \
-                     backup fails or is above {large}"
+                    "volume `{volume}` is backed up first, but the update continues if that first \
+                     backup fails or is larger than {large}"
                 );
             }
             UpdateCopyPlan::OwnDisk => {
                 return format!(
                     "volume `{volume}` is backed up first on its own disk{pause}, but the update \
-                     goes on if that fails or lacks room"
+                     continues if that fails or the disk is too full"
                 );
             }
             UpdateCopyPlan::Off => "its `backup` is off",
             UpdateCopyPlan::NoPlace => "there is no other node or bucket for a backup",
-            UpdateCopyPlan::NodeAway => "its node or disk is away",
+            UpdateCopyPlan::NodeAway => "its node or disk is unavailable",
             UpdateCopyPlan::Large => "a large first backup would take too long",
         };
         format!("volume `{volume}` is not backed up first: {why_not}")
@@ -445,7 +445,7 @@ impl<'a> KeptData<'a> {
                 _ if mount.filling == Some(MountContent::OfImage) => Some(Note::new(
                     format!(
                         "the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` \
-                         does without)",
+                         turns this off)",
                         mount.path
                     ),
                     format!("{} is kept in the volume `{volume}`", mount.path),
@@ -462,8 +462,8 @@ impl<'a> KeptData<'a> {
                 (MountSource::Local(files), Some(_)) => {
                     let path = files.written_path();
                     Some(Note::new(
-                        format!("{path} is the volume `{volume}` (`:ro` does without)"),
-                        format!("{path} is kept on the server, and changes there do not come back"),
+                        format!("{path} is the volume `{volume}` (`:ro` needs no volume)"),
+                        format!("{path} is kept on the server, and changes are not copied back"),
                     ))
                 }
                 _ => None,
@@ -493,8 +493,8 @@ impl<'a> KeptData<'a> {
             return None;
         }
         Some(format!(
-            "{path} changes between file and folder, so it no longer sees what it has there in \
-             the volume `{short}`"
+            "{path} changes between file and folder, so the service no longer sees that path's \
+             data in the volume `{short}`"
         ))
     }
 }

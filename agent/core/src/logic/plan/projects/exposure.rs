@@ -74,7 +74,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
     }
     if !local.is_empty() {
         port_notes.push(Note::new(
-            format!("it opens, for its nodes only, {local}"),
+            format!("it opens {local} to its nodes only"),
             format!(
                 "listens on {}",
                 loopback_address(spec).unwrap_or(format!("localhost, {local}"))
@@ -83,7 +83,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
     }
     if !private.is_empty() {
         port_notes.push(Note::new(
-            format!("it opens, for nodes and private addresses only, {private}"),
+            format!("it opens {private} to nodes and private addresses only"),
             format!("publishes {private} to private networks"),
         ));
     }
@@ -95,7 +95,7 @@ fn crossings(project: &ProjectName, spec: &ServiceSpec, set: &ModuleSet) -> Vec<
             foreign.map(|(_, target)| project.short_name(target).into_owned()).collect(),
         ),
         (
-            "has its clients checked by another project's",
+            "authenticates its clients with another project's",
             auths.iter().map(|auth| project.short_name(auth).into_owned()).collect(),
         ),
         (
@@ -171,8 +171,9 @@ pub(crate) fn missing_docker(
         let is_new = state.services.get(name).is_none_or(|old| docker_socket(old.spec()).is_none());
         if is_new && !spec.chooses_docker_api() {
             warnings.push(format!(
-                "service `{}` mounts {path}, but no node reports a Docker; without one, it gets \
-                 read-only access to Disco's containers (`docker_api: true` accepts that)",
+                "service `{}` mounts {path}, but no node reports that it runs Docker; without \
+                 Docker, the service gets read-only access to Disco's containers (`docker_api: \
+                 true` accepts that)",
                 project.short_name(name)
             ));
         }
@@ -334,12 +335,12 @@ pub(crate) fn unprotected_ports(project: &ProjectName, declaration: &Declaration
             .find(|port| protected.contains(&port.port))?;
         match port.public {
             Some(number) => Some(format!(
-                "service `{name}` protects its route, but port {number} answers everybody: remove \
-                 that `public`"
+                "service `{name}` protects its route, but port {number} is open to everyone: \
+                 remove that port's `public`"
             )),
             None if spec.has_own_network() || spec.network_owner().is_some() => None,
             None => Some(format!(
-                "service `{name}` protects its route, but it is in its node's network: close its \
+                "service `{name}` protects its route, but it uses the node's network: close its \
                  port in the firewall"
             )),
         }
@@ -405,8 +406,8 @@ pub(crate) fn on_volunteers(
             |volume| state.nodes.get(&state.volume(volume)?.node).filter(|node| is_volunteer(node));
         let (volume, node) = spec.data().find_map(|volume| Some((volume, node(volume)?)))?;
         Some(format!(
-            "service `{}` stays on the volunteer's node {}, which has its volume {}: `disco \
-             volume move` takes it elsewhere, and `place: {{ volunteers: true }}` accepts it",
+            "service `{}` stays on the volunteer's node {}, which has its volume {}: move the \
+             volume with `disco volume move`, or allow this with `place: {{ volunteers: true }}`",
             project.short_name(name),
             node.name,
             project.short_name(volume)
@@ -449,8 +450,8 @@ pub(crate) fn not_restored(
     let unknown: BTreeSet<&String> = unknown.collect();
     warnings.extend(unknown.into_iter().map(|name| {
         format!(
-            "the cluster no longer has the image {name} of this version, and takes the newest of \
-             that name"
+            "the cluster no longer has the image {name} of this version, so it uses the newest \
+             image with that name"
         )
     }));
     warnings

@@ -44,8 +44,9 @@ pub fn interruptions(
                 .collect::<Vec<_>>()
                 .join(", ");
             warnings.push(format!(
-                "service `{short}` goes back to an earlier image, but a newer image may have changed \
-                 the data in {volumes}; if it cannot read that data, use `disco volume restore`"
+                "service `{short}` is rolled back to an earlier image, but a newer image may have \
+                 changed the data in {volumes}; if it cannot read that data, use `disco volume \
+                 restore`"
             ));
         }
 

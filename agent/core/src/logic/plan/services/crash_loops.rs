@@ -121,7 +121,7 @@ impl CrashLoops {
             Condition::Failed(cause(format!("task {name}.{} keeps crashing{why}", task.number.0)))
         } else if own == Condition::Ready && self.suspects.contains_key(name) {
             Condition::Progressing(cause(
-                "it has crashed repeatedly, and must first stay up".into(),
+                "it has crashed repeatedly, and is not considered ready until it stays up".into(),
             ))
         } else {
             own

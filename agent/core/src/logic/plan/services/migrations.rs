@@ -43,7 +43,7 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
         input.now.mono.saturating_sub(input.observed.rolling_since(&job.name, job.version)?);
     let why = task.trouble().map(|why| format!(": {why}")).unwrap_or_default();
     (took_ms > deadline_ms).then(|| {
-        format!("it had not ended after {} s (`update.deadline`){why}", deadline_ms / 1000)
+        format!("it had not finished after {} s (`update.deadline`){why}", deadline_ms / 1000)
     })
 }
 
@@ -77,7 +77,8 @@ pub(in crate::logic::plan) fn failure(
             let edited = edited
                 .map(|path| {
                     format!(
-                        "; the old tasks see the new files in {path} until the service goes back"
+                        "; the old tasks see the new files in {path} until the service is rolled \
+                         back"
                     )
                 })
                 .unwrap_or_default();

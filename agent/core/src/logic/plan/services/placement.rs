@@ -208,7 +208,10 @@ impl<'a> FreeCapacity<'a> {
             return Err(format!("the files of {other} must first move into their volume"));
         }
         if self.tasks >= self.state.capacity().tasks {
-            return Err(format!("the cluster has {} tasks already, the most it takes", self.tasks));
+            return Err(format!(
+                "the cluster has {} tasks already, which is its limit",
+                self.tasks
+            ));
         }
 
         // Existing volumes dictate the node. Otherwise, prefer the node of related services'
@@ -535,7 +538,7 @@ impl<'a> FreeCapacity<'a> {
             self.observed.and_then(|seen| seen.host_paths.awaited(state, spec, seen.now))
             && (fit.len() > 1 || !state.last_nodes(service).contains(&fit[0].node.id))
         {
-            return Err(format!("the leader asks the nodes for {path}"));
+            return Err(format!("the leader is checking which nodes have {path}"));
         }
 
         // Firm ties are requirements. The other ties are only preferences.
@@ -626,7 +629,7 @@ impl<'a> FreeCapacity<'a> {
         mut fit: Vec<&Slot>,
     ) -> Result<NodeId, String> {
         if fit.is_empty() {
-            return Err("no node takes tasks".into());
+            return Err("no node is available to run tasks".into());
         }
 
         // Filter by volumes and disks.
@@ -637,7 +640,7 @@ impl<'a> FreeCapacity<'a> {
         }
         fit.retain(|s| !self.is_in_use(s, service, spec));
         if fit.is_empty() {
-            return Err("another task that uses its volume has not ended yet".into());
+            return Err("another task that uses its volume has not stopped yet".into());
         }
         let disks = spec
             .data()
@@ -690,7 +693,7 @@ impl<'a> FreeCapacity<'a> {
                 .flatten();
             let offered = offered.map(String::as_str).collect::<Vec<_>>().join(" or ");
             return Err(format!(
-                "its image is for {offered}, and no suitable node has that processor"
+                "its image is for {offered}, and no suitable node has that CPU architecture"
             ));
         }
         if let Some(observed) = self.observed {
@@ -728,7 +731,8 @@ impl<'a> FreeCapacity<'a> {
         {
             let name = &self.slots[node].node.name;
             return Err(format!(
-                "no node's `disk` has room for the `size` of its volumes ({name} lacks {})",
+                "no node's `disk` share has enough space for the `size` of its volumes ({name} \
+                 lacks {})",
                 size(*bytes)
             ));
         }
@@ -738,9 +742,9 @@ impl<'a> FreeCapacity<'a> {
         if reserved != Reservation::default() || !spec.may_overlap() {
             fit.retain(|s| !s.is_unclear);
             if fit.is_empty() {
-                return Err("tasks of a removed service have not ended yet on the nodes with \
-                            enough room"
-                    .into());
+                return Err(
+                    "tasks of a removed service are still stopping on all suitable nodes".into()
+                );
             }
         }
         if let Some(memory) = reserved.memory {

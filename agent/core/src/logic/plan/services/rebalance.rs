@@ -160,7 +160,7 @@ pub(crate) fn notes(state: &State) -> impl Iterator<Item = String> {
             let node = &state.nodes.get(&node)?.name;
             let all = state.desired(service);
             let then = match may_move(state, service) {
-                true => "they spread when another node is steady and suits them",
+                true => "they will be spread out when another suitable node is stable",
                 false => "they stay there, because they have data or share a network",
             };
             Some(format!("service {name} has {count} of its {all} tasks on {node}: {then}"))

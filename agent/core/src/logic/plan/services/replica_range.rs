@@ -56,7 +56,8 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
         let range = service.spec().replica_range()?;
         match service.replicas_by_hand {
             Some(_) => Some(format!(
-                "service {name} was scaled by hand, and follows the load again after `disco apply`"
+                "service {name} was scaled by hand, so autoscaling is off until the next `disco \
+                 apply`"
             )),
             None => (input.state.desired(service) == range.max)
                 .then(|| format!("service {name} is at its `max` of {} tasks", range.max)),

@@ -87,8 +87,8 @@ fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String
 fn unverified(state: &State, name: &str, volume: &VolumeRecord) -> Option<String> {
     state.unverified_since_ms(volume.number)?;
     Some(format!(
-        "the newest backup of volume {name} is not verified, because its bucket did not give it \
-         back: `disco volume backup {name}` reads all of it"
+        "the newest backup of volume {name} is not verified, because it could not be read back \
+         from its bucket: run `disco volume backup {name}` to read all of it"
     ))
 }
 
@@ -110,7 +110,7 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
                 last_failure(input, volume)
             }
             Some(_) => Some(
-                "the cluster has as many repositories as it can keep; `disco volume forget` \
+                "the cluster has reached its limit of backup repositories; `disco volume forget` \
                  deletes old ones",
             ),
             None if state
@@ -119,8 +119,8 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
                 .any(|node| state.takes_tasks(node) && !state.takes_backups(node)) =>
             {
                 Some(
-                    "no other node is ready, and volunteers and nodes with a `disk` share take no \
-                     backups",
+                    "no other node is ready, and volunteers and nodes with a `disk` share do not \
+                     store backups",
                 )
             }
             None => Some("no other node is ready"),
@@ -211,13 +211,13 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     });
     name(
         without_default,
-        "some volumes do not use the cluster's place of backups yet",
-        "`disco apply` in the folder of the first project begins that",
+        "some volumes do not use the cluster's backup destination yet",
+        "run `disco apply` in the first project's folder to start using it",
     );
     name(
         alone,
         "some volumes have no backup outside their server",
-        "add a node, or name a bucket or a second disk with `cluster.backups()` in their project",
+        "add a node, or set a bucket or a second disk with `cluster.backups()` in their project",
     );
 
     let in_folder = copied
@@ -235,8 +235,9 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     });
     name(
         left_folder.map(|(name, ..)| *name).collect(),
-        "some volumes go to another node now, so their backups in a folder grow old",
-        "only a bucket survives both the loss of one node and that of all",
+        "some volumes are now backed up to another node, so their backups in a folder are no \
+         longer updated",
+        "only a bucket survives both the loss of one node and the loss of all nodes",
     );
 
     let new = recent().filter(|(name, volume, _)| {
@@ -247,7 +248,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     name(
         new,
         "the data of some volumes has no backup yet",
-        "it comes at the usual time, or now with `disco volume backup NAME`",
+        "wait for the scheduled backup, or run `disco volume backup NAME` now",
     );
 
     let frozen = state.frozen_volumes();
@@ -259,8 +260,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     name(
         state.paths_left_by_moves().into_iter().collect(),
         "a restore would lack files that a move from Docker has left on their server",
-        "`disco up --send-files ./PATH` uploads yours in their place, and `cluster.volume(PATH, \
-         { backup: false })` ends this note",
+        "`disco up --send-files ./PATH` uploads yours in their place, and `cluster.volume(PATH, { \
+         backup: false })` hides this note",
     );
 
     let (single, shared) =
@@ -268,12 +269,12 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     name(
         single,
         "bind mounts are not backed up",
-        "`cluster.volume(PATH, { backup: true })` backs one up, and `false` ends this note",
+        "`cluster.volume(PATH, { backup: true })` backs one up, and `false` hides this note",
     );
     name(
         shared,
         "folders that several tasks write to cannot be backed up",
-        "`cluster.volume(PATH, { backup: false })` ends this note",
+        "`cluster.volume(PATH, { backup: false })` hides this note",
     );
     notes
 }

@@ -220,7 +220,7 @@ impl<'a> Group<'a> {
             let is_short = self.memory.is_short_for_users(state, &state.nodes[node], is_moved);
             (is_short, state.tasks.on(*node).count())
         });
-        let mut why = format!("no node in zone {zone} takes tasks");
+        let mut why = format!("no node in zone {zone} is available to run tasks");
         for needs_room in [true, false] {
             if let Some(node) = near
                 .iter()

@@ -68,7 +68,7 @@ pub(super) fn needed_manager<'a>(input: &PlanInput<'a>, holder: NodeId) -> Optio
 fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<String> {
     let needed = needed_manager(input, holder)?;
     let harm = if needed.id == holder { "could not restore" } else { "would stop the services of" };
-    let why = "no majority of the managers would be left; it needs three that are ready";
+    let why = "no majority of the managers would be left; `on_loss` needs three ready managers";
     Some(format!("`on_loss` {harm} volume {name} if {} were lost: {why}", needed.name))
 }
 

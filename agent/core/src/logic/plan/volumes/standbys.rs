@@ -146,7 +146,7 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
             let standby = state.standby_of(volume.number)?.active();
             let why = match successors(input, &state.loss(name).ok()?, volume.node).ok()? {
                 nodes if !nodes.contains(&standby.node) => {
-                    "it is away, or cannot run the volume's services"
+                    "it is unavailable, or cannot run the volume's services"
                 }
                 _ if !standby.problem.is_empty() => &standby.problem,
                 _ if standby.snapshot.is_none() => "it is still unpacking the backup",

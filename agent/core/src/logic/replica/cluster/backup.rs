@@ -224,7 +224,7 @@ impl Replica {
     /// Answers a request for a backup. The backup must include the log entry at `index`.
     pub(in crate::logic::replica) fn handle_backup(&mut self, ticket: RequestTicket, index: u64) {
         if self.state.is_drill() {
-            let why = "this cluster is a drill, which has no backups of its own";
+            let why = "this cluster is a restore drill, which has no backups of its own";
             return self.outbox.refuse(ticket, "invalid", why.into());
         }
         if self.config.keyring.is_none() || self.applied.index() < index {

@@ -78,8 +78,8 @@ impl OutdatedNodes {
     ) -> Option<String> {
         let (name, _) = self.forgetful(state, seat, now).filter(|(_, is_mended)| *is_mended)?;
         Some(format!(
-            "node {name} came back with an old copy of its data folder, and has the whole log \
-             again. Check its volumes: they may be old, too"
+            "node {name} came back with an old copy of its data folder, and has caught up with the \
+             cluster's log. Check its volumes: they may be old, too"
         ))
     }
 

@@ -137,7 +137,9 @@ impl Replica {
         self.keep_orders();
         self.seat.vacate();
         self.leading = None;
-        self.fail_all("this node continues alone, with another state");
+        self.fail_all(
+            "this node is replacing its cluster state, and continues as the only manager",
+        );
         self.contact = LeaderContact::knowing(Vec::new(), Vec::new(), self.now.mono);
         (self.state, self.pending.reads) = (State::default(), PendingReads::default());
         self.applied.set_index(0);
@@ -159,10 +161,7 @@ fn check_lost(
     now: u64,
 ) -> Result<(), (&'static str, String)> {
     if let Some(present) = lost.iter().find(|id| !view.missing.iter().any(|n| n.id == **id)) {
-        return Err((
-            "invalid",
-            format!("node {present} is not one of the managers that do not answer"),
-        ));
+        return Err(("invalid", format!("node {present} is not an unreachable manager")));
     }
 
     let group = seat.group();

@@ -100,7 +100,7 @@ impl Replica {
                 ticket,
                 "stale",
                 format!(
-                    "this node already has the newer seat {}",
+                    "this node already has the newer Raft member id {}",
                     current.expect("just compared").0
                 ),
             );

@@ -168,17 +168,17 @@ impl Replica {
         if sends_images {
             self.outbox.log(
                 LogLevel::Warn,
-                "no other manager has this node's pushed images yet: start it again, or send them \
-                 again"
+                "no other manager has this node's pushed images yet: start this node again, or \
+                 push the images again"
                     .into(),
             );
         }
         if stopping.departs && votes {
             self.outbox.log(
                 LogLevel::Warn,
-                "no node has taken this node's vote: keep its data, because the cluster may need \
-                 it"
-                .into(),
+                "no node has replaced this node as a manager: keep this node's data, because the \
+                 cluster may need it"
+                    .into(),
             );
         }
         self.outbox.stop(false, "asked to stop".into());

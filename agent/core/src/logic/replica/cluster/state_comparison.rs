@@ -176,7 +176,9 @@ impl Replica {
             consensus.follow_in(0);
             self.outbox.log(
                 LogLevel::Warn,
-                "this node steps down, because most managers have another state".into(),
+                "this node steps down as leader, because its state differs from that of most \
+                 managers"
+                    .into(),
             );
             return true;
         }
@@ -200,7 +202,10 @@ impl Replica {
         self.seat.consensus_mut()?.set_suspended(member, true);
         self.outbox.log(
             LogLevel::Warn,
-            format!("the state of node {node} differs, so it gets a snapshot"),
+            format!(
+                "the state of node {node} differs from the leader's, so it is replaced with a \
+                 snapshot"
+            ),
         );
         Some(())
     }

@@ -21,8 +21,8 @@ const INVITES_EVERY_MS: u64 = 5_000;
 const STRANDED_AFTER_MS: u64 = 10_000;
 const INVITATIONS_MAX: usize = 3;
 const ADVICE: &str = "no leader answers this node. If all managers were replaced meanwhile, the \
-                      leader calls this node at its last address. If it cannot, add the address \
-                      of a present manager to `seeds` in this node's disco.toml, and restart \
+                      leader contacts this node at its last address. If it cannot, add the address \
+                      of a current manager to `seeds` in this node's disco.toml, and restart \
                       discod";
 
 #[derive(Default)]
@@ -95,8 +95,9 @@ pub(in crate::logic::replica) fn stranded_notes(
 ) -> impl Iterator<Item = String> {
     state.stranded_nodes().map(|node| {
         format!(
-            "all managers were replaced while node {} was lost. The leader calls it at {}. If it \
-             runs and stays lost, add \"{}\" to `seeds` in its disco.toml, and restart its discod",
+            "all managers were replaced while node {} was lost. The leader is trying to reach it \
+             at {}. If the node is running but stays lost, add \"{}\" to `seeds` in its \
+             disco.toml, and restart its discod",
             node.name, node.address, config.address
         )
     })

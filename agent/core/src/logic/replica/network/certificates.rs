@@ -180,7 +180,7 @@ impl Replica {
             CertificateResult::Issued { from_ms, until_ms, .. }
                 if until_ms < from_ms + CERTIFICATE_LIFE_MS_MIN =>
             {
-                return failed("the certificate would expire at once", None);
+                return failed("the issued certificate is valid for too short a time", None);
             }
             CertificateResult::Issued { chain, from_ms, until_ms } => CertificateChange::Issued {
                 name: name.into(),

@@ -118,7 +118,7 @@ impl Replica {
         permissions: Option<Permissions>,
     ) {
         let Some(task) = self.state.tasks.get(&task) else {
-            let why = "this manager does not know the task; try again".into();
+            let why = "this manager has no record of the task; try again".into();
             return self.outbox.reply(ticket, Answer::Unavailable { why });
         };
 

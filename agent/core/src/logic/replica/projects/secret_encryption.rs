@@ -84,7 +84,7 @@ pub(in crate::logic::replica) fn seal_run(
         let (value, composition) = composer.complete(name, &value, composition)?;
         let value = composer
             .overridden(&value, &composition)
-            .ok_or("with its variables, a secret is too long")?;
+            .ok_or("a secret is too long after its variables are substituted")?;
         sealed.insert(name.clone(), composer.seal(name, &value).into());
     }
     sealed.extend(seal_all(keyring, project, values)?);
@@ -104,7 +104,7 @@ pub(in crate::logic::replica) fn seal_version(
     if let Some(sealed) = &draft.evaluation
         && open_evaluation(keyring, project, &draft.files, sealed).is_none()
     {
-        return Err("the plan was made for other modules; run the command again".into());
+        return Err("the plan was made for different project files; run the command again".into());
     }
 
     let sealer = SecretCipher::new(&keyring.secrets_key);
@@ -114,7 +114,7 @@ pub(in crate::logic::replica) fn seal_version(
         let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
         // A version must not replace the login for a registry.
         if !is_secret_name(&name) || name.contains('/') || !is_name(&stack) {
-            return Err(refuse("no secret of a stack has such a name".into()));
+            return Err(refuse("this name is not valid for a secret of a stack".into()));
         }
         let (sealed, composition) = match composition {
             Some(composition) if state.allows(kinds::VARIABLES) => {
@@ -142,7 +142,9 @@ pub(in crate::logic::replica) fn seal_version(
     let sources = sources
         .map(|sources| seal(&sealer, &sources_name(project), &sources).map(ByteVec::from))
         .transpose()
-        .map_err(|why| format!("the Compose files are kept like a secret: {why}"))?;
+        .map_err(|why| {
+            format!("cannot store the Compose files, which have the same limits as a secret: {why}")
+        })?;
 
     Ok(ProjectVersion {
         files: draft.files,

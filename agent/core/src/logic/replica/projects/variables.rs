@@ -69,7 +69,8 @@ impl Composer<'_> {
                 whole.extend(quoted(bytes.clone(), is_quoted));
                 if whole.len() + uses.len() > SECRET_BYTES_MAX {
                     return Err(format!(
-                        "with its variables, it has more than {SECRET_BYTES_MAX} bytes"
+                        "it is larger than {SECRET_BYTES_MAX} bytes after its variables are \
+                         substituted"
                     ));
                 }
 

@@ -281,9 +281,7 @@ impl NodeTasks {
         {
             outbox.log(
                 LogLevel::Warn,
-                "no manager answers: this node runs its tasks according to the last orders that \
-                 it stored"
-                    .into(),
+                "no manager answers: this node runs the tasks that were last assigned to it".into(),
             );
             (self.answered, self.follows_stored, self.orders_are_old) = (Some(orders), true, true);
         }

@@ -40,7 +40,7 @@ impl Replica {
         if let ProviderResult::Failed { why, .. } = &outcome {
             self.outbox.push(Effect::Log {
                 level: LogLevel::Warn,
-                text: format!("the call {key:?} failed: {why}"),
+                text: format!("the provider's disk call {key:?} failed: {why}"),
             });
         }
 
@@ -86,7 +86,7 @@ impl Replica {
                 why
             }
             ProviderResult::Failed { why, .. } => why,
-            other => format!("unexpected answer to the call: {other:?}"),
+            other => format!("unexpected answer from the provider: {other:?}"),
         };
         observed.disks.not_done(state, number, turn, bounded(&why, EVENT_TEXT_BYTES_MAX));
     }

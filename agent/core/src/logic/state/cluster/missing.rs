@@ -167,8 +167,8 @@ impl State {
     fn explain_missing(&self, item: MissingItem) -> String {
         self.aim_hints(match item {
             MissingItem::Nodes => format!(
-                "fewer than {} nodes are ready: `disco restore` goes on with the machines of \
-                 client.js, and `disco scale` sets a lower number",
+                "fewer than {} nodes are ready: run `disco restore` again to add the machines of \
+                 client.js, or lower the number with `disco scale`",
                 self.awaited_nodes()
             ),
             MissingItem::Image(name) if owner(name).is_some() || name == BUILDER => format!(

@@ -54,11 +54,11 @@ pub struct ClusterBackup {
 /// Why the content of a file cannot be used as a [`ClusterBackup`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterBackupError {
-    #[error("it has no backup of a cluster, or one of a newer release of Disco")]
+    #[error("it is not a cluster backup, or it was made by a newer release of Disco")]
     Undecodable,
-    #[error("a newer release of Disco has made it")]
+    #[error("it was made by a newer release of Disco")]
     TooNew,
-    #[error("its parts do not fit together")]
+    #[error("its contents are inconsistent")]
     Inconsistent,
 }
 

@@ -49,7 +49,7 @@ impl State {
         let has_volumes =
             self.volumes().next().is_some() || self.trashed_volumes().next().is_some();
         if self.is_drill() {
-            Some("it is a drill already; `disco destroy` in its folder ends that")
+            Some("it is a restore drill already; to delete it, run `disco destroy` in its folder")
         } else if self.origin.is_some() {
             Some("it was restored from another backup")
         } else if self.nodes.len() > 1 || self.instances.len() > 1 {

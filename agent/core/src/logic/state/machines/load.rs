@@ -109,7 +109,7 @@ impl State {
         let folder = || {
             let written = |mount: &Mount| match &mount.source {
                 MountSource::Node(path) if !mount.read_only => {
-                    Some(format!("the written folder {path}"))
+                    Some(format!("the writable bind mount {path}"))
                 }
                 _ => None,
             };

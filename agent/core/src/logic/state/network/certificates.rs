@@ -149,8 +149,8 @@ impl State {
         let Some(secret) = self.own_certificate(host) else {
             if is_wildcard(host) && !self.sets_dns() {
                 return Some(
-                    "for a name with `*`, an authority wants a DNS record as proof: set the \
-                     option `dns`, or bring a certificate"
+                    "a wildcard certificate needs a DNS record as proof: set the option `dns`, or \
+                     provide your own certificate"
                         .into(),
                 );
             }
@@ -165,7 +165,7 @@ impl State {
             CERTIFICATE_ENDS_SOON_MS.min(issued.until_ms.saturating_sub(issued.from_ms) / 3);
         let ends = || {
             format!(
-                "the one in the secret `{}` ends at {}: set a new one",
+                "the certificate in the secret `{}` expires at {}: set a new one",
                 secret.name,
                 utc(issued.until_ms)
             )

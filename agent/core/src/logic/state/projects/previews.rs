@@ -299,7 +299,7 @@ impl State {
         if parked.is_none() && self.projects().count() >= most.projects
             || self.services.len() >= most.services
         {
-            return Err("the cluster has as many projects or services as it can have".into());
+            return Err("the cluster has reached its limit of projects or services".into());
         }
         if let Some((project, _)) = parked {
             return Ok(project.clone());
@@ -325,7 +325,10 @@ impl State {
             .filter(|label| !has_hosts(label))
             .filter_map(|label| ProjectName::parse(&format!("{of}-{label}")))
             .find(is_free)
-            .ok_or_else(|| "other projects have the names that it could get; rename it".into())
+            .ok_or_else(|| {
+                "all possible names for the preview are taken by other projects; rename the branch"
+                    .into()
+            })
     }
 
     /// Whether a removed project has left secrets that a preview of the same name could read.

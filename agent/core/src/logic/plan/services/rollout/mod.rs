@@ -57,7 +57,7 @@ pub(crate) const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 /// heartbeats while they apply them.
 const COMMANDS_PER_PLAN: usize = 256;
 
-const ENDING: &str = "the task that it replaces has not ended yet";
+const ENDING: &str = "the task that it replaces has not stopped yet";
 
 /// For each service, why some of its replicas cannot be placed.
 pub type UnplacedReplicas = BTreeMap<String, Vec<String>>;
@@ -661,7 +661,7 @@ impl<'a> ServicePlan<'a> {
             self.input.state.nodes.get(&task.node).filter(|node| node.state == NodeState::Draining);
         match node {
             Some(node) => self.unplaced.push(format!(
-                "node {} is draining, but task {}.{} has no other place: {why}",
+                "node {} is draining, but task {}.{} cannot move to another node: {why}",
                 node.name, task.service, task.number.0
             )),
             // Record only the first reason, because the reasons for the other tasks are similar.
@@ -961,7 +961,7 @@ impl<'a> ServicePlan<'a> {
         }) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());
             let why =
-                if task.seen.error.is_empty() { "it ended" } else { task.seen.error.as_str() };
+                if task.seen.error.is_empty() { "it exited" } else { task.seen.error.as_str() };
             return Some(format!(
                 "task {}.{} on {node} did not stay up: {why}",
                 task.service, task.number.0

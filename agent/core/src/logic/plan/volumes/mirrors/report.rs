@@ -44,10 +44,10 @@ pub(crate) fn view(
         }
         (Some(_), Some(input)) => judge(input, name, volume.number)?,
         (Some(record), None) if record.differs() => {
-            (MirrorState::Differs, None, "only the leader knows how".into())
+            (MirrorState::Differs, None, "only the leader has the details".into())
         }
         (Some(record), None) if record.in_step.is_some() => (MirrorState::InStep, None, "".into()),
-        (Some(_), None) => (MirrorState::Alone, None, "only the leader knows why".into()),
+        (Some(_), None) => (MirrorState::Alone, None, "only the leader has the details".into()),
     };
 
     Some(MirrorView {
@@ -74,8 +74,8 @@ fn needs_choice(pair: &Pair) -> bool {
 fn unreadable(state: &State, name: &str, pair: &Pair) -> Option<String> {
     let (node, why) = pair.scan?.failure.as_ref()?;
     Some(format!(
-        "{} cannot read it for a comparison: {why}; mend that, or choose a file with `disco volume \
-         promote {name} NODE`",
+        "{} cannot read it for a comparison: {why}; fix that, or choose which node's data to keep \
+         with `disco volume promote {name} NODE`",
         name_of(state, *node)
     ))
 }
@@ -161,12 +161,16 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         _ if !state.is_present(mirror) => {
             let mut why = format!("its mirror is on {}", state.why_not_there(mirror));
             if pair.may_need_mirror(input) {
-                why += "; it is not compared yet, so only `disco node rm` gives it to another node";
+                why += "; the mirror has not been compared yet, so it moves to another node only \
+                        after `disco node rm`";
             }
             (MirrorState::Alone, None, why)
         }
         _ if group.iter().any(needs_choice) => {
-            let other = || "another volume of its services waits for your choice".into();
+            let other = || {
+                "another volume of its services is waiting for you to run `disco volume promote`"
+                    .into()
+            };
             (MirrorState::Alone, None, unreadable(state, name, &pair).unwrap_or_else(other))
         }
         _ if pair.mirror.is_some() && group.iter().any(|pair| pair.holds_resync(input)) => {
@@ -178,7 +182,8 @@ fn judge(input: &PlanInput, name: &str, number: u64) -> Option<(MirrorState, Opt
         }
         _ => {
             let why = failure(mirror).or_else(|| failure(pair.volume.node));
-            let connects = || format!("it connects to its mirror on {}", name_of(state, mirror));
+            let connects =
+                || format!("it is connecting to its mirror on {}", name_of(state, mirror));
             (MirrorState::Alone, None, why.unwrap_or_else(connects))
         }
     })
@@ -215,13 +220,18 @@ fn difference(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Opt
             && pair.scan.is_some_and(|scan| !scan.has_ended() && scan.failure.is_none())
     };
     let advice = match (all().any(|it| it.writer_zeros > 0), all().any(|it| it.mirror_zeros > 0)) {
-        _ if group.iter().any(goes_on) => "wait until all is compared, and then choose",
+        _ if group.iter().any(goes_on) => {
+            "wait until the comparison finishes, and then choose a node"
+        }
         (true, true) => "both nodes have zeros, so copy their files before you choose",
         (true, false) if pair.record.in_step.is_none() => {
             "each may have data that the other lacks, so copy both files before you choose"
         }
-        (false, false) => "without zeros, the volume's own node is the usual choice; make it",
-        _ => "choose the good one",
+        (false, false) => {
+            "neither file has zeros in place of data, so the volume's own node is the usual \
+             choice; select it"
+        }
+        _ => "choose the node with the intact data",
     };
     Some(format!(
         "{why}. The mirror does not take over: {advice} with `disco volume promote {name} NODE`"
@@ -250,8 +260,10 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
     let is_whole =
         |node: &NodeId| last_status(input, pair, *node).is_some_and(|one| one.is_whole());
     let way_out = match record.mirror.iter().chain(&record.former).copied().find(is_whole) {
-        Some(node) => format!("{} goes on with that data", promote(name_of(state, node))),
-        None => format!("`disco volume restore {name}` goes on with its backup"),
+        Some(node) => {
+            format!("run {} to continue with that node's data", promote(name_of(state, node)))
+        }
+        None => format!("run `disco volume restore {name}` to continue from its backup"),
     };
 
     let takeover_ms = if pair.writer.is_none() { takes_over_in_ms(input, pair) } else { None };
@@ -282,7 +294,10 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
         } else if record.is_doubted && pair.writer.is_some_and(|writer| writer.lacks_file) {
             format!("its file on {writer} is gone, and the mirror may lack writes: {way_out}")
         } else if record.is_doubted && record.mirror.is_none() {
-            format!("{writer} may lack writes: {} goes on with its data", promote(writer))
+            format!(
+                "{writer} may lack writes: run {} to continue with its data anyway",
+                promote(writer)
+            )
         } else if record.is_doubted {
             format!(
                 "{writer} may lack writes, because its disk has failed or the cluster was recovered: \
@@ -293,12 +308,12 @@ fn why_waiting(input: &PlanInput, name: &str, pair: &Pair, group: &[Pair]) -> Op
             format!("it is moving to {mirror}")
         } else if record.stage != MirrorStage::Active {
             let verb = if record.stage == MirrorStage::Starting { "gets" } else { "loses" };
-            format!("it {verb} its mirror or changes its size, for which its services restart")
+            format!("it {verb} its mirror or changes its size, so its services are restarting")
         } else {
             if pair.writer?.may_write() {
                 return None;
             }
-            format!("{writer} is about to go on alone")
+            format!("{writer} is about to continue without the mirror")
         },
     )
 }
@@ -329,7 +344,9 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 /// Why a mirror that is in step could not take over.
 fn lacks_failover(input: &PlanInput, volume: &VolumeRecord, mirror: &NodeRecord) -> Option<String> {
     if needed_manager(input, volume.node).is_some() {
-        return Some("the loss of a manager would leave no majority; it needs three".into());
+        return Some(
+            "the loss of a manager would leave no majority; failover needs three managers".into(),
+        );
     }
     if mirror.state == NodeState::Draining {
         let name = &mirror.name;
@@ -381,12 +398,15 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
                 format!("{chosen_name} has neither the volume nor its mirror")
             }
             _ if works && !differs => {
-                format!("{writer_name} writes to it; `disco volume move` changes its node")
+                format!(
+                    "{writer_name} is writing to the volume normally; to change the volume's node, \
+                     use `disco volume move`"
+                )
             }
             (_, None) => format!("{chosen_name} does not answer"),
             (_, Some(one)) if !one.is_whole() => format!(
-                "{chosen_name} has no whole copy of it; `disco volume restore {name}` goes on \
-                 with its backup"
+                "{chosen_name} has no complete copy of the volume; run `disco volume restore \
+                 {name}` to continue from its backup"
             ),
             (None, _) if silent_ms < MIRROR_LEASE_MS => format!(
                 "{writer_name} may still write to it; try again in {}",

@@ -73,8 +73,8 @@ impl HookScheduler {
     pub(in crate::logic::replica) fn drift_notes(&self) -> impl Iterator<Item = String> {
         self.timetables.iter().filter(|timetable| timetable.has_drifted).map(|timetable| {
             format!(
-                "{} declared something else when it last ran, which has changed nothing; `disco \
-                 plan` shows what it declares now, and `disco apply` puts that in force",
+                "{} declared something else when it last ran, but that was not deployed; run \
+                 `disco plan` to see the difference, and `disco apply` to deploy it",
                 timetable.script()
             )
         })

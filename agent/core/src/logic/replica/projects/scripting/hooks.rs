@@ -250,7 +250,7 @@ impl Hooks {
                 at_ms: now.wall,
                 name: event.clone(),
                 subject,
-                text: "`disco hook run` has made this event".into(),
+                text: "this event was created by `disco hook run`".into(),
                 importance: None,
             }),
             RegistrationKind::Key { name } => key(state, project, name).1,
@@ -315,7 +315,9 @@ impl Hooks {
         if let Some(ticket) = call.ticket {
             let error = match &result {
                 HookResult::Failed(error) => error.clone(),
-                HookResult::CutOff => "a new version of the script has cut the call off".into(),
+                HookResult::CutOff => {
+                    "the call was interrupted by a new version of the script".into()
+                }
                 HookResult::Running | HookResult::Succeeded => String::new(),
             };
             outbox.reply(ticket, Answer::Evaluated { value: String::new(), error, output });

@@ -94,8 +94,8 @@ impl HookScheduler {
         for timetable in &self.timetables {
             notes.extend(timetable.hooks.cut_off().map(|hook| {
                 format!(
-                    "the last call of {hook} in {} was cut off, and is not repeated; `disco hook \
-                     run` calls it again",
+                    "the last call of {hook} in {} was interrupted, and is not repeated; `disco \
+                     hook run` calls it again",
                     timetable.script()
                 )
             }));
@@ -133,7 +133,7 @@ impl HookScheduler {
         let mut script = std::mem::take(self);
         self.ids = script.ids;
         for timetable in &mut script.timetables {
-            timetable.hooks.abandon("the leader has changed before the call had ended", outbox);
+            timetable.hooks.abandon("the leader changed before the call finished", outbox);
         }
         for question in
             script.answering.into_iter().map(|running| running.request).chain(script.questions)

@@ -34,11 +34,11 @@ use std::sync::Arc;
 const TOO_EARLY: &str = "Compose files and the newest options of services and backups need a \
                          finished upgrade: run `disco upgrade --finish`";
 
-const DRILL: &str = "this cluster is a drill, which runs no cluster.js and takes no new version; \
-                     `disco destroy` in its folder ends it";
+const DRILL: &str = "this cluster is a restore drill, which runs no cluster.js and accepts no new \
+                     version; to delete it, run `disco destroy` in its folder";
 
 const NOT_STORED: &str = "this version has not stored what it declared, so its script runs again; \
-                          if that asks an API, it may declare something else";
+                          if the script calls an API, the result may differ";
 
 pub(super) struct ScriptQuery {
     pub ticket: RequestTicket,

@@ -93,7 +93,7 @@ impl HookTimetable {
     pub(super) fn too_slow(&self) -> String {
         let dropped = self.hooks.dropped;
         format!(
-            "{} is too slow: {dropped} of its calls were dropped so far in this term",
+            "{} is too slow: {dropped} of its calls were dropped since the last leader election",
             self.script()
         )
     }
@@ -340,7 +340,7 @@ impl Replica {
             errors.splice(..0, error.map(|error| (hook.to_owned(), error)));
         }
         let shown = errors.iter().enumerate().map(|(at, (_, error))| match error.lines().next() {
-            None => "it ended without an error message",
+            None => "it failed without an error message",
             Some(_) if at == 0 => error.as_str(),
             Some(first) => first,
         });
@@ -365,7 +365,7 @@ impl Replica {
         let why = match &refused {
             Some(ProposeError::NoRoom(why)) => Some(why.clone()),
             Some(ProposeError::NotYet) => Some(format!(
-                "the script uses a feature that older programs cannot read: {NOT_YET}"
+                "the script uses a feature that older releases cannot read: {NOT_YET}"
             )),
             _ => None,
         };
