@@ -40,7 +40,11 @@ fn a_manual_promotion_or_demotion_is_a_swap_or_is_refused() {
     let refused =
         first.write(prefer("n1", "worker")).expect_err("no other node could take the seat");
     assert_eq!(refused.code(), Code::FailedPrecondition);
-    assert!(refused.message().contains("no node can take the seat of n1"), "{}", refused.message());
+    assert!(
+        refused.message().contains("no node can replace n1 as a manager"),
+        "{}",
+        refused.message()
+    );
 
     let join = |name: &str, role: &str| Daemon::join(name, &first.token(role), &[&first.address]);
     let mut others = vec![join("n2", "manager"), join("n3", "manager")];
@@ -384,7 +388,7 @@ fn the_leader_is_removed_again_and_again_until_one_node_is_left() {
         .expect("`until` has seen a leader");
     let refused = remove(left[0], &last).expect_err("the last node cannot be removed");
     assert!(
-        refused.message().contains("to end the whole cluster, run `disco destroy`"),
+        refused.message().contains("to delete the whole cluster, run `disco destroy`"),
         "{}",
         refused.message()
     );

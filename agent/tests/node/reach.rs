@@ -64,7 +64,10 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
         });
     assert!(!votes(&status, "n2"), "{status:#?}");
     let leader = status.nodes.iter().find(|node| node.leader).expect("a leader answers");
-    let problem = format!("{} cannot reach n2 at {nowhere}, as behind a router", leader.name);
+    let problem = format!(
+        "{} cannot reach n2 at {nowhere}, perhaps because it is behind a router",
+        leader.name
+    );
     assert_eq!(status.problems, [""; 0], "the cluster has its three voters");
     assert!(named(&status, "n2").reason.starts_with(&problem), "{status:#?}");
 

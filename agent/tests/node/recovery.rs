@@ -127,8 +127,8 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     assert_eq!((view.name.as_str(), view.index), ("n1", 0));
     for (wrong, words) in [
         (&ids[..2], "3 of 5 managers are left, which is a majority"),
-        (&[id_of(&status, "n2")][..], "is not one of the managers that do not answer"),
-        (&["ff".repeat(8)][..], "is not one of the managers that do not answer"),
+        (&[id_of(&status, "n2")][..], "is not an unreachable manager"),
+        (&["ff".repeat(8)][..], "is not an unreachable manager"),
     ] {
         let refused = recover(&nodes[0], wrong)
             .expect_err("a confirmation with the wrong managers is refused");
@@ -346,6 +346,6 @@ fn a_worker_that_missed_the_replacement_of_all_managers_finds_the_cluster_again(
     });
 
     worker.start();
-    worker.until_it_says("add the address of a present manager to `seeds`");
+    worker.until_it_says("add the address of a current manager to `seeds`");
     assert!(!says(&new.until("the worker is back", worker_is("ready")).notes, advice));
 }

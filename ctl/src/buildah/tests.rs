@@ -68,7 +68,7 @@ fn remaining_differences_get_a_warning_with_their_line() {
         ("RUN --mount=source=src/main,target=/m,rw a", "src/main is read-only"),
         ("RUN --mount=from=a:1,source=/m,target=/m,rw a", "empty if it is a single file"),
         ("ARG A\n# why\nENV B=${A:?needed}", "does not stop if A has no value"),
-        ("ARG TARGETOS=windows", "describes the node"),
+        ("ARG TARGETOS=windows", "its default is ignored"),
         ("ENV A=1\nARG B=$A\nENV A=2\nFROM base", "default of B is computed again"),
         ("ADD --chown=7 a.tar.gz /", "files in an archive"),
         ("ADD https://example.org/a.git#main /", ".git folder"),

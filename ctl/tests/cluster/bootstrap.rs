@@ -192,7 +192,7 @@ fn one_command_creates_three_managers_and_another_removes_everything() {
     let name =
         status(&project)["nodes"][1]["name"].as_str().expect("the value is a name").to_owned();
     let refused = no(&project, &format!("node demote {name}"), 1);
-    assert!(refused.contains(&format!("no node can take the seat of {name}")), "{refused}");
+    assert!(refused.contains(&format!("no node can replace {name} as a manager")), "{refused}");
     ok(&project, &format!("node promote {name}"));
     assert!(ok(&project, &format!("node inspect {name}")).contains("manager, by hand"));
 

@@ -243,8 +243,8 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
     let good = variant(folder.path(), "same");
     let project = cluster(&good);
     for (bad, why) in [
-        ("crashes", "ended before it was confirmed"),
-        ("hangs", "ended before it was confirmed"),
+        ("crashes", "stopped before the upgrade was confirmed"),
+        ("hangs", "stopped before the upgrade was confirmed"),
         ("differs", "different states"),
     ] {
         let program = variant(folder.path(), bad);

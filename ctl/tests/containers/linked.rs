@@ -223,7 +223,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     );
     forward.kill().and_then(|()| forward.wait()).expect("it is this test's process");
     let why = project.ok(&["link", "why", "web", "db"]);
-    assert_eq!(why.matches("the task of db takes connections at port 5432").count(), 3, "{why}");
+    assert_eq!(why.matches("the task of db accepts connections at port 5432").count(), 3, "{why}");
     assert!(
         text(&project.disco(&["link", "why", "db", "web"]).stderr)
             .contains("no running task of `db` has a link to `web`")

@@ -504,7 +504,7 @@ fn a_cluster_on_hetzner_leaves_a_sold_out_type_with_its_volume() {
     assert!(
         project
             .ok(&["bootstrap", "--yes"])
-            .contains("`disco instance replace` replaces the present ones")
+            .contains("`disco instance replace` replaces the existing machines")
     );
     assert_eq!(project.servers(), before);
     project.ok(&["instance", "replace", "--yes"]);

@@ -216,7 +216,7 @@ fn an_invalid_setting_is_refused_with_its_name() {
         ),
         (&[D, "--heartbeat-interval=1ms"], "", &["`--heartbeat-interval`"]),
         (&[D, "--heartbeat-interval=infs"], "", &["`--heartbeat-interval`"]),
-        (&[D, "--heartbeat-interval=1s"], "", &["heartbeat 1000ms", "two heartbeats"]),
+        (&[D, "--heartbeat-interval=1s"], "", &["heartbeat 1000ms", "twice heartbeat_interval"]),
         (&[D, "--election-timeout-min=2s"], "", &["2000ms to 2000ms"]),
         (
             &[D, "--external-commands-max=0"],

@@ -230,7 +230,7 @@ fn each_new_leader_starts_the_script_and_the_old_leader_stops_it() {
     });
     signal(first.pid(), SIGCONT);
     first.until_it_says("script: follower n1");
-    first.until_it_says("script: the script belongs to term");
+    first.until_it_says("script: the script ran while this node was the leader in term");
     first.until_it_says("script: event follower n1");
     assert_eq!(
         others[0].value("leader").expect("the node forwards the request").as_deref(),

@@ -159,8 +159,8 @@ fn a_crashing_timer_pauses_and_expressions_are_evaluated_meanwhile() {
          delay(10000); });",
     );
     load(&node, &source);
-    until_error(&node, "the script executor ended unexpectedly");
-    let crashes = || node.log().matches("ended unexpectedly").count();
+    until_error(&node, "the script executor exited unexpectedly");
+    let crashes = || node.log().matches("exited unexpectedly").count();
     let began = Instant::now();
     let before = crashes().max(1);
     until("the executor has crashed three more times", PATIENCE, || {

@@ -312,7 +312,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
         (
             "cluster.service('web', { comand: ['x'] });",
             "cluster.js:3:18: in configure(): TypeError: service `web`: the spec has no field \
-             `comand` (it knows command, cwd,",
+             `comand` (valid fields: command, cwd,",
         ),
         (
             "cluster.service('web', { command: ['x'], memory: 'lots' });",

@@ -30,7 +30,7 @@ fn mistakes_are_named_with_file_and_line() {
         ),
         (
             "import { Clutser } from 'disco';",
-            "export `Clutser`; if Node has it, Disco lacks it: \
+            "export `Clutser`; if this is a Node.js API, Disco does not provide it: \
              see docs/reference/scripting.md\n    at client.js:1:10",
         ),
         (

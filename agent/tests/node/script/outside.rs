@@ -142,7 +142,7 @@ fn fetch_sends_a_secret_only_where_the_script_says_and_a_confined_script_stays_o
         (
             true,
             get("/json", "'plain'", "1"),
-            "only the leader itself reaches 127.0.0.1; a deploy certificate needs",
+            "127.0.0.1 is reachable only from the leader itself; a deploy certificate needs",
         ),
         (
             true,

@@ -182,7 +182,7 @@ fn data_is_imported_and_other_imports_name_the_way_that_works() {
     assert_eq!(declared.declaration.keys["k"], "1n: 1\n");
     for (imports, expected) in [
         ("import a from './bad.json' with { type: 'json' };", "SyntaxError: bad.json: "),
-        ("import { n } from './a.ts';", "Disco runs no TypeScript: compile it first"),
+        ("import { n } from './a.ts';", "Disco does not run TypeScript: compile it first"),
         ("import { z } from 'zod';", "`npx esbuild zod --bundle"),
         ("import net from 'net';", "a script has no sockets: call fetch()"),
         ("import fs from 'node:fs';", "to read a file, import it"),

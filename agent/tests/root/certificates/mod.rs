@@ -355,7 +355,7 @@ fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
         })
     });
     assert!(
-        matches!(&checked, CertificateResult::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")),
+        matches!(&checked, CertificateResult::NotNow { why, .. } if why.contains("127.0.0.2, but that address answers")),
         "{checked:?}"
     );
     let CertificateResult::Ordered { url, key, .. } = insisted else { panic!("{insisted:?}") };

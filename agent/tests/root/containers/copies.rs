@@ -257,7 +257,7 @@ fn a_folder_of_the_node_is_copied_in_a_pause_without_the_keys_and_is_never_chang
     let refused = [
         ("link", to_copy(), "holds the keys"),
         ("gone", to_copy(), "No such"),
-        ("photos", to_fill(&made, None, false), "no backup replaces"),
+        ("photos", to_fill(&made, None, false), "a restore never overwrites"),
     ];
     for (name, order, reason) in refused {
         let (outcome, _) =

@@ -403,7 +403,7 @@ fn folders_of_the_node_are_attached_without_those_of_disco() {
         &with_mounts(2, "ls /x", vec![folder(&ground.path().join("link/volumes"), "/x", true)]),
         &image,
     );
-    assert!(why.as_ref().is_err_and(|why| why.contains("no container can get it")), "{why:?}");
+    assert!(why.as_ref().is_err_and(|why| why.contains("containers may not mount")), "{why:?}");
 }
 
 #[test]

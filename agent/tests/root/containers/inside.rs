@@ -200,7 +200,7 @@ fn the_error_of_a_container_that_cannot_start_names_the_reason() {
             &image,
             vec!["/dev/no-such-device"],
         ),
-        (order(9, &["true"], mounted(own)), &image, vec!["keys", "no container can get it"]),
+        (order(9, &["true"], mounted(own)), &image, vec!["keys", "containers may not mount"]),
     ];
     for (order, image, words) in cases {
         let why = rig.try_start(&order, image).expect_err("the container must not start");

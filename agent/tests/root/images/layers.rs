@@ -295,7 +295,7 @@ fn a_layer_that_the_disk_has_no_room_for_is_not_unpacked_again_and_again() {
     let packed = gzip(&archive);
     let name = digest(&archive);
     let unpack = || rig.unpack(&packed, name, &[], usize::MAX);
-    for reason in ["has no room for it", "needs more than the 6"] {
+    for reason in ["does not have enough disk space for it", "needs more than the 6"] {
         let why = unpack().expect_err("64 MiB must stay free, so the disk is too small");
         assert!(why.contains(reason), "{why}");
         assert!(

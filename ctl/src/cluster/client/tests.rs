@@ -335,7 +335,7 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         Older,
     }
     let unproven = Some("does not prove that it is a manager");
-    let unknown = Some("is not one of the managers that this folder knows");
+    let unknown = Some("is not one of the managers listed in this folder's .disco");
     // The server is node 1. An empty list of managers means that an earlier release wrote the
     // folder.
     for (who, managers, refused) in [

@@ -379,7 +379,7 @@ fn a_failing_update_stops_with_the_reason_and_keeps_the_old_copies() {
     );
     let status = project.disco(&["status"]);
     assert!(
-        text(&status.stdout).contains("version 2 failed, so the cluster went back to version 1"),
+        text(&status.stdout).contains("version 2 failed, so the cluster rolled back to version 1"),
         "{}",
         text(&status.stdout)
     );

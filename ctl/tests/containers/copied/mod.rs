@@ -173,7 +173,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     kill_together(&project.processes_of(&address));
     let is_lost = || {
         text(&project.disco(&["volume", "ls"]).stdout)
-            .contains("`disco volume restore data` goes on with the backup")
+            .contains("`disco volume restore data` restores the backup")
     };
     wait_until(SOON, "the cluster to notice that the node is lost", is_lost, || project.tell());
     project.ok(&["volume", "restore", "data", "--yes"]);

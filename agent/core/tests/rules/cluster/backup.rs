@@ -124,7 +124,7 @@ fn a_backup_that_does_not_fit_changes_nothing() {
     let before = world.replica.state().clone();
     assert!(
         restore(&mut world, &content.as_bytes()[..content.as_bytes().len() - 1])
-            .contains("no backup of a cluster")
+            .contains("not a cluster backup")
     );
     assert!(
         restore(&mut world, &changed(|backup| backup.state.kinds_allowed = Some(KINDS_KNOWN + 1)))
@@ -132,7 +132,7 @@ fn a_backup_that_does_not_fit_changes_nothing() {
     );
     assert!(
         restore(&mut world, &changed(|backup| backup.secrets_key = SecretValue::new(vec![0; 32])))
-            .contains("do not fit")
+            .contains("contents are inconsistent")
     );
     assert_eq!(*world.replica.state(), before);
     assert_eq!(restore(&mut world, content.as_bytes()), "done");

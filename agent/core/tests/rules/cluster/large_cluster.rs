@@ -39,5 +39,5 @@ fn many_tasks_are_placed_in_several_plans_up_to_the_limit_of_the_cluster() {
     (9..=25).for_each(|node| cluster.add(node));
     assert_eq!([(); 5].map(|()| cluster.plan().len()), [256, 256, 256, 256, 0]);
     assert_eq!(cluster.spread("a"), [40; 25]);
-    assert_eq!(cluster.unplaced()["b"], ["the cluster has 1024 tasks already, the most it takes"]);
+    assert_eq!(cluster.unplaced()["b"], ["the cluster has 1024 tasks already, which is its limit"]);
 }

@@ -78,7 +78,7 @@ fn volumes_go_where_their_sizes_fit_and_only_a_lent_disk_is_never_overbooked() {
             names.map(|name| cluster.spread(name)),
             [[0, 1], [0, 1], [usize::from(!is_lent), 0]]
         );
-        let why = "no node's `disk` has room for the `size` of its volumes (n1 lacks 5 GiB)";
+        let why = "no node's `disk` share has enough space for the `size` of its volumes (n1 lacks 5 GiB)";
         assert_eq!(cluster.unplaced().remove("c"), is_lent.then(|| vec![why.to_owned()]));
     }
 }

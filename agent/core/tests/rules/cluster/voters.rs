@@ -173,7 +173,7 @@ fn a_swap_without_a_suitable_node_is_refused_with_the_reason() {
         three
             .can_change_role(2, Role::Worker)
             .unwrap_err()
-            .contains("no node can take the seat of n2")
+            .contains("no node can replace n2 as a manager")
     );
     assert_eq!(three.can_change_role(2, Role::Manager), Ok(()));
 
@@ -185,12 +185,13 @@ fn a_swap_without_a_suitable_node_is_refused_with_the_reason() {
         three
             .can_change_role(4, Role::Manager)
             .unwrap_err()
-            .contains("no manager can give its seat to n4")
+            .contains("n4 cannot replace a manager")
     );
     three.state.nodes.get_mut(&NodeId(4)).expect("the node exists").admitted = Role::Worker;
     assert_eq!(
         three.can_change_role(4, Role::Manager),
-        Err("no manager can give its seat to n4: a person promoted each of them; demote one first"
+        Err("n4 cannot replace a manager, because each was promoted by hand; run `disco node \
+             demote` on one first"
             .into())
     );
     assert!(three.can_change_role(2, Role::Worker).is_err(), "a worker cannot take the seat");

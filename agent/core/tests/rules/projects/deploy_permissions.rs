@@ -405,7 +405,7 @@ fn a_service_cannot_be_brought_back_to_rights_that_an_administrator_gave_it() {
     );
     let scale = Command::ServiceScale { name: "blog/web".into(), replicas: 1 };
     assert!(
-        by_hook(&mut world, &project, scale).contains("not in force"),
+        by_hook(&mut world, &project, scale).contains("not the deployed version"),
         "refused modules change nothing"
     );
     assert_eq!(apply(&mut world, &Principal::Admin, &project, &idle(ordinary())), "");

@@ -207,7 +207,7 @@ fn a_failed_version_is_taken_back_as_a_whole_and_only_once() {
     );
     assert!(
         site.problem(
-            "version 3 failed, so the cluster went back to version 2: service web: task web."
+            "version 3 failed, so the cluster rolled back to version 2: service web: task web."
         )
         .is_some()
     );
@@ -294,10 +294,10 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     assert_eq!(failed(None, Some(false)).programs(), "broken");
 
     let mut alone = failed(None, None);
-    let problem = alone.problem("does not go back").expect("it is a problem");
+    let problem = alone.problem("was not rolled back").expect("it is a problem");
     assert!(
         problem.contains("no backup")
-            && problem.contains("`disco apply --rollback 1` goes back on the data as it is"),
+            && problem.contains("keep the current data, run `disco apply --rollback 1`"),
         "{problem}"
     );
     alone.cluster.apply(Command::ServiceRestart("db".into()));
@@ -312,10 +312,10 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     assert_eq!(alone.programs(), "a", "the person has accepted the data for this image");
 
     let mut copied = failed(NIGHTLY.every_ms, None);
-    let problem = copied.problem("goes back with the backup").expect("it is a problem");
+    let problem = copied.problem("roll back with the backup").expect("it is a problem");
     copied.restore("data", &problem);
     copied.settle();
-    assert_eq!((copied.programs(), copied.problem("does not go back")), ("a".into(), None));
+    assert_eq!((copied.programs(), copied.problem("was not rolled back")), ("a".into(), None));
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn a_healthy_service_keeps_the_new_image_that_has_run_on_its_volume() {
             ("b a".into(), &Rollout::Done)
         );
         assert!(
-            site.problem(&format!("service {name} does not go back")).is_some(),
+            site.problem(&format!("service {name} was not rolled back")).is_some(),
             "{:?}",
             site.cluster.problems()
         );
@@ -376,7 +376,7 @@ fn a_service_that_has_not_run_yet_stays_with_the_image_that_has_changed_their_vo
     site.apply(&[("db", &database("a")), ("job", &idle("a"))]);
     site.apply(&[("db", &database("broken")), ("job", &idle("broken"))]);
     assert!(
-        site.problem("service job does not go back").is_some(),
+        site.problem("service job was not rolled back").is_some(),
         "{:?}",
         site.cluster.problems()
     );

@@ -140,7 +140,7 @@ fn none_begins_while_the_last_may_run_on_a_lost_node() {
     cluster.lose(node);
     cluster.advance(300_000);
     cluster.settle();
-    assert_problem(&cluster, "it had not ended after 300 s");
+    assert_problem(&cluster, "it had not finished after 300 s");
     // The migration ran at the home of `web`, whose task has a successor elsewhere.
     assert_eq!(after(&mut cluster, Command::ServiceRestart("web".into())), "a removed a");
     assert_problem(&cluster, "may still run on the lost node");

@@ -82,7 +82,7 @@ fn people_see_why_a_service_has_no_node() {
     cluster.apply(Command::NodeDrain { node: NodeId(1), drain: true });
     cluster.set("web", spec("a", 1));
     cluster.plan();
-    assert_eq!(cluster.unplaced()["web"], ["no node takes tasks"]);
+    assert_eq!(cluster.unplaced()["web"], ["no node is available to run tasks"]);
 }
 
 #[test]
@@ -160,7 +160,8 @@ fn a_drain_does_not_end_a_task_that_has_no_other_place() {
             .expect("it stays")
             .number;
         let expected = format!(
-            "node n2 is draining, but task web.{} has no other place: no node has 600 MiB free",
+            "node n2 is draining, but task web.{} cannot move to another node: no node has 600 \
+             MiB free",
             task.0
         );
         assert!(cluster.unplaced()["web"][0].starts_with(&expected), "{:?}", cluster.unplaced());

@@ -329,7 +329,7 @@ fn the_last_machine_of_a_zone_stays_and_its_replacement_is_launched_there() {
     let mut cluster = running(&["a", "b"]);
     cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true });
     assert_eq!((complete(&mut cluster), cluster.tasks("db")), (vec![], vec!["2:a".into()]));
-    assert_problem(&cluster, &["no node in zone a takes tasks", "`disco scale 4`"]);
+    assert_problem(&cluster, &["no node in zone a is available to run tasks", "`disco scale 4`"]);
     machine_is(&mut cluster, 2, InstanceState::Terminated);
     assert_eq!(
         (complete(&mut cluster).len(), disk(&cluster).step, cluster.tasks("db").len()),

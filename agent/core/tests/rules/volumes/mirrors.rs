@@ -413,7 +413,7 @@ fn a_mirror_that_is_not_compared_yet_is_not_given_up_in_silence() {
 fn a_mirror_that_differs_keeps_its_lost_node_and_its_file_in_the_trash() {
     let mut cluster = upgraded();
     compare(&mut cluster, 30, |node, _| Some(Ok(vec![node as u32 - 1])));
-    has_problem(&cluster, "wait until all is compared");
+    has_problem(&cluster, "wait until the comparison finishes");
     cluster.mark_lost(2);
     change(&mut cluster, MirrorChange::Alone(1));
     assert!(cluster.state.keeps_data(NodeId(2)).is_some_and(|why| why.contains("the mirror")));
@@ -507,7 +507,7 @@ fn a_resync_that_destroys_nothing_needs_no_person_and_the_comparison_follows() {
 fn an_older_file_that_cannot_be_read_is_not_overwritten() {
     let mut cluster = upgraded();
     assert!(!resyncs(&mut cluster, Fault::TakenOver, [Ok(5), Err("EIO")]));
-    has_problem(&cluster, "n1 cannot read it for a comparison: EIO; mend that, or choose");
+    has_problem(&cluster, "n1 cannot read it for a comparison: EIO; fix that, or choose");
     assert!(resyncs(&mut cluster, Fault::TakenOver, [Ok(5), Ok(5)]));
 }
 

@@ -186,8 +186,8 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS), None]);
     assert!(arriving_after(&mut cluster, 100 * AFTER_MS).is_empty());
     let way_out = "node n1 is lost: silent; its services may still run and write there. Only if \
-                   its machine is off and will not return, `disco node restore n1` continues \
-                   with the newest backups; that of volume data is 1 h old";
+                   its machine is off and will not return, run `disco node restore n1` to restore \
+                   the newest backups; the backup of volume data is 1 h old";
     assert_eq!(cluster.problems()[0], way_out);
     bring_back(&mut cluster, 1);
     assert_eq!(
@@ -196,7 +196,7 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
             "`on_loss` could not restore volume data now: its services also use more, which has \
              no `on_loss`",
             "`on_loss` could not restore volume data if n1 were lost: no majority of the managers \
-             would be left; it needs three that are ready"
+             would be left; `on_loss` needs three ready managers"
         ]
     );
 

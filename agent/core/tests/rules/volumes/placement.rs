@@ -105,7 +105,7 @@ fn a_task_with_a_volume_waits_for_its_lost_node_and_stays_on_its_drained_one() {
 
 #[test]
 fn only_services_that_share_a_volume_use_it_at_the_same_time() {
-    let waits = "another task that uses its volume has not ended yet; its volume data is on n1";
+    let waits = "another task that uses its volume has not stopped yet; its volume data is on n1";
     let mut cluster = with_db();
     cluster.set("db", with("b", &["data"]));
     assert_eq!(

@@ -103,7 +103,7 @@ fn a_promised_copy_that_fails_stops_the_update_once() {
     let mut cluster = with_db();
     copy_of(&mut cluster, 5);
     for (words, task) in
-        [("is backed up first\"", "1:a"), ("but the update goes on if that fails", "1:b")]
+        [("is backed up first\"", "1:a"), ("but the update continues if that fails", "1:b")]
     {
         assert!(update(&mut cluster, "b").contains(words));
         fail(&mut cluster, 2, false);

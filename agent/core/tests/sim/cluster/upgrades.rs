@@ -74,7 +74,7 @@ impl World {
         else {
             return;
         };
-        let words = format!("node {} runs an older program", node.name);
+        let words = format!("node {} runs an older Disco release", node.name);
         let host = self.host_of(node.id);
         if let (Some(leader), Some(host)) = (self.leader(), host)
             && names(self, leader, &words)

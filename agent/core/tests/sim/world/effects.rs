@@ -256,7 +256,7 @@ impl World {
             Effect::Log { level, text } => {
                 assert!(!text.contains("does not allow yet"), "violation: n{host}: {text}");
                 assert!(
-                    self.forks.has_begun || !text.contains("have another state"),
+                    self.forks.has_begun || !text.contains("differs from that of most managers"),
                     "violation: n{host}: {text}"
                 );
                 self.check_log_line(host, &text);
@@ -264,7 +264,7 @@ impl World {
             }
             Effect::Stop { failed, why } => {
                 assert!(
-                    !why.contains("cannot be applied by this program"),
+                    !why.contains("cannot be applied by this release"),
                     "violation: n{host}: {why}"
                 );
                 self.note(9, host as u64, || format!("n{host} stops (failed: {failed}): {why}"));
