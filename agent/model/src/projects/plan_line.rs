@@ -232,8 +232,8 @@ impl PlannedChange {
                 let names = missing.iter().cloned().chain(by_hand).collect::<Vec<_>>().join(", ");
                 match missing.first() {
                     Some(name) => format!(
-                        "{names}; a stored value also replaces a default; `--remove-var {name}` \
-                         removes it, and `{name}=` clears it"
+                        "{names}; a stored value also overrides a default; remove it with \
+                         `--remove-var {name}`, or make it empty with `{name}=`"
                     ),
                     None => format!("{names}; `--send-var NAME` sends this folder's value instead"),
                 }

@@ -95,14 +95,15 @@ impl State {
         };
         way_out(spec)
             .or_else(of_owner)
-            .map(|why| format!("a drill leaves it out, because it {why}"))
+            .map(|why| format!("it does not run in a drill, because it {why}"))
     }
 
     pub(crate) fn drill_note(&self) -> Option<String> {
         let origin = self.origin.as_ref()?.cluster;
         self.is_drill().then(|| {
             self.aim_hints(format!(
-                "this is a drill with the backups of cluster {origin}; `disco destroy` ends it"
+                "this is a drill with the backups of cluster {origin}; run `disco destroy` to \
+                 delete the drill cluster"
             ))
         })
     }

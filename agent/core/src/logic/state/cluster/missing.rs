@@ -172,29 +172,29 @@ impl State {
                 self.awaited_nodes()
             ),
             MissingItem::Image(name) if owner(name).is_some() || name == BUILDER => format!(
-                "{name} is missing: `disco restore` takes it from the backups if they have it, and \
-                 `disco apply` from the project's folder"
+                "image {name} is missing: run `disco restore` if the backups contain it, or `disco \
+                 apply` in the project's folder"
             ),
             MissingItem::Image(name) => format!(
-                "the pushed image {name} is missing: `disco restore` takes it from the backups if \
-                 they have it; otherwise run `disco image push {name}`, then `disco apply`"
+                "the pushed image {name} is missing: run `disco restore` if the backups contain \
+                 it; otherwise run `disco image push {name}`, then `disco apply`"
             ),
             MissingItem::Volume(name) => match self.explain_backup(name) {
                 Some(why) => format!("volume {name} {why}"),
                 None => format!(
-                    "volume {name} has no backup: `disco volume restore {name} --from FOLDER`, or \
-                     `disco volume rm {name}` to begin empty"
+                    "volume {name} has no backup: run `disco volume restore {name} --from FOLDER`, \
+                     or `disco volume rm {name}` to start with an empty volume"
                 ),
             },
             MissingItem::HostPath(path) => match self.explain_backup(path) {
                 Some(why) => format!("{path} {why}"),
                 None if self.is_written(path) => format!(
-                    "{path} was written on an old node, and has no backup: put its files there, \
-                     and `disco volume accept {path}` goes on with what it has then"
+                    "{path} was written on an old node, and has no backup: put its files in place, \
+                     then run `disco volume accept {path}` to continue with them"
                 ),
                 None => format!(
-                    "{path} of an old node is missing or empty: put its files there, or run `disco \
-                     volume accept {path}` to begin empty"
+                    "{path} of an old node is missing or empty: put its files in place, or run \
+                     `disco volume accept {path}` to start without them"
                 ),
             },
         })
@@ -203,7 +203,7 @@ impl State {
     /// Why the backup has not filled the volume. `None`: it has no backup.
     fn explain_backup(&self, name: &str) -> Option<String> {
         if self.is_arriving(name) {
-            return Some("is being filled from its backup".into());
+            return Some("is being restored from its backup".into());
         }
         let all = self.repositories_of(self.volume(name)?.number).map(|(_, repository)| repository);
         let newest = all
@@ -211,21 +211,21 @@ impl State {
             .max_by_key(|repository| repository.at_ms())?;
         Some(if newest.damaged_ms.is_some() {
             let next = if name.starts_with('/') {
-                format!("`disco volume accept {name}` goes on once you have put that there")
+                format!("copy those files to {name} and run `disco volume accept {name}`")
             } else {
-                format!("`disco volume rename rest {name}` goes on with that")
+                format!("run `disco volume rename rest {name}` to use that data")
             };
             format!(
-                "has only damaged backups: `disco volume restore {name} --as rest` saves what is \
-                 readable, and {next}"
+                "has only damaged backups: run `disco volume restore {name} --as rest` to save \
+                 what is readable, then {next}"
             )
         } else if newest.problem.is_empty() {
-            "is still to be filled from its backup: `disco restore` does that".into()
+            "has not been restored from its backup yet: run `disco restore`".into()
         } else {
             let verb = if name.starts_with('/') { "accept" } else { "rm" };
             format!(
-                "was not filled from its backup: {}; if that is lost for good, `disco volume {verb} \
-                 {name}` goes on without it",
+                "could not be restored from its backup: {}; if the backup is lost for good, run \
+                 `disco volume {verb} {name}` to continue without it",
                 newest.problem
             )
         })

@@ -26,7 +26,10 @@ impl State {
         if images.len() > self.capacity().services
             || images.keys().any(|name| name.len() > IMAGE_NAME_BYTES_MAX)
         {
-            return CommandOutcome::refused("limit", "too many images, or too long a name".into());
+            return CommandOutcome::refused(
+                "limit",
+                "too many images, or an image name is too long".into(),
+            );
         }
         if let Err(refused) = self.open_project(project) {
             return refused;

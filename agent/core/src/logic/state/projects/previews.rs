@@ -105,7 +105,10 @@ impl State {
     ) -> CommandOutcome {
         let is_valid = |(name, commit): (&String, &String)| is_branch(name) && is_commit(commit);
         if branches.len() > BRANCHES_MAX || !branches.iter().all(is_valid) {
-            return CommandOutcome::refused("invalid", "this is no list of branches".into());
+            return CommandOutcome::refused(
+                "invalid",
+                "the list of branches is too long, or has an invalid name or commit".into(),
+            );
         }
         let now = self.stamp_ms;
         let Some(record) = self.deploy_mut(project) else { return CommandOutcome::Done };
@@ -435,7 +438,9 @@ impl State {
         };
         let ending = self.previews().filter(|(_, mark)| project.is_first() && !stays(mark));
         ending
-            .map(|(name, _)| format!("the preview `{name}` ends; its volumes go to the trash"))
+            .map(|(name, _)| {
+                format!("the preview `{name}` will be removed; its volumes go to the trash")
+            })
             .collect()
     }
 

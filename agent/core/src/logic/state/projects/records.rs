@@ -226,7 +226,9 @@ impl State {
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::PreviewsDue => self.update_previews(),
             ProjectChange::Remove => {
-                match self.check_is_no_preview(project, "and goes when you delete that") {
+                match self
+                    .check_is_no_preview(project, "and is removed when you delete that branch")
+                {
                     Ok(()) => self.project_remove(project),
                     Err(why) => CommandOutcome::refused("in_use", why),
                 }

@@ -252,8 +252,8 @@ impl State {
             };
             let (other, _) = others.find(has_own)?;
             Some(format!(
-                "project `{other}` has a network `{network}` of its own: to share it, make it \
-                 `external` there, and apply that"
+                "project `{other}` has a network `{network}` of its own: to share it, declare it \
+                 `external` in that project, and deploy that project again"
             ))
         };
 
@@ -266,12 +266,15 @@ impl State {
                 0 => {
                     let other = *self.namesakes(&own).first()?;
                     let holder = called(separation.holder(&Claim::Volume(other.into()))?);
-                    format!("{holder} keeps its own; {}", separation.how_to_share([other]))
+                    format!(
+                        "{holder} keeps its volume separate; {}",
+                        separation.how_to_share([other])
+                    )
                 }
                 1 => return None,
                 _ => format!("it could be {}", all.join(" or ")),
             };
-            Some(format!("the external volume `{volume}` begins empty: {why}"))
+            Some(format!("the external volume `{volume}` starts empty: {why}"))
         };
 
         scope

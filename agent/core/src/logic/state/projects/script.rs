@@ -390,8 +390,8 @@ impl State {
             }
             if has_no_end && before.is_some_and(|it| it.result() == Some(&HookResult::Running)) {
                 let text = format!(
-                    "a call of the hook {name} was cut off by a new version or leader, and is not \
-                     repeated"
+                    "a call of the hook {name} was interrupted by a new version or a change of \
+                     leader, and is not retried"
                 );
                 self.event("script.failed", project.name(), &text);
             }

@@ -253,7 +253,10 @@ impl State {
             let name = bounded(name, NAME_BYTES_MAX);
             return CommandOutcome::refused(
                 "not_found",
-                format!("the secret `{name}` has no value that `disco secret set` has replaced"),
+                format!(
+                    "the secret `{name}` has no previous value to roll back to (a value that was \
+                     replaced by `disco secret set`)"
+                ),
             );
         }
         let composed = self.composed_fingerprints();

@@ -54,7 +54,7 @@ impl State {
         if let Err(refused) = self.check_version(project, &version) {
             return refused;
         }
-        let what = "and takes only its commits: use another name";
+        let what = "and can only be deployed from that branch: use another name";
         if let (None, Err(why)) = (&version.commit, self.check_is_no_preview(project, what)) {
             return CommandOutcome::refused("in_use", why);
         }
@@ -237,8 +237,9 @@ impl State {
                 let why = match script.before() {
                     None => "there are no earlier modules to go back to",
                     Some(_) => {
-                        "each earlier version has failed, or equals this one; `disco history` \
-                         lists them, and `disco apply --rollback NUMBER` chooses one"
+                        "every earlier version has failed or is the same as the current one; list \
+                         them with `disco history`, and choose one with `disco apply --rollback \
+                         NUMBER`"
                     }
                 };
                 CommandOutcome::refused("not_found", why.into())

@@ -21,7 +21,7 @@ impl State {
             return no_service(name);
         };
         if let Some(why) = self.why_no_return(project, service) {
-            let why = format!("service `{name}` stays as it is, because {why}");
+            let why = format!("service `{name}` cannot be rolled back, because {why}");
             return CommandOutcome::refused("invalid", why);
         }
 
@@ -63,13 +63,13 @@ impl State {
         service: &ServiceRecord,
     ) -> Option<&'static str> {
         if service.went_back.is_some() {
-            return Some("it has gone back already");
+            return Some("it has already been rolled back");
         }
         let target: &ServiceSpec = service.specs.get(&service.rollback_target()?)?;
         let was_rejected = service.rejection.is_some_and(|it| it.spec == fingerprint_of(target));
         let versions = self.versions_with(project, &service.name, target);
         let have_failed = !versions.is_empty() && versions.iter().all(|set| set.failure.is_some());
-        (was_rejected || have_failed).then_some("its version before has failed")
+        (was_rejected || have_failed).then_some("its previous version has failed")
     }
 
     /// The stored versions that declare the service with this spec.

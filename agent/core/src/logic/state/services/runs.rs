@@ -60,7 +60,9 @@ impl State {
         {
             return CommandOutcome::refused(
                 "invalid",
-                "a run is no build, and replaces no secret".into(),
+                "a one-off task cannot be a build, replace an existing secret, or add a secret \
+                 with an invalid name"
+                    .into(),
             );
         }
         if let Err(refused) = self.open_project(project) {

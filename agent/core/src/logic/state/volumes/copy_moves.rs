@@ -42,7 +42,10 @@ impl State {
             return CommandOutcome::Done;
         }
         if !self.nodes.get(&to).is_some_and(|node| self.takes_backups(node)) {
-            return CommandOutcome::refused("no_place", format!("node {to} takes no backups"));
+            return CommandOutcome::refused(
+                "no_place",
+                format!("node {to} does not accept backups"),
+            );
         }
         if self.repositories().count() >= self.capacity().repositories {
             let why = "the cluster has as many repositories as it can keep; `disco volume forget` \

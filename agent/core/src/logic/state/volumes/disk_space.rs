@@ -50,11 +50,7 @@ impl State {
             }
         };
 
-        self.event(
-            "node.room",
-            &node,
-            &format!("the disk is short of room, so this is deleted: {what}"),
-        );
+        self.event("node.room", &node, &format!("low on disk space: deleted {what}"));
         CommandOutcome::Done
     }
 

@@ -87,11 +87,12 @@ impl State {
     /// Why an unproven pair cannot end, for the user.
     pub(crate) fn why_mirror_stays(&self, number: u64) -> &'static str {
         if self.mirror_differs(number) {
-            "it differs from its mirror; `disco status` says how to choose one"
+            "it differs from its mirror; `disco status` shows how to choose which data to keep"
         } else if self.allows(kinds::COMPARED_MIRRORS) {
-            "it must first be compared with its mirror; `disco status` says how far that is"
+            "it must first be compared with its mirror; `disco status` shows the progress"
         } else {
-            "it must first be compared with its mirror, which begins with `disco upgrade --finish`"
+            "it must first be compared with its mirror, which starts after you run `disco upgrade \
+             --finish`"
         }
     }
 
@@ -127,7 +128,7 @@ impl State {
     pub(crate) fn check_writer(&self, number: u64) -> Result<(), String> {
         let (name, volume) = self.volume_by_number(number).ok_or("it was removed")?;
         if self.moving().is_some_and(|moving| moving.has(name)) {
-            return Err("its data is on its way".into());
+            return Err("the volume is being moved to another node".into());
         }
         check_support(self.nodes.get(&volume.node).ok_or("its node was removed")?)
     }
@@ -234,7 +235,11 @@ impl State {
             && record.pairing != pairing
             && let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned())
         {
-            self.event("volume.not_compared", &name, "one of its two files replaces the other");
+            self.event(
+                "volume.not_compared",
+                &name,
+                "the volume and its mirror were not compared: the data of one replaces the other's",
+            );
         }
     }
 
@@ -390,7 +395,10 @@ impl State {
         };
 
         if !parts.iter().all(is_current) {
-            return CommandOutcome::refused("stale", "the mirror is in another turn".into());
+            return CommandOutcome::refused(
+                "stale",
+                "the mirror's state has changed since this request was made".into(),
+            );
         }
         parts.iter().for_each(|(number, _)| self.change_mirror(*number, change));
         CommandOutcome::Done
@@ -478,7 +486,10 @@ impl State {
         let is_writer = self.volume(name).is_some_and(|volume| volume.node == node);
         let has = |number: &u64| self.mirror(*number).is_some_and(|one| one.has_file_on(node));
         if !is_writer && !all.iter().all(has) {
-            return CommandOutcome::refused("invalid", "this node does not have its mirror".into());
+            return CommandOutcome::refused(
+                "invalid",
+                "the chosen node does not have the volume's mirror".into(),
+            );
         }
         for number in all {
             if is_writer {
@@ -487,7 +498,7 @@ impl State {
                 name.iter().for_each(|name| self.restart_users_of(name));
             } else {
                 self.turn_mirror(number, |record| pair(record, Some(node)));
-                self.change_roles(number, "by a person's choice");
+                self.change_roles(number, "as chosen by a user");
             }
             // The other node may have writes of which DRBD knows nothing, so compare all blocks.
             self.turn_mirror(number, |record| {
@@ -524,7 +535,10 @@ impl State {
         };
         let checked = match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
             None => Err(format!("it cannot move to {}", self.why_not_there(to))),
-            Some(node) if to == writer => Err(format!("{} has the volume itself", node.name)),
+            Some(node) if to == writer => Err(format!(
+                "the volume itself is on {}, so its mirror must be on another node",
+                node.name
+            )),
             Some(_) if records().any(|one| one.differs() || ends_comparison(one)) => {
                 Err(self.why_mirror_stays(all[0]).into())
             }

@@ -282,8 +282,8 @@ impl State {
         }
         if self.users_of_volume(path).next().is_none() {
             return Some(format!(
-                "no single task writes to {path} any more: `disco volume rm {path}` forgets it, \
-                 and leaves its files"
+                "no single task writes to {path} any more: run `disco volume rm {path}` to stop \
+                 tracking it; its files are kept"
             ));
         }
 
@@ -300,15 +300,15 @@ impl State {
         {
             return Some(format!(
                 "{cannot}, because a mount of {} overlaps it: stop its services, copy it to \
-                 {name}, and set {option} for the time of the move",
+                 {name}, and set {option} during the move",
                 task.service
             ));
         }
 
         self.content_at(to, path)?.has_files.then(|| {
             format!(
-                "{path} on {name} has files: rename it there, and the move brings the current \
-                 ones; if the nodes share it, set {option} instead"
+                "{path} on {name} is not empty: rename it on that node, so that the move can copy \
+                 the current files; if the nodes share it, set {option} instead"
             )
         })
     }

@@ -35,12 +35,12 @@ impl State {
                     "make the copies equal or accept them, as `disco status` explains",
                 )
             } else {
-                ("files", "bring them to another node")
+                ("files", "copy them to another node")
             };
             return Some(RemovalObstacle {
                 what: format!("the only {what} in {path}"),
                 way_out: format!(
-                    "{first}, or give them up with `disco node rm {} --abandon {path}`",
+                    "{first}, or abandon the files with `disco node rm {} --abandon {path}`",
                     node.name
                 ),
             });
