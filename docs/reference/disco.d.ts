@@ -423,7 +423,7 @@ type EventName =
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
   | "volume.alone" | "volume.in_step" // its mirror has fallen behind, or has caught up
   | "volume.not_compared" // a mirror of release 88f832cc has lost its chance to be compared
-  | "node.room" // a node that is short of room has deleted images or build caches; `text` says which
+  | "node.room" // a node that is low on disk space has deleted images or build caches; `text` says which
   | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"

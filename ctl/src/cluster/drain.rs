@@ -25,7 +25,7 @@ pub async fn until_drained(
     node: &v1::Node,
     mut tell: impl FnMut(&str),
 ) -> Result<(), Failure> {
-    // A writer hands over only to a mirror that is in step, and must then catch up itself.
+    // A writer hands over only to a mirror that is in sync, and must then catch up itself.
     let counts =
         |volume: &v1::Volume| !node.is(NodeState::Lost) && mirrors::is_on(volume, &node.id);
     mirrors::until_in_step(client, counts, &mut tell).await?;

@@ -161,7 +161,7 @@ pub fn has_mirror(volume: &v1::Volume) -> bool {
     volume.mirror.as_ref().is_some_and(|mirror| !mirror.node.is_empty())
 }
 
-/// Describes the mirror's state, like `in step with n2`. `None` if the volume has no `mirrors`.
+/// Describes the mirror's state, like `in sync with n2`. `None` if the volume has no `mirrors`.
 pub fn mirror(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
     let v1::Mirror { node, state, percent, why, .. } = volume.mirror.as_ref()?;
     let node = name_of(node, &status.nodes);

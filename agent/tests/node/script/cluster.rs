@@ -50,7 +50,7 @@ fn generated_secrets_are_declared_wherever_they_are_named() {
     for (statements, expected) in [
         ("secret('a', { generate: 15 })", "must be a whole number from 16 to 256, not 15"),
         ("secret('a', { generate: true })", "from 16 to 256, not true"),
-        ("secret('a', { length: 32 })", "has no option `length` (it knows generate)"),
+        ("secret('a', { length: 32 })", "has no option `length` (valid options: generate)"),
         ("secret('a', { generate: 32 }); secret('a', { generate: 16 })", "two lengths, 32 and 16"),
         ("secret('a b', { generate: 32 })", "no secret can have the name `a b`"),
     ] {
@@ -147,7 +147,7 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
     }
     for (options, expected) in [
         ("{ wbe: {} }", "app.yaml has no service `wbe` (it has web, db-1)"),
-        ("{ web: { pubic: null } }", "service `app-web` has no option `pubic` (it knows command, "),
+        ("{ web: { pubic: null } }", "service `app-web` has no option `pubic` (valid options: command, "),
         ("{ web: { env: { A: undefined } } }", "`env.A` of a service is undefined"),
         ("{ web: 'example.org' }", "`web` must be an object"),
     ] {

@@ -252,7 +252,7 @@ fn run_gives_output_and_status_within_its_bounds() {
         ),
         (
             "await run('true', [], { shell: true });",
-            Err("TypeError: run() has no option `shell` (it knows stdin, timeout, cwd, env)"),
+            Err("TypeError: run() has no option `shell` (valid options: stdin, timeout, cwd, env)"),
         ),
         // The limit on the script's address space does not apply to the program. When memory runs
         // out, the kernel kills the program first.

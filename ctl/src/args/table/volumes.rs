@@ -278,7 +278,7 @@ A volume with `mirrors` first gets its mirror on NODE, while its services run. T
         words: &["volume", "promote"],
         operands: &[needs("NAME"), needs("NODE")],
         flags: &[YES],
-        summary: "choose the node that goes on with a mirrored volume",
+        summary: "choose the node whose data a mirrored volume continues with",
         about: "For a volume that waits because no node is known to have all its writes. NODE is the volume's node or its mirror's.
 Writes that only the other node has are lost. To lose nothing, bring both nodes back instead.
 Also for a volume that differs from its mirror: its services restart on NODE, whose data replaces the other node's.",

@@ -68,7 +68,7 @@ fn tasks_wait_for_all_nodes_and_for_their_data_and_finished_jobs_do_not_run_agai
     assert_eq!(["web", "job", "db"].map(|name| cluster.spread(name)), [[1, 1], [0, 0], [0, 0]]);
     assert_eq!(
         cluster.unplaced()["db"],
-        ["volume data is still to be filled from its backup: `disco restore` does that"]
+        ["volume data has not been restored from its backup yet: run `disco restore`"]
     );
 
     let mut impatient = restored();

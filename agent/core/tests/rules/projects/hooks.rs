@@ -130,7 +130,7 @@ fn waiting_calls_are_made_and_the_one_that_was_cut_off_is_reported() {
         let made = calls(&mut world, &kinds, 10_000);
         assert!(made.len() == 2 && made[0] == "\"second\"" && made[1].contains("web"), "{made:?}");
         let [report] = reports(&world)[..] else { panic!("{:?}", reports(&world)) };
-        assert!(report.contains("key(\"a\").on(\"change\") was cut off"), "{report}");
+        assert!(report.contains("key(\"a\").on(\"change\") was interrupted"), "{report}");
         assert!(world.status(Query::Status).notes.iter().any(|note| note.contains("interrupted")));
 
         let mut world = world.restart();

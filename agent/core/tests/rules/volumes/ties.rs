@@ -362,7 +362,7 @@ fn no_tie_refuses_a_move_that_an_earlier_release_may_have_logged() {
 fn a_written_bind_mount_moves_into_an_empty_folder_and_never_into_the_trash() {
     let mut cluster = grown(compose(1, &["/up"]), &[(1, "/up"), (2, "/up")]);
     refresh(&mut cluster);
-    assert!(refusal(&mut cluster, move_to_n2("/up")).starts_with("/up on n2 has files"));
+    assert!(refusal(&mut cluster, move_to_n2("/up")).starts_with("/up on n2 is not empty"));
     cluster.files.pop();
     refresh(&mut cluster);
     cluster.run("reader", compose(2, &["/up:ro"]));

@@ -9,7 +9,7 @@
     if (options === null || typeof options !== "object" || Array.isArray(options)) throw new TypeError(`${what} needs an object with ${fields.join(", ")}`);
     if ((options instanceof Map || options instanceof Promise) && !native.converts_values) throw new TypeError(`${what} needs plain data, not a ${options.constructor.name}`);
     for (const field of Object.keys(options))
-      if (!fields.includes(field)) throw new TypeError(`${what} has no option \`${field}\` (it knows ${fields.join(", ")})`);
+      if (!fields.includes(field)) throw new TypeError(`${what} has no option \`${field}\` (valid options: ${fields.join(", ")})`);
     return options;
   }
 

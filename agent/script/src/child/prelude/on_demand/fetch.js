@@ -57,7 +57,7 @@
   async function fetch(url, given) {
     if (given !== undefined && typeof given !== "object") throw new TypeError(`fetch() needs an object with ${OPTIONS.join(", ")}`);
     for (const name of Object.keys(given ?? {}))
-      if (!OPTIONS.includes(name) && !OF_BROWSERS.includes(name)) warn(`fetch() ignores the option \`${name}\` (it knows ${OPTIONS.join(", ")})`);
+      if (!OPTIONS.includes(name) && !OF_BROWSERS.includes(name)) warn(`fetch() ignores the option \`${name}\` (valid options: ${OPTIONS.join(", ")})`);
     const is_request = loaded.request && url instanceof loaded.request.Request;
     const { method = "GET", headers, body, signal, redirect = "follow", timeout } = is_request ? loaded.request.options_of(url, given) : (given ?? {});
     if (!["follow", "manual", "error"].includes(redirect)) throw new TypeError('`redirect` must be "follow", "manual" or "error"');
