@@ -133,7 +133,7 @@ coded! {
                 (false, false) => format!("node {node} has run out of memory"),
             };
             if !killed.is_empty() {
-                text += &format!(", and the kernel has killed processes of {}", killed.join(", "));
+                text += &format!(", and the shortage has killed processes of {}", killed.join(", "));
             }
             if !largest.is_empty() {
                 text += &format!("; its largest tasks are {}", largest.join(", "));
@@ -430,8 +430,7 @@ coded! {
                 "There is no backup from before the update".into()
             } else {
                 format!(
-                    "To roll back with the backup from before the update, which lacks later \
-                     writes, run {}",
+                    "Roll back with the backup from before the update (loses later writes): {}",
                     restores.join(" and ")
                 )
             };
@@ -441,9 +440,9 @@ coded! {
                 rollback_command(project, number)
             });
             format!(
-                "service {service} was not rolled back, because its new image may have changed the \
-                 data in {}. {with_backup}. To roll back and keep the current data, run {command}; \
-                 to deploy a fix, run `disco apply`",
+                "service {service} was not rolled back: its new image may have changed the data in \
+                 {}. {with_backup}. Roll back on the current data: {command}. Deploy a fix: `disco \
+                 apply`",
                 volumes.join(", ")
             )
         },

@@ -9,7 +9,8 @@ use std::fmt::Write as _;
 
 pub(super) const PURPOSE: &str =
     "runs the services of a Compose file or a cluster.js, on one machine or many";
-pub(super) const EXIT: &str = "Exit status of most commands: 0 success, 1 negative answer, 2 error.";
+pub(super) const EXIT: &str =
+    "Exit status of most commands: 0 success, 1 negative answer, 2 error.";
 const FIRST_STEPS: &str = "In a folder with a Compose file, `disco up` runs it on this machine.
 To run it on a server, with HTTPS (docs/start/server.md):
   disco init --host admin@203.0.113.10 --public shop.example.org

@@ -342,7 +342,7 @@ impl Machine {
             Ok(())
         } else {
             Err(Failure::negative(what)
-                .because("that machine has no root-owned copy of the new binary"))
+                .because("that machine has no root-owned copy of that binary"))
         }
     }
 

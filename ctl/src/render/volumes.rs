@@ -346,7 +346,7 @@ pub fn why_not_moved<'a>(status: &'a v1::Status, name: &str) -> &'a str {
 /// Describes the progress of the volume's move.
 pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     if has_mirror(volume) {
-        return "switching roles with its mirror, which restarts its services".into();
+        return "switches roles with its mirror, which restarts its services".into();
     }
     let step = match volume.move_step.as_str() {
         _ if volume.disk.is_some() => &disk(volume).unwrap_or_default(),

@@ -290,7 +290,7 @@ fn apply_does_not_wait_for_a_service_that_cannot_run_and_shows_the_reason() {
         "{words}"
     );
     assert!(
-        words.contains("no node has 900 GiB free")
+        words.contains("no node has 900 GiB of unreserved memory")
             && words.contains("hint: the cluster keeps trying"),
         "{words}"
     );

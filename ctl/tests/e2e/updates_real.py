@@ -134,7 +134,7 @@ def a_real_django_with_a_worker_loses_no_request(lan: Lan) -> None:
 def a_real_app_with_sqlite_loses_no_request_in_a_sound_update(lan: Lan) -> None:
     def after_failure(version: int, fault: str) -> None:
         if fault != "secret":
-            says(str(lan.status()["problems"]), "was not rolled back", "roll back with the backup from before the update")
+            says(str(lan.status()["problems"]), "was not rolled back", "Roll back with the backup from before the update")
             lan.disco("apply", "--rollback", "--yes")
         same(f"the page after `{fault}`", page(lan), str(version))
 

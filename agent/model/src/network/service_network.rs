@@ -213,7 +213,8 @@ impl fmt::Display for ServiceNetworkError {
                     format!("each of 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` and `.`");
                 write!(
                     f,
-                    "it has at most {LINKS_PER_SERVICE_MAX} names in network `{network}`, {rule}"
+                    "it may have at most {LINKS_PER_SERVICE_MAX} aliases in network `{network}`, \
+                     {rule}, and not `localhost`"
                 )
             }
             Self::PortAddress { port } => write!(f, "`at` of port {port} is no IP address"),

@@ -351,7 +351,10 @@ impl ResidentProcesses {
             let given =
                 async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
             if let Err(error) = given.await {
-                log::warn!("cannot connect `discod ingress` to `discod links`: {error}");
+                log::warn!(
+                    "cannot connect `discod ingress` to the new links proxy, so it may refuse \
+                     visitors: {error}"
+                );
             }
         }
     }

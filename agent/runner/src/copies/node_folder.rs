@@ -38,7 +38,8 @@ impl NodeFolder {
         let real = real.map_err(cannot(format!("open the folder {shown} on its node")))?;
         if let Some(own) = self.own.iter().find(|own| real.starts_with(own)) {
             return Err(format!(
-                "{shown} is in {}, which holds the keys of this node: it may not be backed up",
+                "{shown} is in {}, which holds the keys of this node: it may not be backed up or \
+                 restored to",
                 own.display()
             )
             .into());

@@ -147,7 +147,10 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
     }
     for (options, expected) in [
         ("{ wbe: {} }", "app.yaml has no service `wbe` (it has web, db-1)"),
-        ("{ web: { pubic: null } }", "service `app-web` has no option `pubic` (valid options: command, "),
+        (
+            "{ web: { pubic: null } }",
+            "service `app-web` has no option `pubic` (valid options: command, ",
+        ),
         ("{ web: { env: { A: undefined } } }", "`env.A` of a service is undefined"),
         ("{ web: 'example.org' }", "`web` must be an object"),
     ] {

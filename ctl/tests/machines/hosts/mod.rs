@@ -328,7 +328,7 @@ fn an_upgrade_reaches_the_process_of_root_that_runs_the_tasks() {
     );
 
     let words = lab.ok(&["upgrade", &newer.to_string_lossy()]);
-    assert!(words.contains("the process that runs the tasks has the new binary, too"), "{words}");
+    assert!(words.contains("the process that runs the tasks has that binary, too"), "{words}");
     assert_eq!(look(), (digest(&newer), processes.clone()), "the processes must be the same");
     let words = lab.ok(&["upgrade", &newer.to_string_lossy()]);
     assert!(

@@ -42,7 +42,7 @@ fn an_upgrade_reaches_the_runners_and_replaces_no_machine_and_no_task() {
     cloud.order("POST", "/faults", r#"{"action": "SendSSHPublicKey", "kind": "refuse", "code": "AccessDeniedException", "times": 2}"#);
     let said = project.ok(&["upgrade", &newer.to_string_lossy()]);
     assert!(
-        said.contains("does not have the new binary yet") && said.contains("AccessDenied"),
+        said.contains("does not have that binary yet") && said.contains("AccessDenied"),
         "{said}"
     );
     let said = project.ok(&["upgrade", &newer.to_string_lossy()]);

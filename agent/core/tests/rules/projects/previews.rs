@@ -252,7 +252,10 @@ fn other_options_of_previews_leave_production_alone_and_the_plan_names_those_tha
     let ticket = world.send(Request::Plan { project: ProjectName::FIRST, of });
     run_scripts(world, &other);
     let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("no plan") };
-    assert_eq!(plan.warnings, ["the preview `blog-x` will be removed; its volumes go to the trash"]);
+    assert_eq!(
+        plan.warnings,
+        ["the preview `blog-x` will be removed; its volumes go to the trash"]
+    );
     declare(world, &other);
     let record = world.replica.state().services["deploy-blog"].deploy.as_ref().unwrap();
     assert!(!record.has_work() && projects(world) == ["blog"]);

@@ -297,7 +297,7 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     let problem = alone.problem("was not rolled back").expect("it is a problem");
     assert!(
         problem.contains("no backup")
-            && problem.contains("keep the current data, run `disco apply --rollback 1`"),
+            && problem.contains("on the current data: `disco apply --rollback 1`"),
         "{problem}"
     );
     alone.cluster.apply(Command::ServiceRestart("db".into()));
@@ -312,7 +312,7 @@ fn old_code_starts_on_changed_data_only_if_a_person_says_so() {
     assert_eq!(alone.programs(), "a", "the person has accepted the data for this image");
 
     let mut copied = failed(NIGHTLY.every_ms, None);
-    let problem = copied.problem("roll back with the backup").expect("it is a problem");
+    let problem = copied.problem("Roll back with the backup").expect("it is a problem");
     copied.restore("data", &problem);
     copied.settle();
     assert_eq!((copied.programs(), copied.problem("was not rolled back")), ("a".into(), None));

@@ -61,8 +61,14 @@ fn people_see_why_a_service_has_no_node() {
     let mut wide = spec("a", 1);
     wide.cpus_milli = Some(2_500);
     let cases = [
-        (with_memory(2048 * MIB, 1), "no node has 2 GiB free (most is 1 GiB, on n3)"),
-        (with_memory(600 * MIB, 4), "no node has 600 MiB free (most is 424 MiB, on n3)"),
+        (
+            with_memory(2048 * MIB, 1),
+            "no node has 2 GiB of unreserved memory (most is 1 GiB, on n3)",
+        ),
+        (
+            with_memory(600 * MIB, 4),
+            "no node has 600 MiB of unreserved memory (most is 424 MiB, on n3)",
+        ),
         (labelled, "no node has the labels disk=ssd"),
         (wide, "no node has 2.5 cpus free (most is 2, on n3)"),
         (with_port(80, 4), "port 80 is in use on each suitable node"),
@@ -161,7 +167,7 @@ fn a_drain_does_not_end_a_task_that_has_no_other_place() {
             .number;
         let expected = format!(
             "node n2 is draining, but task web.{} cannot move to another node: no node has 600 \
-             MiB free",
+             MiB of unreserved memory",
             task.0
         );
         assert!(cluster.unplaced()["web"][0].starts_with(&expected), "{:?}", cluster.unplaced());

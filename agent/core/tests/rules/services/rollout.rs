@@ -404,8 +404,8 @@ fn a_rollout_that_takes_too_long_fails() {
     cluster.settle();
     assert_eq!(
         stopped(&cluster),
-        "it was not complete after 10 s (`update.deadline`): no node has 2 GiB free (most is 1 \
-         GiB, on n3)"
+        "it was not complete after 10 s (`update.deadline`): no node has 2 GiB of unreserved \
+         memory (most is 1 GiB, on n3)"
     );
     assert_eq!(count(&cluster, "a"), 3);
 }

@@ -86,7 +86,12 @@ impl KeySockets {
         let listen = |name: &str| {
             listen(&folder, name)
                 .inspect_err(|error| {
-                    log::error!("cannot make {name} for task {}.{}: {error}", order.service, task.0)
+                    log::error!(
+                        "cannot create {name}, so task {}.{} cannot use the key-value store: \
+                         {error}",
+                        order.service,
+                        task.0
+                    )
                 })
                 .ok()
         };

@@ -47,7 +47,7 @@ pub async fn renew(
     let Some(cluster) = session.context.own_cluster()? else {
         let names: Vec<&str> = old.iter().map(|wanted| wanted.node.name.as_str()).collect();
         progress.line(format!(
-            "the processes that run the tasks do not have the new binary yet on {}: run the same \
+            "the processes that run the tasks do not have that binary yet on {}: run the same \
              command in the folder that made the cluster",
             names.join(", ")
         ));
@@ -71,7 +71,7 @@ pub async fn renew(
         };
         match renewed {
             Ok(None) => progress.line(format!(
-                "{}: the process that runs the tasks has the new binary, too",
+                "{}: the process that runs the tasks has that binary, too",
                 node.name
             )),
             Ok(Some(way)) => advice.entry(way).or_default().push(node.name),
@@ -81,7 +81,7 @@ pub async fn renew(
 
     for (way, nodes) in advice {
         progress.line(format!(
-            "the process that runs the tasks does not have the new binary yet on {}: {way}",
+            "the process that runs the tasks does not have that binary yet on {}: {way}",
             nodes.join(", ")
         ));
     }
@@ -89,7 +89,7 @@ pub async fn renew(
     let Some(first) = failures.next() else { return Ok(()) };
     failures.for_each(|other| progress.line(other.in_one_line()));
     Err(first.hint(
-        "the nodes have the new binary, but some of their task runners do not: run the command \
+        "the nodes have that binary, but some of their task runners do not: run the command \
          again",
     ))
 }

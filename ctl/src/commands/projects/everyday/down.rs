@@ -80,7 +80,7 @@ pub async fn run(
     let verb = if compact::is_on() { "goes into" } else { "is in" };
     doubts.extend(going.iter().map(|volume| {
         format!(
-            "once removed, {} {verb} the trash: its data is deleted after 7 days{}",
+            "{} {verb} the trash: its data is deleted after 7 days{}",
             volumes::sentence(volume, &status),
             volumes::fate_of_backups(volume)
         )

@@ -70,7 +70,7 @@ pub fn plan<'a>(
         } else {
             Some(format!("{shown}-before-{run:08x}"))
         };
-        let kept = saved.as_ref().map(|saved| format!(", whose files are kept in {saved}"));
+        let kept = saved.as_ref().map(|saved| format!(", whose old files are kept in {saved}"));
         let fate = format!("is copied to {shown}{}", kept.unwrap_or_default());
         lines.insert((format!("volume {name}"), fate));
         returns.push(Return { from, to: to.clone(), saved });

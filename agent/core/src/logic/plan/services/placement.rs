@@ -757,7 +757,7 @@ impl<'a> FreeCapacity<'a> {
                 && fit.is_empty()
             {
                 return Err(format!(
-                    "no node has {} free (most is {}, on {name})",
+                    "no node has {} of unreserved memory (most is {}, on {name})",
                     size(memory),
                     size(positive(free))
                 ));
