@@ -176,7 +176,7 @@ fn footer() -> String {
         "\nflags of Compose, before the command: -f FILE, --env-file FILE, --profile NAME, -p \
          NAME\n",
     );
-    format!("{text}\n`disco COMMAND --help` explains a command. {EXIT}\n")
+    format!("{text}\n`disco COMMAND --help` explains a command.\n{EXIT}\n")
 }
 
 pub(super) fn explained(flag: &Flag) -> String {

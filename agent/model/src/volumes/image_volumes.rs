@@ -301,7 +301,7 @@ mod tests {
         }
         assert!(
             mounts(spec("", "", "b", 1), spec("", "", "a", 1))
-                .is_err_and(|why| why.contains("circle"))
+                .is_err_and(|why| why.contains("cycle"))
         );
         assert!(
             mounts(spec("", "", "c", 1), spec("", "", "", 1)).is_err_and(|why| why.contains("`c`"))

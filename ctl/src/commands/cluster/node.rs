@@ -447,7 +447,7 @@ mod tests {
         }
         for (wanted, refused) in [
             ("n9", "there is no node `n9`"),
-            ("n2", "`n2` names 2 nodes"),
+            ("n2", "`n2` matches 2 nodes"),
             ("00ab", "`00ab` names 2 nodes"),
             ("ff", "there is no node `ff`"),
         ] {
