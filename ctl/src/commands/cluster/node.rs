@@ -448,7 +448,7 @@ mod tests {
         for (wanted, refused) in [
             ("n9", "there is no node `n9`"),
             ("n2", "`n2` matches 2 nodes"),
-            ("00ab", "`00ab` names 2 nodes"),
+            ("00ab", "`00ab` matches 2 nodes"),
             ("ff", "there is no node `ff`"),
         ] {
             assert_eq!(find(&nodes, wanted).expect_err(wanted).what(), refused);
