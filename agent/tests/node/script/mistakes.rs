@@ -77,8 +77,8 @@ fn mistakes_are_named_with_file_and_line() {
         ),
         (
             "export async function bootstrap() {\n  new Cluster({ nmae: 'x' });\n}",
-            "client.js: bootstrap() failed: TypeError: `new Cluster` has no option `nmae` (it \
-                 knows name, provider, managers,",
+            "client.js: bootstrap() failed: TypeError: `new Cluster` has no option `nmae` (valid \
+                 options: name, provider, managers,",
         ),
         (
             "export async function bootstrap() {\n  new Cluster({ name: 'x', provider: {} \
