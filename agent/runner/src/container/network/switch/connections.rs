@@ -9,10 +9,17 @@ use crate::container::netlink::{
 use disco_model::network::table::Ipv4Address;
 use rustix::net::netlink::NETFILTER;
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
+    thread,
+    time::Duration,
 };
+
+/// How long a task gets to answer a SYN before its connection is deleted. A caller repeats its SYN
+/// after a second, so this adds no delay for the caller of a task that is gone.
+const SYN_ANSWERED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Types of messages.
 const UPDATE: u16 = 1 << 8;
@@ -77,8 +84,13 @@ impl Connection {
         matches!(self.tcp_state, Some(LAST_ACK | TIME_WAIT))
     }
 
+    /// Whether it is TCP, and its target has not answered yet.
+    fn is_unanswered(&self) -> bool {
+        self.tcp_state == Some(SYN_SENT)
+    }
+
     fn can_move(&self) -> bool {
-        self.tcp_state.is_none_or(|state| state == SYN_SENT)
+        self.tcp_state.is_none() || self.is_unanswered()
     }
 
     /// Returns the connection's caller, requested address and actual target, or `None` for IPv6.
@@ -110,12 +122,45 @@ pub(super) fn in_this_network() -> io::Result<OwnedFd> {
     socket::open(Some(NETFILTER))
 }
 
-/// Deletes the connections that `is_meant` chooses.
+/// Deletes the connections that `is_meant` chooses. May block for [`SYN_ANSWERED_WITHIN`].
 pub(super) fn forget(
     open: OpenSocket,
     is_meant: impl FnMut(&Connection) -> bool,
 ) -> io::Result<()> {
-    change(open, is_meant, |named| Message::new(DELETE, 0, named))
+    let delete =
+        |is_chosen: Selector| change(open, is_chosen, |named| Message::new(DELETE, 0, named));
+    forget_after_handshakes(delete, || thread::sleep(SYN_ANSWERED_WITHIN), is_meant)
+}
+
+/// Chooses among the tracked connections.
+type Selector<'a> = &'a mut dyn FnMut(&Connection) -> bool;
+
+/// Deletes the connections that `is_meant` chooses, but calls `wait` before it deletes unanswered
+/// ones, and then asks `is_meant` about them again.
+///
+/// The kernel lists connections and deletes them in separate steps. A handshake that is under way
+/// would complete between these steps, and its caller would then wait for ever on a connection that
+/// the kernel no longer forwards.
+fn forget_after_handshakes(
+    mut delete: impl FnMut(Selector) -> io::Result<()>,
+    wait: impl FnOnce(),
+    mut is_meant: impl FnMut(&Connection) -> bool,
+) -> io::Result<()> {
+    let mut unanswered = BTreeSet::new();
+    delete(&mut |connection| {
+        let is_chosen = is_meant(connection);
+        if is_chosen && connection.is_unanswered() {
+            unanswered.insert(connection.ends);
+            return false;
+        }
+        is_chosen
+    })?;
+    if unanswered.is_empty() {
+        return Ok(());
+    }
+
+    wait();
+    delete(&mut |connection| unanswered.contains(&connection.ends) && is_meant(connection))
 }
 
 /// Keeps the connections that `is_meant` chooses for this long. Their next packet sets the usual
@@ -168,4 +213,54 @@ pub(super) fn forget_movable(
         };
         connection.can_move() && mappings.iter().any(is_for) && is_own(asked.ip())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    fn connection(caller_port: u16, tcp_state: Option<u8>) -> Connection {
+        let caller = SocketAddr::from(([192, 0, 2, 1], caller_port));
+        let target = SocketAddr::from(([192, 0, 2, 2], 80));
+        Connection { ends: [(caller, target), (target, caller)], mark: 0, tcp_state }
+    }
+
+    /// Forgets the movable connections of a kernel that returns one of `listings` at a time.
+    /// Returns the caller ports of the deleted connections, and whether there was a wait.
+    fn forget_movable_among(listings: &[&[Connection]]) -> (Vec<u16>, bool) {
+        let mut listings = listings.iter();
+        let mut deleted = Vec::new();
+        let delete = |is_chosen: Selector| {
+            let listing = listings.next().expect("the test has enough listings");
+            deleted.extend(listing.iter().filter(|it| is_chosen(it)).map(|it| it.ends[0].0.port()));
+            Ok(())
+        };
+        let has_waited = Cell::new(false);
+
+        forget_after_handshakes(delete, || has_waited.set(true), Connection::can_move)
+            .expect("this kernel does not fail");
+        (deleted, has_waited.get())
+    }
+
+    #[test]
+    fn only_a_handshake_that_stays_unanswered_is_forgotten() {
+        let (answered, unanswered, later) = (1, 2, 3);
+        let first = [connection(answered, Some(SYN_SENT)), connection(unanswered, Some(SYN_SENT))];
+        let second = [
+            connection(answered, Some(ESTABLISHED)),
+            connection(unanswered, Some(SYN_SENT)),
+            connection(later, Some(SYN_SENT)),
+        ];
+
+        assert_eq!(forget_movable_among(&[&first, &second]), (vec![unanswered], true));
+    }
+
+    #[test]
+    fn without_a_handshake_there_is_no_wait() {
+        let (udp, established) = (1, 2);
+        let only = [connection(udp, None), connection(established, Some(ESTABLISHED))];
+
+        assert_eq!(forget_movable_among(&[&only]), (vec![udp], false));
+    }
 }
