@@ -132,8 +132,10 @@ impl World {
     /// that waits for a suitable node is rolled back at its deadline, and the cluster may wait
     /// longer than that for a new machine.
     pub fn repeat_failed_apply(&mut self) {
-        let leader = self.leader().and_then(|host| self.replica(host));
-        let Some(leader) = leader.filter(|_| self.workload.admin_is_idle()) else { return };
+        if !self.workload.admin_is_idle() {
+            return;
+        }
+        let Some(leader) = self.leader().and_then(|host| self.replica(host)) else { return };
 
         let has_failed = |project: &ProjectName| {
             leader.state().script_of(project).is_some_and(|script| script.failed.is_some())
