@@ -286,7 +286,8 @@ impl Expansion<'_> {
             ("?", None) => {
                 let mut why = Text::default();
                 self.pieces(argument, &mut why, depth + 1)?;
-                let why = if why.text.is_empty() { "it has no value" } else { &why.text };
+                let why =
+                    if why.text.is_empty() { "set it in .env or in your shell" } else { &why.text };
                 return Err(format!("the variable {name} is required: {why}"));
             }
             _ => {}

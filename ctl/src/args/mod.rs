@@ -241,6 +241,9 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
     if let Some(extra) = words.operands.get(spec.operands.len())
         && !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("..."))
     {
+        if spec.words == ["secret", "set"] {
+            return Err(table::secret_on_command_line());
+        }
         let habit = habits::hint(&format!("{name} {}", words.operands[0]));
         return Err(Failure::error(format!("`disco {name}` does not take `{extra}`"))
             .hint(habit.map_or_else(|| format!("usage: {}", help::usage(spec)), str::to_owned)));

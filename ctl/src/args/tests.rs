@@ -50,6 +50,12 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
         ("status --wach", "`disco status` has no flag `--wach`", "did you mean `--watch`?"),
         ("scale", "`disco scale` needs N", "usage: disco scale N [-y, --yes]"),
         ("scale 3 4", "`disco scale` does not take `4`", "usage: disco scale N [-y, --yes]"),
+        (
+            "secret set KEY hunter2",
+            "a value on the command line would stay in your shell's history",
+            "`disco secret set NAME` asks for it, and `--env-file FILE` reads lines of NAME=VALUE",
+        ),
+        ("secret KEY=hunter2", "there is no command `secret KEY=…`", "see `disco --help`"),
         ("scale many", "`many` is not a number of nodes", "give a whole number from 1 to 250"),
         (
             "service scale web many",

@@ -110,8 +110,8 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
             Some(_) if volume.import.is_some() => "its data is still arriving".to_owned(),
             None if volume.deleted_ms == 0 => format!(
-                "a backup has taken its place, and may be older; `disco volume restore {0}` or \
-                 `disco volume rm {0}`",
+                "replaced by a backup, which may be older; `disco volume restore {0}` brings this \
+                 data back, and `disco volume rm {0}` deletes it",
                 numbered(volume)
             ),
             None => "its data is being deleted".to_owned(),

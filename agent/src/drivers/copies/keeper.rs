@@ -6,7 +6,7 @@ use crate::drivers::disk_space::SpaceRequests;
 use async_channel::{Receiver, Sender};
 use disco_copies::{FolderStorage, GET_BYTES_MAX, RepositoryStorage, is_name};
 use disco_model::base::codec;
-use disco_os::free_space;
+use disco_os::{free_space, syscall::effective_uid};
 use disco_runner::copies::message::{FileAnswer, FileRequest, FromChild, NAMES_MAX, PIECE_BYTES};
 use std::{
     fs::{self, DirBuilder, File},
@@ -36,14 +36,16 @@ pub(crate) fn folder_of_cluster(own: &Path, named: &str) -> io::Result<PathBuf> 
 /// its own: the mount point of a missing disk would take the backups, and look as if all were well.
 fn check_disk(declared: &Path, of_cluster: &Path, own: &Path) -> io::Result<()> {
     let shown = declared.display();
+    // On a server, this is the user `disco`. A local node runs as the user who started it.
+    let user = effective_uid();
     let explain = |error: io::Error| {
         io::Error::other(match error.kind() {
             ErrorKind::NotFound => format!(
-                "the node has no folder {shown}: mount its disk, or make it with `install -d -o \
-                 disco {shown}`"
+                "the node has no folder {shown}: mount the disk for backups, and create the \
+                 folder on it with `install -d -o {user} {shown}`"
             ),
             ErrorKind::PermissionDenied => {
-                format!("discod may not write to {shown}: run `chown disco {shown}` on the node")
+                format!("discod may not write to {shown}: run `chown {user} {shown}` on the node")
             }
             ErrorKind::ReadOnlyFilesystem => format!(
                 "{shown} is read-only: check its disk, or add `ReadWritePaths=-{shown}` to \

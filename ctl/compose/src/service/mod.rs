@@ -434,9 +434,8 @@ impl<'a> Service<'a> {
     /// An entry of one of the file's sections, like `volumes`.
     fn defined(&self, section: &str, name: &str, place: &FilePosition) -> Result<&'a Node, String> {
         let Some(Value::Map(all)) = self.shared.top.get(section).map(|node| &node.value) else {
-            return Err(
-                place.error(format!("`{name}` is not defined: the file has no `{section}`"))
-            );
+            return Err(place
+                .error(format!("`{name}` is not defined: the file has no top-level `{section}`")));
         };
         let node = all
             .get(name)

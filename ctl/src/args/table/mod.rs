@@ -24,7 +24,7 @@ pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, UpgradeArgs};
 pub use projects::{FetchArgs, HookCommand, ProjectCommand};
 pub use services::{CopyOptions, ExecArgs, LogsArgs, RunArgs, ServiceCommand};
-pub use values::{KvCommand, SecretCommand};
+pub use values::{KvCommand, SecretCommand, secret_on_command_line};
 pub use volumes::{BackupChoice, VolumeCommand};
 
 use super::spec::{self, Flag, Operand};
@@ -399,7 +399,9 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
 /// it.
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
-    let failure = Failure::error(format!("there is no command `{all}`"));
+    // The value in `disco secret NAME=VALUE` must not get into a log.
+    let shown = all.split_once('=').map_or_else(|| all.clone(), |(start, _)| format!("{start}=…"));
+    let failure = Failure::error(format!("there is no command `{shown}`"));
     if let Some(hint) = super::habits::hint(&all) {
         return failure.hint(hint);
     }

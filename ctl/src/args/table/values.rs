@@ -159,18 +159,19 @@ The login for an image registry is a secret, too: `disco secret set registry/ghc
 fn secret_set(words: &ParsedArguments) -> Result<Command, Failure> {
     let wait = !words.switch("no-wait");
     Ok(Command::Secret(match (words.operand(0), words.value("env-file")) {
-        (Some(name), _) if name.contains('=') => {
-            let failure =
-                Failure::error("a value on the command line would stay in your shell's history");
-            return Err(failure.hint(
-                "`disco secret set NAME` asks for it, and `--env-file FILE` reads lines of \
-                 NAME=VALUE",
-            ));
-        }
+        (Some(name), _) if name.contains('=') => return Err(secret_on_command_line()),
         (Some(name), None) => SecretCommand::Set { name: name.into(), wait },
         (None, Some(file)) => SecretCommand::SetAll { env_file: file.into(), wait },
         _ => return Err(Failure::error("`disco secret set` needs either NAME or --env-file")),
     }))
+}
+
+/// The error for a secret's value among the operands. It does not repeat the value, because the
+/// error may be written to the log of a CI job.
+pub fn secret_on_command_line() -> Failure {
+    Failure::error("a value on the command line would stay in your shell's history").hint(
+        "`disco secret set NAME` asks for it, and `--env-file FILE` reads lines of NAME=VALUE",
+    )
 }
 
 #[cfg(test)]

@@ -52,8 +52,11 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     }
     if status.cluster_backup == UploadState::NoPlace.as_str() {
         return Err(Failure::negative(CANNOT)
-            .because("no administrator has set a backup destination")
-            .hint("set one with `cluster.backups({ to })`, or run `disco backup FILE`"));
+            .because("the cluster has no backup destination")
+            .hint(
+                "add `cluster.backups({ to: \"s3://BUCKET\" })` to the first project's cluster.js, \
+                   or run `disco backup FILE`",
+            ));
     }
     let (_, reply) =
         set_passphrase(&mut session.client, session.out, new_passphrase(session.out).await?)

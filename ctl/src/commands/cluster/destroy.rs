@@ -58,11 +58,13 @@ pub async fn run(
         if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
             let names: Vec<&str> = status.images.iter().map(|image| image.name.as_str()).collect();
             out.say(format!(
-                "warning: the bucket may lack these images and files, so a restore needs their \
-                 sources: {}",
+                "warning: the backup destination may lack these images and files, so keep their \
+                 sources for a restore: {}",
                 plain(&names.join(", "))
             ));
-            out.say("`disco status` says why they are not stored yet");
+            if !yes {
+                out.say("answer no and run `disco status` to see why they are not stored yet");
+            }
         }
 
         let question = format!(

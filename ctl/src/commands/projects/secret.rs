@@ -85,9 +85,9 @@ async fn change(
 ) -> Result<Exit, Failure> {
     let project = session.project()?;
     let listed = names.join(", ");
-    let (what, done) = if names.len() == 1 { ("secret", "is set") } else { ("secrets", "are set") };
+    let (what, are) = if names.len() == 1 { ("secret", "is") } else { ("secrets", "are") };
     let is_rollback = matches!(change, Change::SecretsRollback(_));
-    let back = if is_rollback { " back" } else { "" };
+    let done = if is_rollback { "rolled back" } else { "set" };
     let cannot = |error: CallError| error.failure(format!("cannot set {what} `{listed}`"));
     let before = session.client.status(false).await.map_err(cannot)?;
     if !is_rollback {
@@ -103,7 +103,7 @@ async fn change(
         }
     }
     secret_delivery::follow(&mut session, &before, &secrets, names, wait).await?;
-    session.changed(&reply, format!("{what} {listed} {done}{back}"))
+    session.changed(&reply, format!("{what} {listed} {are} {done}"))
 }
 
 /// Reads a value from standard input, up to two bytes more than the size limit. One extra byte

@@ -355,15 +355,13 @@ pub async fn restore(
 
     if name == volume.name && !volume.node.is_empty() {
         let lost = format!(
-            "Later writes to {name} are not in the backup; they stay on {}",
+            "Later writes to {name} are not in the backup; they are kept on {} as a separate volume",
             volumes::place_of(volume, status)
         );
         warn_of_failed_jobs(session.out, volume, status);
         let older = if is_chosen { "" } else { " (if it is damaged, an older one is taken)" };
-        let question = format!(
-            "The backup is {old} old{older}. {lost}. Continue with the backup on {}?",
-            node.name
-        );
+        let question =
+            format!("The backup is {old} old{older}. {lost}. Restore the backup on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }

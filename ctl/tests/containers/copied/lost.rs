@@ -97,7 +97,7 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     );
     assert!(
         project.tasks("db")[0].node != task.node
-            && project.ok(&["volume", "ls"]).contains("a backup has taken its place")
+            && project.ok(&["volume", "ls"]).contains("replaced by a backup")
     );
     assert!(fs::read(old.join("a")).is_ok_and(|now| now == left), "the old volume must not change");
 }

@@ -190,7 +190,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
         || project.tell(),
     );
     let listed = text(&project.disco(&["volume", "ls"]).stdout);
-    assert!(listed.contains("a backup has taken its place"), "{listed}");
+    assert!(listed.contains("replaced by a backup"), "{listed}");
     assert!(project.tasks("db")[0].node != lost, "{listed}");
     project.ok(&["destroy", "--yes"]);
 }

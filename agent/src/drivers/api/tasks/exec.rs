@@ -196,7 +196,15 @@ pub(crate) async fn find(
     });
     let (_, task) = running
         .min_by_key(|(_, task)| (task.healthy == Some(false), task.pid == 0))
-        .ok_or_else(|| refuse("not_found", format!("no task of `{wanted}` runs")))?;
+        .ok_or_else(|| {
+            let service = wanted.rsplit_once('.').map_or(wanted, |(service, _)| service);
+            let why = if status.services.iter().any(|it| it.name == wanted || it.name == service) {
+                format!("no task of `{wanted}` runs")
+            } else {
+                format!("there is no service `{wanted}`; `disco service ls` lists the services")
+            };
+            refuse("not_found", why)
+        })?;
 
     if let Principal::Deploy(..) = principal {
         match api.replica.ask(principal, Request::TaskAccess(number_of(&task.id)?)).await {

@@ -43,8 +43,14 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     };
 
     // Read the backup that the user has named: a file, or a cluster in a backup location.
-    let ask_passphrase =
-        async || backup_file::passphrase(out, &format!("passphrase of {}", args.source)).await;
+    let ask_passphrase = async || {
+        let given = backup_file::passphrase(out, &format!("passphrase of {}", args.source)).await?;
+        if given.is_empty() {
+            return Err(Failure::negative("no passphrase was given")
+                .hint("without a terminal, `disco` reads it from standard input"));
+        }
+        Ok(given)
+    };
     let path = Path::new(&args.source);
     let is_file = path.exists() && !path.is_dir();
     let at_ms = args.at.map(|at| at.at_ms(now_ms()));

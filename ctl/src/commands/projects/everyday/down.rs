@@ -6,7 +6,6 @@ use crate::{
     folder::modules::Modules,
     render::volumes,
     terminal::{
-        compact,
         message::{Exit, Failure, FailureContext as _},
         names::shown,
         prompt::ask,
@@ -76,11 +75,9 @@ pub async fn run(
             service.own_data.join(" and ")
         ));
     }
-    // Scripts may look for the words of earlier releases.
-    let verb = if compact::is_on() { "goes into" } else { "is in" };
     doubts.extend(going.iter().map(|volume| {
         format!(
-            "{} {verb} the trash: its data is deleted after 7 days{}",
+            "{} goes into the trash: its data is deleted after 7 days{}",
             volumes::sentence(volume, &status),
             volumes::fate_of_backups(volume)
         )

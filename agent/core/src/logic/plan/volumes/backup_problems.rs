@@ -217,7 +217,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     name(
         alone,
         "some volumes have no backup outside their server",
-        "add a node, or set a bucket or a second disk with `cluster.backups()` in their project",
+        "add a node, or name a bucket or a second disk in the project's cluster.js, as in \
+         `cluster.backups({ to: \"s3://BUCKET\" })`",
     );
 
     let in_folder = copied
