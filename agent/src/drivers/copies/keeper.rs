@@ -36,7 +36,7 @@ pub(crate) fn folder_of_cluster(own: &Path, named: &str) -> io::Result<PathBuf> 
 /// its own: the mount point of a missing disk would take the backups, and look as if all were well.
 fn check_disk(declared: &Path, of_cluster: &Path, own: &Path) -> io::Result<()> {
     let shown = declared.display();
-    // On a server, this is the user `disco`. A local node runs as the user who started it.
+    // The hints give a user id, because only nodes on servers run as the user `disco`.
     let user = effective_uid();
     let explain = |error: io::Error| {
         io::Error::other(match error.kind() {

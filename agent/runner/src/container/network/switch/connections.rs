@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 
-/// How long a task gets to answer a SYN before its connection is deleted. A caller repeats its SYN
-/// after a second, so this adds no delay for the caller of a task that is gone.
+/// How long a task gets to answer a SYN before its connection is deleted. It is short, because a
+/// caller that repeats its SYN to a dead task in this time must wait for its next repetition.
 const SYN_ANSWERED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Types of messages.
@@ -122,7 +122,8 @@ pub(super) fn in_this_network() -> io::Result<OwnedFd> {
     socket::open(Some(NETFILTER))
 }
 
-/// Deletes the connections that `is_meant` chooses. May block for [`SYN_ANSWERED_WITHIN`].
+/// Deletes the connections that `is_meant` chooses. May block for [`SYN_ANSWERED_WITHIN`], and may
+/// call `is_meant` twice for one connection.
 pub(super) fn forget(
     open: OpenSocket,
     is_meant: impl FnMut(&Connection) -> bool,
@@ -140,7 +141,8 @@ type Selector<'a> = &'a mut dyn FnMut(&Connection) -> bool;
 ///
 /// The kernel lists connections and deletes them in separate steps. A handshake that is under way
 /// would complete between these steps, and its caller would then wait for ever on a connection that
-/// the kernel no longer forwards.
+/// the kernel no longer forwards. That remains possible only for an answer that takes longer than
+/// the wait.
 fn forget_after_handshakes(
     mut delete: impl FnMut(Selector) -> io::Result<()>,
     wait: impl FnOnce(),
