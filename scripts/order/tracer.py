@@ -108,15 +108,12 @@ class Tracer:
         os.write(tell, b"\0")
         return pid
 
-    def run(self, commands: Sequence[Sequence[str]], at_once: int) -> list[Sequence[str]]:
-        """Returns the commands that have failed."""
-        waiting, failed = list(commands), []
-        running: dict[int, Sequence[str]] = {}
+    def run(self, command: Sequence[str]) -> bool:
+        """Traces the command until it exits, and returns whether it has succeeded."""
+        pid = self.start(command)
+        outcome: int | None = None
         due = time.monotonic()
-        while waiting or running:
-            while waiting and len(running) < at_once:
-                running[self.start(waiting[0])] = waiting[0]
-                del waiting[0]
+        while outcome is None:
             for thread, status in events():
                 if os.WIFSTOPPED(status):
                     # It may be killed at any time.
@@ -124,15 +121,15 @@ class Tracer:
                         self.handle_stop(thread, os.WSTOPSIG(status), status >> 16)
                 else:
                     self.forget(thread)
-                    if (command := running.pop(thread, None)) and status:
-                        failed.append(command)
+                    if thread == pid:
+                        outcome = status
             if time.monotonic() > due:
                 due = time.monotonic() + 0.5
                 for process in filter(None, self.processes.values()):
                     if process.hits and time.monotonic() > process.began + WINDOW_SECONDS:
                         with suppress(OSError):
                             process.next_window()
-        return failed
+        return outcome == 0
 
     def handle_stop(self, thread: int, number: int, event: int) -> None:
         if event == STOP and number != signal.SIGTRAP:

@@ -1,0 +1,38 @@
+"""The link order (scripts/order) keeps the functions that run together in few blocks."""
+
+import sys
+import unittest
+
+from changes import ROOT
+
+sys.path.append(str(ROOT / "scripts/order"))
+
+from layout import LARGEST_WINDOWS, TYPICAL_WINDOWS, arrange, representatives
+
+SIZES = {f"f{number:03}": 4096 for number in range(240)}
+KEYS = list(SIZES)
+
+
+def span(order, window):
+    """How many functions lie from the first to the last function of the window."""
+    places = [order.index(key) for key in window]
+    return max(places) - min(places) + 1
+
+
+class Layout(unittest.TestCase):
+    def test_two_windows_are_adjacent_and_share_their_common_functions(self):
+        common, pull, backup = set(KEYS[0::3]), set(KEYS[1::3]), set(KEYS[2::3])
+        order = arrange([[common | pull], [common | backup]], SIZES)
+        self.assertEqual([span(order, window) for window in (common, common | pull, common | backup)], [80, 160, 160])
+
+    def test_each_function_that_has_run_is_listed_once(self):
+        # There are more windows than are chosen, and each has a function of its own.
+        self.assertEqual(sorted(arrange([[{key} for key in KEYS[:100]]], SIZES)), KEYS[:100])
+        self.assertEqual(arrange([[{"f007"}]], SIZES), ["f007"])
+        self.assertEqual(arrange([], SIZES), [])
+
+    def test_a_single_peak_is_not_lost_among_many_idle_windows(self):
+        peak = set(KEYS[1:])
+        chosen = representatives([{KEYS[0]}] * 500 + [peak] + [{KEYS[0]}] * 500, SIZES)
+        self.assertIn(peak, chosen)
+        self.assertEqual(len(chosen), TYPICAL_WINDOWS + LARGEST_WINDOWS + 1)

@@ -1,0 +1,111 @@
+"""Orders functions so that those which run at the same time need few blocks of the program.
+
+This is hierarchical clustering. A process that runs one function of a cluster maps the whole cluster, so the cost of a cluster is its
+size times the number of windows in which it is used. Each step joins the two clusters whose union adds the least cost.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import count
+
+# The functions that ran in one process within a few seconds.
+Window = set[str]
+
+# How many windows represent one kind of process in one scenario: some of each size, and the largest, because budgets limit the peaks.
+TYPICAL_WINDOWS = 12
+LARGEST_WINDOWS = 4
+# Where two clusters meet, about this much of each shares a block of 32 KiB (agent/os/src/syscall/linux/memory.rs).
+EDGE_BYTES = 16 * 1024
+
+
+@dataclass(frozen=True)
+class Cluster:
+    functions: list[str]
+    size: int
+    # One bit for each window in which any of the functions ran.
+    windows: int
+
+    @property
+    def cost(self) -> int:
+        return self.size * self.windows.bit_count()
+
+
+def representatives(windows: list[Window], sizes: dict[str, int]) -> list[Window]:
+    """Chooses a fixed number of windows, so that a long scenario does not outweigh a short one.
+
+    The last one is the union of all windows, which keeps a rare function near the other functions of its process.
+    """
+    by_size = sorted(windows, key=lambda window: sum(sizes[key] for key in window))
+    number = min(TYPICAL_WINDOWS, len(by_size))
+    typical = [by_size[(2 * index + 1) * len(by_size) // (2 * number)] for index in range(number)]
+    return [*typical, *by_size[-LARGEST_WINDOWS:], set().union(*windows)]
+
+
+class Layout:
+    def __init__(self, windows: list[Window], sizes: dict[str, int]) -> None:
+        self.sizes = sizes
+        self.windows_of: dict[str, int] = defaultdict(int)
+        for number, window in enumerate(windows):
+            for key in window:
+                self.windows_of[key] |= 1 << number
+
+    def first_clusters(self) -> list[Cluster]:
+        """Groups the functions that ran in exactly the same windows."""
+        groups: dict[int, list[str]] = defaultdict(list)
+        for key, windows in sorted(self.windows_of.items()):
+            groups[windows].append(key)
+        return [Cluster(keys, sum(self.sizes[key] for key in keys), windows) for windows, keys in groups.items()]
+
+    def windows_at_start(self, functions: Iterable[str]) -> int:
+        """The windows that use the first EDGE_BYTES of these functions."""
+        windows = size = 0
+        for key in functions:
+            windows |= self.windows_of[key]
+            size += self.sizes[key]
+            if size > EDGE_BYTES:
+                break
+        return windows
+
+    def join(self, left: Cluster, right: Cluster) -> Cluster:
+        """Joins two clusters at the ends that have the most windows in common."""
+        firsts = [(order, self.windows_at_start(reversed(order))) for order in (left.functions, left.functions[::-1])]
+        seconds = [(order, self.windows_at_start(order)) for order in (right.functions, right.functions[::-1])]
+        choices = [((end & start).bit_count(), first, second) for first, end in firsts for second, start in seconds]
+        _, first, second = max(choices, key=lambda choice: choice[0])
+        return Cluster(first + second, left.size + right.size, left.windows | right.windows)
+
+    def order(self) -> list[str]:
+        numbers = count()
+        clusters = {next(numbers): cluster for cluster in self.first_clusters()}
+
+        def cheapest_join(number: int) -> tuple[int, int, int]:
+            """Returns the added cost, this cluster's number, and its partner's number."""
+            own = clusters[number]
+            cost, partner = min(
+                ((own.windows | other.windows).bit_count() * (own.size + other.size) - other.cost, partner)
+                for partner, other in clusters.items()
+                if partner != number
+            )
+            return cost - own.cost, number, partner
+
+        joins = sorted(cheapest_join(number) for number in clusters) if len(clusters) > 1 else []
+        while len(clusters) > 1:
+            _, number, partner = heapq.heappop(joins)
+            # An entry is outdated if one of its clusters has been joined with a third one.
+            if number in clusters and partner in clusters:
+                joined = self.join(clusters.pop(number), clusters.pop(partner))
+                number = next(numbers)
+                clusters[number] = joined
+            if number in clusters and len(clusters) > 1:
+                heapq.heappush(joins, cheapest_join(number))
+
+        return [key for cluster in clusters.values() for key in cluster.functions]
+
+
+def arrange(recordings: Iterable[list[Window]], sizes: dict[str, int]) -> list[str]:
+    """Orders all functions that have run. A recording has the windows of one kind of process in one scenario."""
+    return Layout([window for windows in recordings for window in representatives(windows, sizes)], sizes).order()
