@@ -1,7 +1,7 @@
 """Orders functions so that those which run at the same time need few blocks of the program.
 
-This is hierarchical clustering. A process that runs one function of a cluster maps the whole cluster, so the cost of a cluster is its
-size times the number of windows in which it is used. Each step joins the two clusters whose union adds the least cost.
+This is hierarchical clustering. It assumes that a process which runs one function of a cluster maps the whole cluster. So the cost of a
+cluster is its size times the number of windows that use it, and each step joins the two clusters whose union adds the least cost.
 """
 
 from __future__ import annotations
@@ -15,11 +15,16 @@ from itertools import count
 # The functions that ran in one process within a few seconds.
 Window = set[str]
 
-# How many windows represent one kind of process in one scenario: some of each size, and the largest, because budgets limit the peaks.
+# At most this many windows represent one kind of process in one scenario. The typical windows are evenly spaced by size. The largest
+# windows are added because the memory budgets limit the peaks.
 TYPICAL_WINDOWS = 12
 LARGEST_WINDOWS = 4
 # Where two clusters meet, about this much of each shares a block of 32 KiB (agent/os/src/syscall/linux/memory.rs).
 EDGE_BYTES = 16 * 1024
+# The constants of this much code fill about one block.
+LARGE_BYTES = 512 * 1024
+# A large window counts once more for each of these steps in its size.
+WEIGHT_STEP_BYTES = 500_000
 
 
 @dataclass(frozen=True)
@@ -35,14 +40,19 @@ class Cluster:
 
 
 def representatives(windows: list[Window], sizes: dict[str, int]) -> list[Window]:
-    """Chooses a fixed number of windows, so that a long scenario does not outweigh a short one.
+    """Chooses a limited number of windows, so that a long scenario does not outweigh a short one.
 
     The last one is the union of all windows, which keeps a rare function near the other functions of its process.
     """
-    by_size = sorted(windows, key=lambda window: sum(sizes[key] for key in window))
+
+    def size_of(window: Window) -> int:
+        return sum(sizes[key] for key in window)
+
+    by_size = sorted(windows, key=size_of)
     number = min(TYPICAL_WINDOWS, len(by_size))
     typical = [by_size[(2 * index + 1) * len(by_size) // (2 * number)] for index in range(number)]
-    return [*typical, *by_size[-LARGEST_WINDOWS:], set().union(*windows)]
+    largest = [window for window in by_size[-LARGEST_WINDOWS:] for _ in range(1 + size_of(window) // WEIGHT_STEP_BYTES)]
+    return [*typical, *largest, set().union(*windows)]
 
 
 class Layout:
@@ -70,13 +80,25 @@ class Layout:
                 break
         return windows
 
+    def popularity(self, cluster: Cluster) -> float:
+        """In how many windows the average byte of the cluster is used."""
+        return sum(self.sizes[key] * self.windows_of[key].bit_count() for key in cluster.functions) / cluster.size
+
     def join(self, left: Cluster, right: Cluster) -> Cluster:
-        """Joins two clusters at the ends that have the most windows in common."""
-        firsts = [(order, self.windows_at_start(reversed(order))) for order in (left.functions, left.functions[::-1])]
-        seconds = [(order, self.windows_at_start(order)) for order in (right.functions, right.functions[::-1])]
-        choices = [((end & start).bit_count(), first, second) for first, end in firsts for second, start in seconds]
-        _, first, second = max(choices, key=lambda choice: choice[0])
-        return Cluster(first + second, left.size + right.size, left.windows | right.windows)
+        """Joins small clusters at the ends that have the most windows in common. Of large clusters, the more popular one goes first.
+
+        The linker places a constant by the first function that uses it. If rare functions came first, they would scatter the constants
+        of the popular functions.
+        """
+        size = left.size + right.size
+        if size > LARGE_BYTES:
+            first, second = (cluster.functions for cluster in sorted((left, right), key=self.popularity, reverse=True))
+        else:
+            firsts = [(order, self.windows_at_start(reversed(order))) for order in (left.functions, left.functions[::-1])]
+            seconds = [(order, self.windows_at_start(order)) for order in (right.functions, right.functions[::-1])]
+            choices = [((end & start).bit_count(), first, second) for first, end in firsts for second, start in seconds]
+            _, first, second = max(choices, key=lambda choice: choice[0])
+        return Cluster(first + second, size, left.windows | right.windows)
 
     def order(self) -> list[str]:
         numbers = count()

@@ -2,6 +2,7 @@
 
 import sys
 import unittest
+from itertools import permutations
 
 from changes import ROOT
 
@@ -20,10 +21,10 @@ def span(order, window):
 
 
 class Layout(unittest.TestCase):
-    def test_two_windows_are_adjacent_and_share_their_common_functions(self):
-        common, pull, backup = set(KEYS[0::3]), set(KEYS[1::3]), set(KEYS[2::3])
-        order = arrange([[common | pull], [common | backup]], SIZES)
-        self.assertEqual([span(order, window) for window in (common, common | pull, common | backup)], [80, 160, 160])
+    def test_two_small_windows_are_adjacent_and_share_their_common_functions(self):
+        for common, pull, backup in permutations(set(KEYS[first:120:3]) for first in range(3)):
+            order = arrange([[common | pull], [common | backup]], SIZES)
+            self.assertEqual([span(order, window) for window in (common, common | pull, common | backup)], [40, 80, 80])
 
     def test_each_function_that_has_run_is_listed_once(self):
         # There are more windows than are chosen, and each has a function of its own.
@@ -34,5 +35,11 @@ class Layout(unittest.TestCase):
     def test_a_single_peak_is_not_lost_among_many_idle_windows(self):
         peak = set(KEYS[1:])
         chosen = representatives([{KEYS[0]}] * 500 + [peak] + [{KEYS[0]}] * 500, SIZES)
-        self.assertIn(peak, chosen)
-        self.assertEqual(len(chosen), TYPICAL_WINDOWS + LARGEST_WINDOWS + 1)
+        # The peak has almost 1 MB, so it counts twice.
+        self.assertEqual(chosen.count(peak), 2)
+        self.assertEqual(chosen.count({KEYS[0]}), TYPICAL_WINDOWS + LARGEST_WINDOWS - 1)
+
+    def test_popular_functions_come_before_rare_ones(self):
+        for popular, rare in permutations((set(KEYS[:120]), set(KEYS[120:]))):
+            order = arrange([[rare], [popular] * 5], SIZES)
+            self.assertEqual(set(order[:120]), popular)
