@@ -41,7 +41,7 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The newest kind of command this build understands.
-pub const KINDS_KNOWN: u32 = 12;
+pub const KINDS_KNOWN: u32 = 13;
 /// The newest kind allowed in clusters that were created before `State::kinds_allowed` existed.
 pub const KINDS_BEFORE_CEILING: u32 = 5;
 
