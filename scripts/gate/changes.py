@@ -75,20 +75,20 @@ OTHER_FILES = {
     r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",
     r"\.ci/|scripts/(test$|lib\.sh|apart|debug-rustc|gate/(parts|tiers)\.py)": "gate",
     r"memprof/|scripts/(order/|static)": "memprof release",
-    r"scripts/(deb|node-image|release|sbom|install\.sh)$|ctl/tests/e2e/plain-image": "packages node:install::",
+    r"scripts/(deb|node-image|release|sbom|install\.sh)$|ctl/tests/e2e/machines/plain-image": "packages node:install::",
     r"scripts/smoke/": "packages",
     r"scripts/released|agent/examples/": "upgrade older cluster:upgrade::",
     r"scripts/(up$|down$|examples/(local|containers)/)": "up cluster",
-    r"scripts/(builder|images/(builder|python)/|examples/guestbook/)|ctl/tests/e2e/(ship_|dockerfiles)": "ship deploy",
+    r"scripts/(builder|images/(builder|python)/|examples/guestbook/)|ctl/tests/e2e/projects/(ship_|dockerfiles)": "ship deploy",
     r"scripts/(cloud/|examples/(aws|hetzner|hosts|site)/)": "cloud node:providers:: machines",
     r"scripts/examples/project/": "cluster:projects::",
     r"scripts/images/network/": "network",
     r"scripts/images/|ctl/tests/stacks/": "root containers",
     r"scripts/vm$": "machine",
     r"scripts/|[^/]*$": "",
-    r"ctl/tests/e2e/cases/": "docker",
-    r"ctl/tests/e2e/histories/": "ordinary-user",
-    r"ctl/tests/e2e/webapp/": "visitors",
+    r"ctl/tests/e2e/compose/cases/": "docker",
+    r"ctl/tests/e2e/compose/histories/": "ordinary-user",
+    r"ctl/tests/e2e/network/webapp/": "visitors",
     r"ctl/tests/e2e/rig/server-init": "trouble edge updates",
     r"ctl/tests/containers/renewed": "upgrade upgrade-defaults older",
 }
@@ -115,14 +115,15 @@ def changed_files(since: str) -> list[str]:
 
 def with_imports(program: str) -> set[str]:
     """A program in ctl/tests/e2e, and the modules that it needs."""
-    files = [program]
+    files, folder = [program], f"{Path(program).parent}/"
     for file in files:
         # A deleted module counts too, because its users now fail.
         text = (ROOT / file).read_text() if (ROOT / file).exists() else ""
         names = re.findall(r"^\s*(?:from|import) ([\w.]+)", text, re.MULTILINE)
         for listed in re.findall(r"^from rig import (.+)", text, re.MULTILINE):
             names += [f"rig.{name}" for name in listed.split(", ")]
-        modules = {f"{E2E}{name.replace('.', '/')}.py" for name in names}
+        # Each folder has a link to `rig`. Other modules are beside the program.
+        modules = {f"{E2E if name.startswith('rig.') else folder}{name.replace('.', '/')}.py" for name in names}
         files += modules.difference(files)
     return set(files)
 

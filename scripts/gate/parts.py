@@ -86,9 +86,17 @@ def fetch(name: str, script: str = "", *needs: str) -> Job:
     return Job(f"tools:{name}", command, needs=["debian", "ca-certificates", *needs], patient=True, lock="tools")
 
 
+def e2e(command: str) -> list[str]:
+    """Replaces the name of a program with its path."""
+    program, *arguments = command.split()
+    root = Path(__file__).resolve().parents[2]
+    [path] = root.glob(f"ctl/tests/e2e/*/{program}")
+    return [str(path.relative_to(root)), *arguments]
+
+
 def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Sequence[str] = ()) -> Job:
     """A program in ctl/tests/e2e. Each makes its own network."""
-    return Job(name, f"ctl/tests/e2e/{command or name}".split(), ["build", *after], [*WORLD, *needs], env=DEBUG)
+    return Job(name, e2e(command or name), ["build", *after], [*WORLD, *needs], env=DEBUG)
 
 
 BUILDS = [
@@ -280,7 +288,7 @@ FULL = [
     *(
         scenes(
             f"ordinary-user:{name}",
-            f"ordinary-user ctl/tests/e2e/histories/{name}.txt",
+            f"ordinary-user ctl/tests/e2e/compose/histories/{name}.txt",
             after=["tools:machines"],
             needs=["bsdutils", "git", "openssh-client"],
         )
@@ -413,7 +421,7 @@ EXTRA = [
 def longer(name: str, job_name: str, command: str, *after: str) -> Job:
     """A program in ctl/tests/e2e, with the needs of this job of `FULL`."""
     job = next(job for job in FULL if job.name == job_name)
-    return replace(job, name=f"long:{name}", command=f"ctl/tests/e2e/{command}".split(), after=[*job.after, *after])
+    return replace(job, name=f"long:{name}", command=e2e(command), after=[*job.after, *after])
 
 
 # scripts/soak runs these.

@@ -1,5 +1,5 @@
-//! Tests the rewritten text and the warnings. `ctl/tests/e2e/dockerfiles.toml` compares the images
-//! themselves with BuildKit's.
+//! Tests the rewritten text and the warnings. `ctl/tests/e2e/projects/dockerfiles.toml` compares
+//! the images themselves with BuildKit's.
 
 use super::{Build, Output, rewrite};
 use std::{fs, path::Path};

@@ -57,7 +57,7 @@ class Changes(unittest.TestCase):
             ("agent/tests/root/main.rs", "root", "node"),
             ("ctl/tests/e2e/rig/witness.py", "trouble", "ship"),
             ("ctl/tests/e2e/rig/box.py", "scenes:beside", ""),
-            ("ctl/tests/e2e/habits", "scenes:habits", "scenes:files"),
+            ("ctl/tests/e2e/compose/habits", "scenes:habits", "scenes:files"),
             ("Cargo.lock", "full", ""),
         ):
             self.assertEqual(set(tests_of(file)) & {*wanted.split(), *unwanted.split()}, set(wanted.split()), file)

@@ -1,5 +1,5 @@
 //! Tests `disco metrics` and `disco ui` on a real cluster. The test opens the web page of
-//! `disco ui` in a real browser. `ctl/tests/e2e/ship_ui.py` tests it with many projects.
+//! `disco ui` in a real browser. `ctl/tests/e2e/projects/ship_ui.py` tests it with many projects.
 
 use serde_json::{Value, json};
 use std::{
