@@ -7,12 +7,11 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
+from e2e import E2E, ROOT, is_program
 from needs import succeeds
 from parts import BASIC, CHECKS, FULL, SEEDS
 from tiers import parts
 
-ROOT = Path(__file__).resolve().parents[2]
-E2E = "ctl/tests/e2e/"
 ALWAYS = parts(*BASIC, SEEDS, *CHECKS)
 
 
@@ -25,71 +24,73 @@ class Subject(NamedTuple):
 SUBJECTS = {
     "cluster": Subject(
         "cluster raft peers store pki startup upgrade renew compat",
-        "node cluster chaos trouble controls upgrade older containers:stored:: scenes:share "
-        "memprof:idle memprof:leader-changes memprof:snapshot memprof:joins memprof:load memprof:requests",
+        "node cluster chaos faults/trouble faults/controls upgrade older containers:stored:: machines/share memprof:idle "
+        "memprof:leader-changes memprof:snapshot memprof:joins memprof:load memprof:requests",
     ),
     "machines": Subject(
         "machine provider install sigv4 cloud aws hetzner hosts node_image",
-        "node:providers:: cluster:grows:: cloud machines machine scenes:load scenes:node-image two-commands "
-        "own-servers memprof:launches memprof:provider",
+        "node:providers:: cluster:grows:: cloud machines machine machines/load machines/node-image manual/two-commands "
+        "machines/own-servers memprof:launches memprof:provider",
     ),
     "projects": Subject(
         "project script agent/spec/ deploy build secret folder guestbook",
-        "node:script:: cluster:declared:: cluster:projects:: containers:versions:: ship deploy scenes:scripting scenes:sockets "
-        "memprof:script memprof:hooks memprof:deploys sim:everyday sim:team two-commands guides-as-ci",
+        "node:script:: cluster:declared:: cluster:projects:: containers:versions:: projects/ship projects/ship:deploy projects/scripting "
+        "projects/sockets memprof:script memprof:hooks memprof:deploys sim:everyday sim:team manual/two-commands "
+        "manual/examples:guides-as-ci",
     ),
     "services": Subject(
         "service task runner runtime container image health rollout drain namespace",
-        "node:process_runtime:: cluster:live_services:: root rootless containers docker updates wordpress machine "
-        "memprof:tasks memprof:containers memprof:everyday memprof:nine",
+        "node:process_runtime:: cluster:live_services:: root compose/rootless compose/rootless:memory compose/rootless:upgrade containers "
+        "compose/parity compose/kept faults/updates compose/wordpress machine memprof:tasks memprof:containers memprof:everyday "
+        "memprof:nine",
     ),
     "compose": Subject(
         "compose everyday docker neighbours taken transfer",
-        "containers:compose:: containers:stacks:: docker scenes:habits scenes:folders scenes:images scenes:docker-api scenes:beside "
-        "scenes:screens ordinary-user "
-        "scenes:from-docker guides",
+        "containers:compose:: containers:stacks:: compose/parity compose/kept compose/habits compose/folders compose/images "
+        "docker/docker-api docker/beside compose/screens compose/ordinary-user docker/from-docker manual/examples:guides",
     ),
     "volumes": Subject(
         "volume copies backup restore restoring drill bucket storage disk files archive",
-        "restic containers:copied:: containers:stored:: docker:kept scenes:files scenes:restoring trouble total-loss memprof:copies "
-        "scenes:years",
+        "restic containers:copied:: containers:stored:: compose/kept data/files data/restoring faults/trouble data/total-loss "
+        "memprof:copies data/years",
     ),
-    "memory": Subject("memory cgroups hungry", "small machine memprof:containers"),
-    "losses": Subject("loss failover", "three-servers reboots sim:losses"),
-    "mirrors": Subject("mirror lease", "mirrors sim:mirrors"),
+    "memory": Subject("memory cgroups hungry", "faults/small-server machine memprof:containers"),
+    "losses": Subject("loss failover", "data/three-servers data/reboots sim:losses"),
+    "mirrors": Subject("mirror lease", "data/mirrors sim:mirrors"),
     "network": Subject(
         "net ingress link dns acme certificate traefik",
         "node:ingress:: node:links:: node:network:: root:certificates:: cluster:public:: containers:https:: containers:linked:: "
-        "network visitors edge memprof:visitors",
+        "network/network network/visitors network/edge memprof:visitors",
     ),
 }
 
 # The tests of files that are not the product's source. The first pattern that matches the beginning of the path counts.
 OTHER_FILES = {
-    r"README\.md|scripts/images/(wordpress|mariadb)/": "wordpress",
-    r"docs/guides/servers\.md": "guides three-servers",
-    r"docs/guides/": "guides",
-    r"docs/start/server\.md": "two-commands",
+    r"README\.md|scripts/images/(wordpress|mariadb)/": "compose/wordpress",
+    r"docs/guides/servers\.md": "manual/examples:guides data/three-servers",
+    r"docs/guides/": "manual/examples:guides",
+    r"docs/start/server\.md": "manual/two-commands",
     r"docs/reference/disco\.d\.ts": "node:script::",
     r".*\.(md|swp)$|docs/|\.github/": "",
     r"Cargo\.(toml|lock)|scripts/tools$|agent/testkit/src/": "full",
     r"\.ci/|scripts/(test$|lib\.sh|apart|debug-rustc|gate/(parts|tiers)\.py)": "gate",
     r"memprof/|scripts/(order/|static)": "memprof release",
-    r"scripts/(deb|node-image|release|sbom|install\.sh)$|ctl/tests/e2e/machines/plain-image": "packages node:install::",
-    r"scripts/smoke/": "packages",
+    r"scripts/(deb|node-image|release|sbom|install\.sh)$|ctl/tests/e2e/machines/plain-image": "packages machines/smoke node:install::",
+    r"scripts/smoke/": "packages machines/smoke",
     r"scripts/released|agent/examples/": "upgrade older cluster:upgrade::",
     r"scripts/(up$|down$|examples/(local|containers)/)": "up cluster",
-    r"scripts/(builder|images/(builder|python)/|examples/guestbook/)|ctl/tests/e2e/projects/(ship_|dockerfiles)": "ship deploy",
+    r"scripts/(builder|images/(builder|python)/|examples/guestbook/)": "projects/ship projects/ship:deploy",
+    r"ctl/tests/e2e/projects/(ship_|dockerfiles)": "projects/ship projects/ship:deploy",
     r"scripts/(cloud/|examples/(aws|hetzner|hosts|site)/)": "cloud node:providers:: machines",
     r"scripts/examples/project/": "cluster:projects::",
-    r"scripts/images/network/": "network",
+    r"scripts/images/network/": "network/network",
     r"scripts/images/|ctl/tests/stacks/": "root containers",
     r"scripts/vm$": "machine",
     r"scripts/|[^/]*$": "",
-    r"ctl/tests/e2e/compose/cases/": "docker",
-    r"ctl/tests/e2e/compose/histories/": "ordinary-user",
-    r"ctl/tests/e2e/network/webapp/": "visitors",
-    r"ctl/tests/e2e/rig/server-init": "trouble edge updates",
+    r"ctl/tests/e2e/compose/cases/": "compose/parity compose/kept",
+    r"ctl/tests/e2e/compose/histories/": "compose/ordinary-user",
+    r"ctl/tests/e2e/network/webapp/": "network/visitors",
+    r"ctl/tests/e2e/rig/server-init": "faults/trouble network/edge faults/updates",
     r"ctl/tests/containers/renewed": "upgrade upgrade-defaults older",
 }
 
@@ -133,7 +134,7 @@ def tests_of(file: str) -> list[str]:
         if re.match(pattern, file):
             return tests.split()
     if file.startswith(E2E):
-        return [job.name for job in FULL if job.command and job.command[0].startswith(E2E) and file in with_imports(job.command[0])]
+        return [job.name for job in FULL if is_program(job) and file in with_imports(job.command[0])]
     if "/src/" not in file and (program := re.search(r"/tests/(\w+)", file)):
         return [part for part in parts(*FULL) if part == program[1]]
     subjects = [each for each in SUBJECTS.values() if any(re.search(f"(^|[/_]){stem}", file) for stem in each.stems.split())]

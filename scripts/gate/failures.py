@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from choice import scene_job
 from job import Job, Outcome, Verdict
 from parts import OPTIMIZED
 from programs import Expand
@@ -47,6 +48,12 @@ class Failures:
             elif job.expand and own:
                 chosen.append(replace(job, expand=self.only(own, job.expand)))
                 tests -= own
+        for name in sorted(tests):
+            # A scene that no longer exists stays in `tests`.
+            with suppress(LookupError):
+                if scene := scene_job(name):
+                    chosen.append(scene)
+                    tests.remove(name)
         self.fail_once_for(tests)
         return chosen
 

@@ -9,7 +9,7 @@ from enum import Enum
 
 @dataclass(frozen=True)
 class Job:
-    """One command. Its name is that of its part, or `PART:TEST`."""
+    """One command. Its name is that of its part, or `PART:TEST`. Each program in ctl/tests/e2e is a part."""
 
     name: str
     command: Sequence[str] = ()
@@ -31,6 +31,8 @@ class Job:
     apart: bool = False
     folder: str = "."
     env: Mapping[str, str] = field(default_factory=dict)
+    # For a program in ctl/tests/e2e: the last words of `command`, which choose its scenes.
+    scenes: Sequence[str] = ()
     # Finds the jobs that take this one's place, when those of `after` have passed.
     expand: Callable[[Job], list[Job]] | None = None
 

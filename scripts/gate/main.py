@@ -11,6 +11,7 @@ import time
 from collections.abc import Sequence
 
 import changes
+import listing
 import needs
 import report
 import weights
@@ -33,6 +34,11 @@ scripts/test changed [--list] [COMMIT]
                           the parts of `full` for the subjects that have changed since origin/main, or since COMMIT
 scripts/test --failed     the tests that have failed in this clone, and have not passed since
 scripts/test PART...      these parts. Of an end-to-end part, PART:TEXT has only the tests whose names contain TEXT
+scripts/test FOLDER/PROGRAM[:VARIANT][:TEXT]
+                          a program in ctl/tests/e2e, or its scenes whose names contain TEXT, like data/reboots:plain.
+                          FOLDER/ has all programs of that folder that are in `full`
+scripts/test --list [WORD...]
+                          runs nothing, and lists all jobs with their tiers, or the jobs and scenes that the words select
 
 The part `long` has the scenes of scripts/soak, and takes hours.
 The cheap checks run first. If one fails, the other cheap checks finish, and the long tests do not run.
@@ -93,6 +99,9 @@ def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:
     """If there is nothing to run, this says why."""
     if words[0] == "changed":
         return changed_jobs(words[1:])
+    if "--list" in words:
+        print(*listing.lines([word for word in words if word != "--list"]), sep="\n")
+        return []
     if "--failed" not in words:
         return choose(words)
     if len(words) > 1:
@@ -105,7 +114,7 @@ def jobs_of(words: Sequence[str], failures: Failures) -> list[Job]:
 
 def main(words: Sequence[str]) -> int:
     if {"-h", "--help"} & {*words}:
-        print(HELP + "".join(f"\n{tier + ':':7}{' '.join(TIERS[tier])}" for tier in ("basic", "gate", "full", "extra")))
+        print(HELP, end="")
         return 0
     failures = Failures(TARGET / "test/failed.json")
     try:
@@ -137,6 +146,10 @@ if __name__ == "__main__":
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:
         sys.exit(refuse("interrupted"))
+    except BrokenPipeError:
+        # The reader, like `head`, has seen enough. Python would report the error again when it flushes at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        sys.exit(1)
     except PermissionError as error:
         sys.exit(refuse(f"{error}; after a run as root, try `sudo chown -R $USER {TARGET}`"))
     except OSError as error:

@@ -16,7 +16,7 @@ from job import Job
 # Debian packages, each with a program or a file that shows that it is there.
 FILES = {
     **{name: name for name in ("age", "chromium", "curl", "docker-registry", "fcgiwrap", "git", "haproxy", "iptables", "mount")},
-    **{name: name for name in ("openssl", "pebble", "restic", "shellcheck", "skopeo", "wget", "wrk")},
+    **{name: name for name in ("caddy", "iperf3", "openssl", "pebble", "restic", "shellcheck", "skopeo", "sockperf", "wget", "wrk")},
     "binutils": "readelf",
     "bsdutils": "script",
     "busybox-static": "/bin/busybox",

@@ -10,6 +10,7 @@ from itertools import product
 from pathlib import Path
 from shlex import quote
 
+from e2e import E2E
 from job import Job
 from programs import TARGET, Expand, messages, scenarios, tests, units, whole
 
@@ -45,6 +46,7 @@ ROOTLESS = ["iproute2", "procps", "subuids", "uidmap", "user-namespaces"]
 DOCKER = ["docker.io", "iptables"]
 PACKAGES = [*DOCKER, "man-db", "skopeo"]
 SHIP = ["chromium", "chromium-driver", "docker-registry", "fcgiwrap", "git", "nginx-light", "openssh-client"]
+SHIP_TOOLS = ["tools:images", "tools:builder", "tools:machines"]
 
 
 def sample(program: str, *after: str, needs: Sequence[str] = ("iproute2", "procps")) -> Job:
@@ -86,17 +88,16 @@ def fetch(name: str, script: str = "", *needs: str) -> Job:
     return Job(f"tools:{name}", command, needs=["debian", "ca-certificates", *needs], patient=True, lock="tools")
 
 
-def e2e(command: str) -> list[str]:
-    """Replaces the name of a program with its path."""
-    program, *arguments = command.split()
-    root = Path(__file__).resolve().parents[2]
-    [path] = root.glob(f"ctl/tests/e2e/*/{program}")
-    return [str(path.relative_to(root)), *arguments]
+def command_of(name: str, options: str, only: str) -> list[str]:
+    return [E2E + name.partition(":")[0], *options.split(), *only.split()]
 
 
-def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Sequence[str] = ()) -> Job:
-    """A program in ctl/tests/e2e. Each makes its own network."""
-    return Job(name, e2e(command or name), ["build", *after], [*WORLD, *needs], env=DEBUG)
+def scenes(name: str, options: str = "", *, only: str = "", after: Sequence[str] = (), needs: Sequence[str] = ()) -> Job:
+    """A program in ctl/tests/e2e, which makes its own network. `only` has parts of the names of the scenes to run.
+
+    The job's name is FOLDER/PROGRAM, or FOLDER/PROGRAM:VARIANT if the program has several jobs.
+    """
+    return Job(name, command_of(name, options, only), ["build", *after], [*WORLD, *needs], env=DEBUG, scenes=only.split())
 
 
 BUILDS = [
@@ -240,79 +241,84 @@ FULL = [
         for name, arguments in (("five-managers", "--rounds 2"), ("three-managers", "--managers 3 --rounds 1"))
     ),
     # Small Compose files, compared with the recorded answers of Docker.
-    scenes("docker:one-node", "parity --nodes 1 --own-machine"),
-    scenes("docker:three-nodes", "parity --nodes 3"),
-    scenes("docker:without-root", "parity --without-root --own-machine", needs=["uidmap"]),
-    scenes("docker:without-root-three-nodes", "parity --without-root --nodes 3 name-in-dns net- port-published edit-add", needs=["uidmap"]),
-    scenes("docker:kept", "kept", needs=["restic"]),
+    scenes("compose/parity:one-node", "--nodes 1 --own-machine"),
+    scenes("compose/parity:three-nodes", "--nodes 3"),
+    scenes("compose/parity:without-root", "--without-root --own-machine", needs=["uidmap"]),
+    scenes(
+        "compose/parity:without-root-three-nodes",
+        "--without-root --nodes 3",
+        only="name-in-dns net- port-published edit-add",
+        needs=["uidmap"],
+    ),
+    scenes("compose/kept", needs=["restic"]),
     # An ordinary user's `disco up`: a web app with PostgreSQL, her own files, backups, and killed processes.
-    scenes("rootless:scenes", "rootless", after=["tools:images", "tools:builder"], needs=["uidmap"]),
-    replace(scenes("rootless:memory", "rootless memory", after=["static"], needs=["uidmap"]), env=STATIC),
-    replace(scenes("rootless:upgrade", "rootless upgrade", after=["released"], needs=["uidmap"]), env=DEBUG | BEFORE),
+    scenes("compose/rootless", after=["tools:images", "tools:builder"], needs=["uidmap"]),
+    replace(scenes("compose/rootless:memory", only="memory", after=["static"], needs=["uidmap"]), env=STATIC),
+    replace(scenes("compose/rootless:upgrade", only="upgrade", after=["released"], needs=["uidmap"]), env=DEBUG | BEFORE),
     # Redis Sentinel, etcd and nginx across three nodes; links, their limits and public ports while processes are killed.
-    scenes("network", after=["tools:network"]),
+    scenes("network/network", after=["tools:network"]),
     # Visits public services with curl, h2load, grpcurl, Socket.IO and Chromium, also through HAProxy and nginx.
-    scenes("visitors", after=["tools:visitors"], needs=["chromium", "haproxy", "nghttp2-client", "nginx-light"]),
+    scenes("network/visitors", after=["tools:visitors"], needs=["chromium", "haproxy", "nghttp2-client", "nginx-light"]),
     # Follows the README's example: WordPress must keep its posts and pictures through crashes, an update and killed nodes.
-    scenes("wordpress", after=["tools:wordpress"]),
+    scenes("compose/wordpress", after=["tools:wordpress"]),
     # Builds on nodes, deploys from real git servers, and migrates, while a visitor counts failed requests.
-    scenes("ship", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
+    scenes("projects/ship", after=SHIP_TOOLS, needs=SHIP),
     # One of these scenes on a single node: a push, a build, a migration and the new page.
-    scenes("deploy", "ship --nodes 1 the_guestbook", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
+    scenes("projects/ship:deploy", "--nodes 1", only="the_guestbook", after=SHIP_TOOLS, needs=SHIP),
     # Server and laptop are wiped, and one restore brings all back from a real S3 server or a second disk.
     *(
         scenes(
-            f"total-loss:{way}-{place}",
-            f"total-loss {way} {place}",
-            after=["tools:images", "tools:builder", "tools:machines", "tools:weed"],
+            f"data/total-loss:{way}-{place}",
+            f"{way} {place}",
+            after=[*SHIP_TOOLS, "tools:weed"],
             needs=[*SHIP, "e2fsprogs", "uidmap"],
         )
         for way, place in [*product(("up", "folder", "git"), ("s3", "disk")), ("up-without-root", "disk")]
     ),
     # SSH logins, the tunnel to a closed port, and a system container.
-    scenes("own-servers", after=["tools:machines"], needs=["nftables", "openssh-client"]),
+    scenes("machines/own-servers", after=["tools:machines"], needs=["nftables", "openssh-client"]),
     # Follows the guides of the manual, and checks the links of all pages.
-    scenes("two-commands", after=["tools:images", "tools:builder", "tools:machines"], needs=[*SHIP, "curl", "pebble"]),
-    scenes("guides", "examples docs/guides/", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
-    scenes("guides-as-ci", "examples --as-ci", after=["tools:images", "tools:builder", "tools:machines", "tools:clouds"], needs=SHIP),
+    scenes("manual/two-commands", after=SHIP_TOOLS, needs=[*SHIP, "curl", "pebble"]),
+    scenes("manual/examples:guides", only="docs/guides/", after=[*SHIP_TOOLS, "tools:clouds"], needs=SHIP),
+    scenes("manual/examples:guides-as-ci", "--as-ci", after=[*SHIP_TOOLS, "tools:clouds"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
-    scenes("scenes:node-image", "node-image", needs=DOCKER),
-    scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
-    scenes("scenes:from-docker", "from-docker", after=["tools:images", "tools:machines", "tools:docker"], needs=DOCKER),
-    scenes("scenes:load", "load", needs=["wrk"]),
-    replace(scenes("scenes:share", "share"), apart=True),
-    scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
-    scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
-    scenes("scenes:habits", "habits"),
-    scenes("scenes:screens", "screens"),
+    scenes("machines/node-image", needs=DOCKER),
+    scenes("docker/beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
+    scenes("docker/from-docker", after=["tools:images", "tools:machines", "tools:docker"], needs=DOCKER),
+    scenes("machines/load", needs=["wrk"]),
+    replace(scenes("machines/share"), apart=True),
+    scenes("projects/scripting", needs=["rsyslog", "rsyslog-gnutls"]),
+    scenes("projects/sockets", after=["tools:visitors"]),
+    scenes("compose/habits"),
+    scenes("compose/screens"),
     *(
         scenes(
-            f"ordinary-user:{name}",
-            f"ordinary-user ctl/tests/e2e/compose/histories/{name}.txt",
+            f"compose/ordinary-user:{name}",
+            f"{E2E}compose/histories/{name}.txt",
             after=["tools:machines"],
             needs=["bsdutils", "git", "openssh-client"],
         )
         for name in ("short", "sixty-steps", "forty-steps")
     ),
-    scenes("scenes:files", "files"),
-    scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
-    scenes("scenes:images", "images", after=["tools:docker"], needs=DOCKER),
-    scenes("scenes:docker-api", "docker-api", after=["tools:manual"]),
+    scenes("data/files"),
+    scenes("compose/folders", after=["tools:traefik"], needs=["docker.io", "uidmap"]),
+    scenes("compose/images", after=["tools:docker"], needs=DOCKER),
+    scenes("docker/docker-api", after=["tools:manual"]),
     # A drill beside production, a restore that lacks things, and a revoked certificate.
-    scenes("scenes:restoring", "restoring", after=["tools:clouds"]),
+    scenes("data/restoring", after=["tools:clouds"]),
     # Moves the date by 14 months: backups are thinned and expire, and certificates and logins are renewed.
-    scenes("scenes:years", "years", needs=["pebble", "restic"]),
+    scenes("data/years", needs=["pebble", "restic"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
-    scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
+    scenes("faults/trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Harmless events that resemble the trigger of an automatic action, with PostgreSQL and Redis.
-    scenes("controls", after=["tools:images"], needs=["e2fsprogs"]),
+    scenes("faults/controls", after=["tools:images"], needs=["e2fsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
-    scenes("edge", needs=["e2fsprogs", "nftables"]),
+    scenes("network/edge", needs=["e2fsprogs", "nftables"]),
     # Each of three such servers reboots for three minutes while a client writes to a stack with `on_loss`.
-    scenes("reboots", after=["tools:images"], needs=["e2fsprogs"]),
+    scenes("data/reboots", after=["tools:images"], needs=["e2fsprogs"]),
     # Slow starts, failed versions and wrong secrets on such servers, while visitors keep calling.
-    scenes("three-servers", after=["tools:images"], needs=["e2fsprogs"]),
-    scenes("updates", needs=["e2fsprogs"]),
+    scenes("data/three-servers", after=["tools:images"], needs=["e2fsprogs"]),
+    scenes("faults/updates", needs=["e2fsprogs"]),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
     Job(
@@ -333,14 +339,14 @@ FULL = [
     ),
     # PostgreSQL on a mirrored volume of two emulated machines must keep all transactions when the writer's machine is killed.
     replace(
-        scenes("mirrors", "mirrors writer_killed", after=["static", "tools:pc", "tools:server", "tools:images"], needs=["e2fsprogs"]),
+        scenes("data/mirrors", only="writer_killed", after=["static", "tools:pc", "tools:server", "tools:images"], needs=["e2fsprogs"]),
         env=STATIC,
     ),
     # Under the name `tools:debian13`, every run of the manual would make this tool.
     replace(fetch("debian13", "scripts/tools pc debian13", "root", "e2fsprogs"), name="small:debian-image"),
     # An emulated server of 512 MB runs out of memory in many ways, beside PostgreSQL and a second site.
     replace(
-        scenes("small:server", "small-server", needs=["openssh-client"]),
+        scenes("faults/small-server", needs=["openssh-client"]),
         after=["static", "small:debian-image", "tools:images", "tools:builder"],
         env=STATIC,
     ),
@@ -380,7 +386,7 @@ FULL = [
     ),
     Job("packages:install", ["ctl/tests/packages", DIST["DISCO_DIST"]], ["packages:pack"], [*WORLD, *PACKAGES], apart=True),
     # The archive deploys a stack to a server over SSH.
-    replace(scenes("packages:smoke", "smoke", needs=SHIP), after=["packages:pack", "tools:machines"], env=DIST),
+    replace(scenes("machines/smoke", needs=SHIP), after=["packages:pack", "tools:machines"], env=DIST),
     # The README's `scripts/up` and `scripts/down`, in this clone.
     Job("up", ["ctl/tests/up"], ["static", "tools:images"], [*ROOTLESS, "passwd", "util-linux"], apart=True, env=STATIC),
 ]
@@ -389,7 +395,7 @@ EXTRA = [
     # Follows the tutorial from the Debian package, and runs the other examples in the docs.
     *(
         replace(
-            scenes(f"manual:{name}", name, needs=[*CONTAINERS, *DAEMONS, *DOCKER, *SHIP]),
+            scenes(f"manual/{name}", needs=[*CONTAINERS, *DAEMONS, *DOCKER, *SHIP]),
             after=["build", "packages:pack", *(job.name for job in BUILDS if job.part == "tools" and job.name != "tools:examples")],
             env=RELEASE | DIST,
         )
@@ -408,7 +414,7 @@ EXTRA = [
         env=ARM64_DIST,
     ),
     replace(
-        scenes("arm64:smoke", "smoke --arm64", needs=[*SHIP, "e2fsprogs"]),
+        scenes("machines/smoke:arm64", "--arm64", needs=[*SHIP, "e2fsprogs"]),
         after=["arm64:pack", "tools:machines"],
         slow=True,
         env=ARM64_DIST,
@@ -418,45 +424,62 @@ EXTRA = [
 ]
 
 
-def longer(name: str, job_name: str, command: str, *after: str) -> Job:
-    """A program in ctl/tests/e2e, with the needs of this job of `FULL`."""
-    job = next(job for job in FULL if job.name == job_name)
-    return replace(job, name=f"long:{name}", command=e2e(command), after=[*job.after, *after])
+def longer(name: str, options: str = "", *, only: str = "", like: str = "", after: Sequence[str] = ()) -> Job:
+    """A program in ctl/tests/e2e with the needs of a job of `FULL`: the one named `like`, or else the one with the program's name."""
+    job = next(job for job in FULL if job.name == (like or name.partition(":")[0]))
+    return replace(job, name=name, command=command_of(name, options, only), scenes=only.split(), after=[*job.after, *after])
 
 
 # scripts/soak runs these.
 LONG = [
-    longer("network", "network", "network half_close full_table runner_is_replaced"),
-    longer("visitors", "visitors", "visitors a_minute"),
-    longer("ship", "ship", "ship --soak"),
+    longer("network/network:long", only="half_close full_table runner_is_replaced"),
+    longer("network/visitors:long", only="a_minute"),
+    longer("projects/ship:long", "--soak"),
     # These two measure `disco` too, which runs on the node.
-    replace(longer("repositories", "ship", "ship --nodes 1 ten_repositories", "release:build"), env=RELEASE),
-    replace(longer("previews", "ship", "ship --nodes 1 twenty_sleeping", "release:build"), env=RELEASE),
-    replace(longer("year", "trouble", "trouble year", "static"), patient=True),
+    replace(longer("projects/ship:repositories", "--nodes 1", only="ten_repositories", after=["release:build"]), env=RELEASE),
+    replace(longer("projects/ship:previews", "--nodes 1", only="twenty_sleeping", after=["release:build"]), env=RELEASE),
+    replace(longer("faults/trouble:year", only="year", after=["static"]), patient=True),
     replace(fetch("django", "scripts/tools django"), name="long:django-image"),
-    replace(longer("updates", "updates", "updates real", "tools:images", "long:django-image"), patient=True),
-    replace(longer("user", "updates", f"random-user --histories {os.environ.get('SEEDS', '60')}"), patient=True),
-    replace(longer("servers-user", "updates", "random-user --form servers --histories 24"), patient=True),
-    replace(longer("docker-user", "scenes:from-docker", "docker-user"), patient=True),
-    longer("image", "scenes:node-image", "node-image --soak"),
-    longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
+    replace(longer("faults/updates:real", only="real", after=["tools:images", "long:django-image"]), patient=True),
+    replace(longer("faults/random-user", f"--histories {os.environ.get('SEEDS', '60')}", like="faults/updates"), patient=True),
+    replace(longer("faults/random-user:servers", "--form servers --histories 24", like="faults/updates"), patient=True),
+    replace(longer("docker/docker-user", like="docker/from-docker"), patient=True),
+    longer("machines/node-image:long", "--soak"),
+    longer("projects/workloads", f"--kills {os.environ.get('KILLS', '10')}", like="compose/parity:one-node", after=["tools:examples"]),
     Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),
     Job("long:by-hand", (), ["compile:cluster"], DAEMONS, apart=True, expand=tests("cluster", only=[BY_HAND])),
     replace(
-        scenes("long:debian13", f"debian13 {os.environ.get('SCENES', '')}", needs=["openssh-client", "pebble"]),
+        scenes("machines/debian13", only=os.environ.get("SCENES", ""), needs=["openssh-client", "pebble"]),
         after=["static", "small:debian-image"],
         env=STATIC,
     ),
-    longer("mirrors", "mirrors", f"mirrors {os.environ.get('SCENES', '')}"),
-    longer("resyncs", "mirrors", "mirrors module_fails off_in_step" + " off_in_resync off_after_resync" * 5),
-    longer("old-mirrors", "mirrors", "mirrors upgraded"),
-    longer("old-mirrors-killed", "mirrors", "mirrors upgraded_and_killed"),
-    longer("old-volumes", "docker:kept", "kept upgrade"),
-    longer("old-rootless", "rootless:scenes", "rootless upgrade"),
-    longer("old-network", "network", "network upgrade"),
+    longer("data/mirrors:long", only=os.environ.get("SCENES", "")),
+    longer("data/mirrors:resyncs", only="module_fails off_in_step" + " off_in_resync off_after_resync" * 5),
+    # These begin with the release that DISCO_BEFORE names.
+    longer("data/mirrors:old", only="upgraded"),
+    longer("data/mirrors:old-killed", only="upgraded_and_killed"),
+    longer("compose/kept:old", only="upgrade"),
+    longer("compose/rootless:old", only="upgrade"),
+    longer("network/network:old", only="upgrade"),
 ]
 
-JOBS = [*BUILDS, *BASIC, SEEDS, *CHECKS, *FULL, *EXTRA, *LONG]
+
+def measurement(name: str, *after: str, needs: Sequence[str]) -> Job:
+    """Measures the programs of a release. The figures are in the job's log."""
+    return replace(scenes(name, needs=needs), after=["release:build", *after], env=RELEASE, slow=True, lock="bench")
+
+
+# These are in no tier. scripts/bench, scripts/compare and ctl/tests/packages start most of them too.
+BY_NAME = [
+    measurement("bench/speed", needs=[*DOCKER, "iperf3", "sockperf"]),
+    measurement("bench/ingress-speed", "tools:network", needs=["caddy", "haproxy", "nghttp2-client", "nginx-light"]),
+    Job("bench:memprof", shell("build_memprof"), patient=True),
+    measurement("bench/site-memory", "bench:memprof", needs=[*DOCKER, "caddy"]),
+    measurement("bench/server-memory", "small:debian-image", needs=["openssh-client"]),
+    Job("machines/plain-image", [f"{E2E}machines/plain-image", DIST["DISCO_DIST"]], ["packages:pack"], [*WORLD, *DOCKER]),
+]
+
+JOBS = [*BUILDS, *BASIC, SEEDS, *CHECKS, *FULL, *EXTRA, *LONG, *BY_NAME]
 
 
 # The builds that the scenes take if a run has one of them, the best first. Users get these programs, and they need a third of the CPU time.

@@ -34,7 +34,8 @@ def excerpt(log: Path) -> str:
 
 def table(ended: Ended, wall_s: float) -> str:
     """Parts run side by side, so their times add up to more than the run's."""
-    rows = [f"{'part':12}{'passed':>7}{'failed':>7}{'not run':>8}{'began':>8}{'ended':>8}{'sum':>8}{'CPU':>8}"]
+    width = max([12, *(len(job.part) for job, _ in ended)])
+    rows = [f"{'part':{width}}{'passed':>7}{'failed':>7}{'not run':>8}{'began':>8}{'ended':>8}{'sum':>8}{'CPU':>8}"]
 
     def row(name: str, outcomes: Sequence[Outcome]) -> str:
         counts = Counter(outcome.verdict for outcome in outcomes)
@@ -43,7 +44,7 @@ def table(ended: Ended, wall_s: float) -> str:
         last = max((outcome.began_s + outcome.wall_s for outcome in ran), default=0)
         times = (began, last, sum(outcome.wall_s for outcome in ran), sum(outcome.cpu_s for outcome in ran))
         numbers = f"{counts[Verdict.PASSED]:7}{counts[Verdict.FAILED]:7}{counts[Verdict.NOT_RUN]:8}"
-        return f"{name:12}{numbers}" + "".join(f"{clock(seconds) if ran else '':>8}" for seconds in times)
+        return f"{name:{width}}{numbers}" + "".join(f"{clock(seconds) if ran else '':>8}" for seconds in times)
 
     for part in dict.fromkeys(job.part for job, _ in sorted(ended, key=lambda each: each[1].began_s)):
         rows.append(row(part, [outcome for job, outcome in ended if job.part == part]))

@@ -3,7 +3,7 @@
 import sys
 import unittest
 
-from changes import E2E, ROOT
+from e2e import E2E, ROOT
 
 sys.path.append(str(ROOT / E2E))
 

@@ -168,6 +168,13 @@ class Verdicts(unittest.TestCase):
         self.assertEqual(self.ran(jobs, "all"), (1, ["scene", "static"]))
         self.assertEqual(self.ran(jobs, "--failed"), (1, ["scene", "static"]))
 
+    def test_a_failed_scene_is_repeated_alone(self):
+        script = f'test "$0" = plain -a -e {self.folder}/mended'
+        jobs = [sh("build", "true"), sh("data/reboots", script, after=["build"])]
+        self.assertEqual(self.ran(jobs, "data/reboots:plain"), (1, ["build", "data/reboots:plain"]))
+        (self.folder / "mended").touch()
+        self.assertEqual(self.ran(jobs, "--failed"), (0, ["build", "data/reboots:plain"]))
+
     def test_a_failed_test_that_is_gone_is_no_success(self):
         self.ran([Job("node", expand=lambda _: [sh("node:old", "false")])], "all")
         renamed = [Job("node", expand=lambda _: [sh("node:new", "false")])]

@@ -4,7 +4,7 @@ import sys
 import unittest
 from itertools import permutations
 
-from changes import ROOT
+from e2e import ROOT
 
 sys.path.append(str(ROOT / "scripts/order"))
 

@@ -6,8 +6,9 @@ import subprocess
 import tomllib
 import unittest
 
-from changes import ALWAYS, OTHER_FILES, ROOT, SUBJECTS, tests_of
+from changes import ALWAYS, OTHER_FILES, SUBJECTS, tests_of
 from choice import choose, with_earlier
+from e2e import ROOT
 from tiers import SHARDS
 
 
@@ -48,16 +49,18 @@ class Build(unittest.TestCase):
 class Changes(unittest.TestCase):
     def test_a_file_gets_the_tests_of_its_subject(self):
         for file, wanted, unwanted in (
-            ("agent/core/src/logic/state/volumes/mirrors.rs", "mirrors restic sim", "visitors machines"),
-            ("agent/net/src/ingress/mod.rs", "visitors edge", "sim restic"),
-            ("ctl/compose/src/lib.rs", "docker", "mirrors"),
-            ("agent/spec/src/fields.rs", "ship", "mirrors"),
-            ("sigv4-ec2/src/lib.rs", "cloud machines", "ship"),
+            ("agent/core/src/logic/state/volumes/mirrors.rs", "data/mirrors restic sim", "network/visitors machines"),
+            ("agent/net/src/ingress/mod.rs", "network/visitors network/edge", "sim restic"),
+            ("ctl/compose/src/lib.rs", "compose/parity", "data/mirrors"),
+            ("agent/spec/src/fields.rs", "projects/ship", "data/mirrors"),
+            ("sigv4-ec2/src/lib.rs", "cloud machines", "projects/ship"),
             ("agent/model/src/command.rs", "gate sim", "full"),
             ("agent/tests/root/main.rs", "root", "node"),
-            ("ctl/tests/e2e/rig/witness.py", "trouble", "ship"),
-            ("ctl/tests/e2e/rig/box.py", "scenes:beside", ""),
-            ("ctl/tests/e2e/compose/habits", "scenes:habits", "scenes:files"),
+            ("ctl/tests/e2e/rig/witness.py", "faults/trouble", "projects/ship"),
+            ("ctl/tests/e2e/rig/box.py", "docker/beside", ""),
+            ("ctl/tests/e2e/compose/habits", "compose/habits", "data/files"),
+            ("ctl/tests/e2e/data/mirror_rounds.py", "data/mirrors", "data/reboots"),
+            ("ctl/tests/e2e/manual/example_guides.py", "manual/examples:guides", "manual/two-commands"),
             ("Cargo.lock", "full", ""),
         ):
             self.assertEqual(set(tests_of(file)) & {*wanted.split(), *unwanted.split()}, set(wanted.split()), file)
