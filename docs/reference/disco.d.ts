@@ -557,7 +557,8 @@ interface ServiceSpec {
    * Runs the program at scheduled times; the program must end each time. The schedule has the five fields of cron (minute, hour, day of the
    * month, month, day of the week), or is "@hourly", "@daily", "@midnight", "@weekly", "@monthly", "@yearly" or "@annually". It is in UTC
    * unless `zone` names a zone of the time zone database ("Europe/Berlin"). If the previous run is still in progress, the next run is
-   * skipped, unless `overlap` is set. With a schedule, `restart` is "never" (default) or "on-failure".
+   * skipped, unless `overlap` is set. With a schedule, `restart` is "never" (default) or "on-failure", which retries a failed run for up
+   * to two minutes, and not after the next scheduled time.
    */
   schedule?: string | { cron: string; zone?: string; overlap?: boolean };
   /**

@@ -15,6 +15,7 @@ mod notices;
 pub mod plan;
 pub mod raft;
 pub mod replica;
+mod run_retries;
 pub mod seal;
 pub mod state;
 pub mod supervisor;

@@ -63,6 +63,8 @@ pub struct TaskSupervisor {
     early: Vec<(TaskNumber, TaskEvent)>,
     found: bool,
     trusted: bool,
+    /// The wall-clock time, in milliseconds since 1970.
+    wall_ms: u64,
 }
 
 impl TaskSupervisor {
@@ -116,6 +118,11 @@ impl TaskSupervisor {
     /// not stop running tasks that have no order.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
+    }
+
+    /// Sets the wall-clock time for the next `poll`, which compares it with scheduled times.
+    pub fn set_wall_clock(&mut self, wall_ms: u64) {
+        self.wall_ms = wall_ms;
     }
 
     pub fn set_demand(&mut self, demand: WakeDemand) {
@@ -338,6 +345,9 @@ impl TaskSupervisor {
             self.send_secrets(&mut calls);
             self.stop_unhealthy(now, &mut calls);
             self.follow_demand(now, &mut calls);
+            for entry in self.entries.values_mut() {
+                entry.cancel_late_retry(now, self.wall_ms);
+            }
         }
 
         // Tasks that were moved to another node must end here before any other task starts.
@@ -557,6 +567,7 @@ impl TaskSupervisor {
                         _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
                             Ok(secrets) => {
                                 entry.phase = TaskPhase::Starting;
+                                entry.attempts.handle_start(now);
                                 calls.push(TaskCall::Start {
                                     order: Box::new(order.clone()),
                                     restarts: entry.restarts,
@@ -577,7 +588,8 @@ impl TaskSupervisor {
         }
     }
 
-    /// The current state of every task on this node.
+    /// The current state of every task on this node. A failed scheduled run is left out until
+    /// trusted orders say whether it is retried, because it may have ended for good long ago.
     pub fn seen(&self) -> Vec<TaskReport> {
         let seen = |entry: &SupervisedTask| {
             let mut seen = entry.seen();
@@ -586,7 +598,8 @@ impl TaskSupervisor {
             }
             seen
         };
-        self.entries.values().map(seen).collect()
+        let is_known = |entry: &&SupervisedTask| self.trusted || !entry.attempts.is_retry_pending();
+        self.entries.values().filter(is_known).map(seen).collect()
     }
 
     /// The time at which `poll` must be called even without new input.

@@ -1,6 +1,6 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
-use super::{health::TaskHealth, task_note::DetailedNote};
+use super::{health::TaskHealth, run_retries::RunAttempts, task_note::DetailedNote};
 use disco_model::{
     network::table::NetworkAttachment,
     services::{
@@ -23,6 +23,8 @@ pub(super) struct SupervisedTask {
     pub restarts: u32,
     /// Consecutive restarts, counted since the task last stayed up for `STEADY_AFTER_MS`.
     pub recent_restarts: u32,
+    /// Limits the retries if the task is a scheduled run.
+    pub attempts: RunAttempts,
     /// Consecutive failed attempts to fetch the image.
     pub failed_fetches: u32,
     pub pid: u32,
@@ -91,6 +93,7 @@ impl SupervisedTask {
             phase,
             restarts: 0,
             recent_restarts: 0,
+            attempts: RunAttempts::default(),
             failed_fetches: 0,
             pid: 0,
             is_exiting: false,
@@ -395,8 +398,28 @@ impl SupervisedTask {
             let wait = doubled(restart.backoff_ms, self.recent_restarts);
             self.recent_restarts += 1;
             self.restarts += 1;
+            if self.spec().schedule.is_some() {
+                self.attempts.handle_failure(now);
+            }
             TaskPhase::Waiting { until: now + wait, has_image: false }
         };
+    }
+
+    /// Ends a scheduled run as failed if it waits for a retry that is not allowed. `wall_ms` is the
+    /// wall-clock time at `now`.
+    pub(super) fn cancel_late_retry(&mut self, now: u64, wall_ms: u64) {
+        let TaskPhase::Waiting { until, .. } = self.phase else { return };
+        let next_run_at = self.order.retries_until_ms.map(|ms| now + ms.saturating_sub(wall_ms));
+        if !self.attempts.is_retry_pending()
+            || self.attempts.allows_retry(until.max(now), next_run_at)
+        {
+            return;
+        }
+        self.phase = TaskPhase::Ended { failed: true };
+        // `handle_end` has already counted the restart that now does not happen.
+        self.restarts -= 1;
+        let note = TaskNote::of_exit(self.exit.unwrap_or(ProcessExit::Unknown));
+        self.error.get_or_insert_with(|| DetailedNote::new(note, ""));
     }
 }
 

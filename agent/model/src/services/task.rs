@@ -299,6 +299,10 @@ pub struct TaskOrder {
     #[n(45)]
     #[cbor(default)]
     pub is_only_writer: bool,
+    /// For a scheduled run: the time from which a failed attempt is not retried, in milliseconds
+    /// since 1970. This is the next scheduled time, or 0 once the run has ended.
+    #[n(48)]
+    pub retries_until_ms: Option<u64>,
 }
 
 /// The declared TCP ports that a task must listen on: all of them, or any of them.

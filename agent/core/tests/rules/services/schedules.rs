@@ -1,16 +1,21 @@
 //! Tests that scheduled services run at the right times. The cases include a change of leader, a
 //! wrong clock and a lost node.
 
-use crate::support::cluster::{Cluster, spec};
-use disco_core::logic::state::CommandOutcome;
+use crate::support::{
+    cluster::{Cluster, spec},
+    single_node::World,
+};
+use disco_core::logic::{state::CommandOutcome, supervisor::TaskSupervisor};
 use disco_model::{
     base::ids::NodeId,
     command::Command,
+    io::Input,
     services::{
         schedule::{RUNS_KEPT, Schedule},
         service::{RestartPolicy, RestartSpec, ServiceSpec},
         service_record::Rollout,
-        task::{TaskNumber, TaskState},
+        task::{ProcessExit, TaskEvent, TaskNumber, TaskState},
+        task_note::TaskNote,
     },
 };
 
@@ -199,4 +204,134 @@ fn a_service_can_get_a_schedule_and_lose_it() {
     cluster.set("backup", spec("backup", 2));
     cluster.settle();
     assert_eq!((cluster.tasks("backup").len(), &cluster.service("backup").runs), (2, &None));
+}
+
+fn retried(cron: &str) -> ServiceSpec {
+    let mut spec = scheduled(cron, false);
+    spec.restart.policy = RestartPolicy::OnFailure;
+    spec
+}
+
+/// A node on which the first run of the job has just begun, at 00:17 on 1 January.
+fn node_with_run(spec: ServiceSpec) -> World {
+    let mut world = World::new();
+    world.set("backup", spec);
+    while world.started == 0 {
+        assert!(world.now.wall < 18 * MINUTE, "the run does not begin");
+        world.advance(100);
+    }
+    world
+}
+
+/// Lets the running attempt of the first run exit with this code.
+fn exit(world: &mut World, code: i32) {
+    let number = TaskNumber(1);
+    assert!(world.running.remove(&number).is_some(), "an attempt must never be stopped");
+    world.input(Input::Task { number, event: TaskEvent::Ended(ProcessExit::Code(code)) });
+}
+
+fn failure(world: &World) -> Option<String> {
+    world.replica.state().services["backup"].runs.as_ref()?.failure()
+}
+
+#[test]
+fn a_run_that_keeps_failing_gets_a_few_attempts_and_has_then_failed() {
+    const MONTHLY: &str = "17 0 1 * *";
+    // The schedule, the backoff, how long each attempt takes, the expected number of attempts, and
+    // after how many seconds the run must have failed.
+    for (cron, backoff_ms, attempt_ms, attempts, seconds) in [
+        (MONTHLY, 500, 0, 8, 70),
+        (MONTHLY, 0, 0, 10, 5),
+        (MONTHLY, 500, 45_000, 3, 140),
+        (MONTHLY, 500, 10 * MINUTE, 2, 1_205),
+        ("* * * * *", 500, 0, 7, 40),
+        ("* * * * *", 500, 25_000, 2, 55),
+        ("* * * * *", 500, 90_000, 1, 95),
+    ] {
+        let case = format!("`{cron}`, attempts of {attempt_ms} ms");
+        let mut spec = retried(cron);
+        spec.restart.backoff_ms = backoff_ms;
+        let mut world = node_with_run(spec);
+        let end = world.now.mono + seconds * 1_000;
+        while failure(&world).is_none() {
+            assert!(world.now.mono < end, "{case}: the run has not failed in time");
+            if !world.running.is_empty() {
+                world.advance(attempt_ms);
+                exit(&mut world, 3);
+            }
+            world.advance(100);
+        }
+        let expected = "the run of 1970-01-01 00:17 UTC failed: exit code 3";
+        assert_eq!(failure(&world).as_deref(), Some(expected), "{case}");
+        let restarts = world.service("backup").tasks[0].seen.restarts;
+        assert_eq!((world.started, restarts + 1), (attempts, attempts), "{case}");
+
+        world.advance(MINUTE - world.now.wall % MINUTE + 5_000);
+        let next_run = (cron != MONTHLY).then_some(&TaskNumber(2));
+        assert_eq!(world.running.keys().next(), next_run, "{case}");
+    }
+}
+
+#[test]
+fn a_run_that_succeeds_at_a_retry_has_not_failed() {
+    let mut world = node_with_run(retried("17 0 * * *"));
+    for code in [1, 1, 1, 0] {
+        exit(&mut world, code);
+        world.advance(5_000);
+        assert_eq!(failure(&world), None);
+    }
+    assert_eq!(world.service("backup").tasks[0].seen.state, TaskState::Exited);
+}
+
+#[test]
+fn a_job_without_a_schedule_is_retried_without_end() {
+    let mut world = World::new();
+    world.set("backup", ServiceSpec { schedule: None, ..retried("* * * * *") });
+    for _ in 0..20 {
+        world.advance(MINUTE + 1_000);
+        exit(&mut world, 1);
+    }
+}
+
+#[test]
+fn a_new_daemon_retries_only_a_run_that_has_not_ended_and_is_not_overdue() {
+    for (has_ended, minutes_later, is_retried) in
+        [(false, 1, true), (true, 1, false), (false, 11, false)]
+    {
+        let mut cluster = cluster(1, retried("*/10 * * * *"));
+        cluster.advance(10 * MINUTE);
+        assert_eq!(plan(&mut cluster), [1]);
+        let stored_orders = cluster.state.orders_of(NodeId(1));
+        if has_ended {
+            end(&mut cluster, 1, "exit code 3");
+        }
+        cluster.advance(minutes_later * MINUTE);
+        plan(&mut cluster);
+
+        let mut supervisor = TaskSupervisor::new();
+        supervisor.handle(TaskNumber(1), TaskEvent::Ended(ProcessExit::Code(3)), 0);
+        supervisor.handle_found(stored_orders, 0);
+        assert_eq!(supervisor.seen(), [], "the state of the run is unknown without orders");
+        supervisor.set_trusted(true);
+        supervisor.set_orders(cluster.state.orders_of(NodeId(1)));
+        supervisor.set_wall_clock(cluster.now.wall);
+        assert_eq!(supervisor.poll(1_000).len(), usize::from(is_retried));
+        let expected = if is_retried { TaskState::Starting } else { TaskState::Failed };
+        assert_eq!(supervisor.seen()[0].state, expected);
+    }
+}
+
+#[test]
+fn a_run_whose_image_cannot_be_fetched_is_a_problem() {
+    let mut cluster = cluster(1, scheduled("*/10 * * * *", false));
+    cluster.advance(10 * MINUTE);
+    assert_eq!(plan(&mut cluster), [1]);
+    cluster.report(TaskNumber(1), TaskState::Starting, 0, "");
+    cluster.report_change(TaskNumber(1), |seen| seen.fetched = Some(10));
+    assert_eq!(cluster.problems(), [""; 0], "a download is no problem");
+    cluster.report_change(TaskNumber(1), |seen| {
+        (seen.note, seen.error) = (Some(TaskNote::ImageNotFetched), "no such image".into())
+    });
+    let expected = "service backup: the run of 1970-01-01 01:50 UTC waits: no such image";
+    assert_eq!(cluster.problems(), [expected]);
 }

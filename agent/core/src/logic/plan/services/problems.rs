@@ -59,6 +59,7 @@ pub(in crate::logic::plan) fn problems(
 
         if service.spec().schedule.is_some() {
             schedules::problems(
+                input.state,
                 service,
                 unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str),
                 problems,

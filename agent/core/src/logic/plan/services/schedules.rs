@@ -1,10 +1,10 @@
 //! Plans services that have a schedule: starts each run when it is due.
 //!
-//! A run is never retried, even if it fails. The service runs again only at its next scheduled
-//! time. A run whose node is lost counts as failed.
+//! Only the run's node retries a failed program (`logic/run_retries.rs`). Once a run has failed,
+//! the service runs again at its next scheduled time. A run whose node is lost counts as failed.
 
 use super::placement::FreeCapacity;
-use crate::logic::plan::PlanInput;
+use crate::logic::{plan::PlanInput, state::State};
 use disco_model::{
     cluster::node::NodeState,
     command::Command,
@@ -13,6 +13,7 @@ use disco_model::{
         schedule::{RUNS_AT_ONCE_MAX, ScheduledRuns},
         service_record::{Rollout, ServiceRecord},
         task::TaskRecord,
+        task_note::TaskNote,
     },
 };
 
@@ -88,12 +89,22 @@ fn goes_on(input: &PlanInput, task: &TaskRecord) -> bool {
 
 /// Adds the problems of one service with a schedule. `waits`: why the run that is due cannot begin.
 pub(in crate::logic::plan) fn problems(
+    state: &State,
     service: &ServiceRecord,
     waits: Option<&str>,
     problems: &mut Vec<Problem>,
 ) {
     let Some(runs) = &service.runs else { return };
-    if let (Some(why), Some(due_ms)) = (waits, runs.next_ms) {
+
+    // A node tries to fetch a missing image without end, so such a run never counts as failed.
+    let without_image = || {
+        runs.newest.iter().filter(|run| run.ended.is_none()).find_map(|run| {
+            let seen = &state.tasks.get(&run.task)?.seen;
+            let lacks_image = seen.note == Some(TaskNote::ImageNotFetched);
+            lacks_image.then_some((seen.error.as_str(), run.due_ms))
+        })
+    };
+    if let Some((why, due_ms)) = waits.zip(runs.next_ms).or_else(without_image) {
         problems.push(Problem::RunWaits { service: service.name.clone(), due_ms, why: why.into() });
     }
     if let Some(why) = runs.failure() {

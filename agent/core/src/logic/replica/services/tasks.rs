@@ -427,6 +427,7 @@ impl Replica {
             self.refresh_orders();
             self.tasks.images.refresh(&self.state, &self.seat, &mut self.outbox);
         }
+        self.tasks.supervisor.set_wall_clock(self.now.wall);
         self.tasks.poll(self.now.mono, &mut self.outbox);
         if !self.tasks.is_removed()
             && !self.plans_soon()

@@ -14,7 +14,7 @@ use disco_model::{
     event::Importance,
     services::{
         schedule::ScheduledRuns,
-        task::{TaskNumber, TaskReport, TaskState},
+        task::{TaskNumber, TaskRecord, TaskReport, TaskState},
     },
 };
 
@@ -77,6 +77,18 @@ impl State {
         let text = "a run begins now, because a person asked for it";
         self.event_of(Some(Importance::Routine), "service.updated", name, text);
         CommandOutcome::Done
+    }
+
+    /// Returns `TaskOrder::retries_until_ms` for a task. The task of an ended run is kept for its
+    /// log. It must get no retries, or a restarted daemon would find it failed and run it again.
+    pub(super) fn retries_until_ms(&self, task: &TaskRecord) -> Option<u64> {
+        let service = self.services.get(&task.service)?;
+        let run = service.runs.as_ref()?.newest.iter().find(|run| run.task == task.number)?;
+        if run.ended.is_some() {
+            return Some(0);
+        }
+        // Not `ScheduledRuns::next_ms`, which moves on whenever a time is skipped.
+        service.spec().schedule.as_ref()?.next(task.placed_ms)
     }
 
     /// If the task belongs to a scheduled run and has ended, records the result of that run.

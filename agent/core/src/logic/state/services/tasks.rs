@@ -84,6 +84,7 @@ impl State {
                     && deploy.is_some_and(|record| {
                         record.awaits_poll || record.building.is_none() && record.next().is_some()
                     }),
+                retries_until_ms: self.retries_until_ms(task),
                 awaited_ports: self.awaited_ports(task, &spec, as_auth),
                 spec: self.permitted_spec(&service, spec),
                 number,
