@@ -28,6 +28,10 @@ pub(crate) enum Message {
         call: TaskCall,
         image: Option<Box<ImageConfig>>,
     },
+    /// The setup that this call has begun must give up its permit, if it is still in progress.
+    PermitExpired {
+        call: u64,
+    },
     Left {
         connection: u64,
     },

@@ -25,7 +25,14 @@ use super::{
         packets::LostOutput,
         pipe,
     },
-    tasks::{exec::ExecTarget, open_ports, pending::PendingTask, start, watch::WatchedTask},
+    tasks::{
+        call_queue::{CallQueue, PERMIT_DURATION, QueuedCall},
+        exec::ExecTarget,
+        open_ports,
+        pending::PendingTask,
+        start,
+        watch::WatchedTask,
+    },
 };
 use crate::task_logs;
 use async_channel::{Receiver, Sender};
@@ -75,6 +82,7 @@ pub(crate) struct Supervisor {
     spawner: Arc<Executor<'static>>,
     messages: Sender<Message>,
     daemon: Option<Daemon>,
+    calls: CallQueue,
     running: BTreeMap<TaskNumber, RunningTask>,
     /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking
     /// of a layer, or the building of a container.
@@ -120,6 +128,7 @@ impl Supervisor {
             spawner,
             messages,
             daemon,
+            calls: CallQueue::default(),
             running,
             beside: 0,
             beside_over: async_channel::bounded(1),
@@ -144,14 +153,10 @@ impl Supervisor {
                 Message::Joined { connection, node, replies } => {
                     self.join(Daemon { connection, node: Arc::new(node), replies }).await
                 }
-                Message::Call { connection, id, call, image } if self.is_of(connection) => {
-                    if self.carry_out(id, call, image).await {
-                        self.reply(Reply::Done(id));
-                    }
+                Message::Call { connection, id, call, image } => {
+                    self.calls.push(QueuedCall { connection, id, call, image })
                 }
-                // The call comes from an earlier connection, which a newer one has replaced: ignore
-                // it.
-                Message::Call { .. } => {}
+                Message::PermitExpired { call } => self.calls.release_permit(call),
                 Message::Left { connection } => {
                     if self.is_of(connection) {
                         (self.daemon, self.daemon_left) = (None, Some(Instant::now()));
@@ -229,6 +234,7 @@ impl Supervisor {
                 }
                 Message::Built { number, call, built } => {
                     self.beside -= 1;
+                    self.calls.release_permit(call);
                     self.context
                         .tasks
                         .held_files(number)
@@ -300,6 +306,7 @@ impl Supervisor {
                 Message::Idle { .. } => {}
             }
 
+            self.carry_out_queued_calls().await;
             if self.is_shutting_down() {
                 self.stop_for_shutdown().await;
             }
@@ -571,6 +578,23 @@ impl Supervisor {
             }
         }
         self.when_idle();
+    }
+
+    /// Carries out all calls that need not wait for a permit to set up a container.
+    async fn carry_out_queued_calls(&mut self) {
+        while let Some(QueuedCall { connection, id, call, image }) = self.calls.poll() {
+            // Ignore the calls of an earlier connection. A daemon that reconnects repeats them.
+            if !self.is_of(connection) {
+                continue;
+            }
+            let starts_container = image.is_some();
+            if self.carry_out(id, call, image).await {
+                self.reply(Reply::Done(id));
+            } else if starts_container {
+                self.calls.acquire_permit(id);
+                self.send_later(PERMIT_DURATION, Message::PermitExpired { call: id });
+            }
+        }
     }
 
     /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built`

@@ -1,7 +1,8 @@
 //! The processes of tasks: how they start, are watched and measured, and end.
 
 pub(super) mod background;
-pub(super) mod exec;
+pub(super) mod call_queue;
+pub(crate) mod exec;
 pub mod kill;
 pub(super) mod open_ports;
 pub(super) mod orphans;
