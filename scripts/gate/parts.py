@@ -25,7 +25,7 @@ DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
 ARM64_DIST = {"DISCO_DIST": str(TARGET / "test/dist-arm64")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 # The release before the newest.
-OLDER = "5608299a"
+OLDER = "d30103e3"
 BEFORE_OLDER = {"DISCO_BEFORE": str(TARGET / "test/older")}
 # A test in sample.txt kills a leader at a random moment. Only scripts/soak draws a new one in each run.
 FIXED_SEED = {} if os.environ.get("DISCO_SOAK") else {"DISCO_SEED": os.environ.get("DISCO_SEED", "7")}

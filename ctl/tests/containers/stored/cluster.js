@@ -54,6 +54,7 @@ export function configure(cluster) {
     }),
     ...from(10, { unset_env: ["FROM"], other_writers: true, stop: { signal: "SIGTERM" } }),
     ...from(11, { memory: "64MiB", swap: "32MiB", oom_score_adj: 500 }),
+    ...from(12, { ipv4_addresses: { back: "172.20.0.2" } }),
   });
   if (kind < 9) return;
 

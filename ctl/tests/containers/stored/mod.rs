@@ -252,6 +252,11 @@ fn the_folders_of_d30103e3_open_whole() {
     opens_with_hooks_and_a_moved_stack("d30103e3");
 }
 
+#[test]
+fn the_folders_of_ee64c729_open_whole() {
+    opens_with_hooks_and_a_moved_stack("ee64c729");
+}
+
 fn opens_with_hooks_and_a_moved_stack(release: &str) {
     let project = open_and_upgrade(release, &[]);
 
