@@ -1,9 +1,11 @@
 # Runs `scripts/test full` and `extra` in parallel jobs. A single job would exceed GitHub's limits of six hours and 14 GB.
+# It runs each night, and release.yml calls it for a tag.
 name: full
 on:
-  push:
-    tags: ["v*"]
+  schedule:
+    - cron: "23 1 * * *"
   workflow_dispatch:
+  workflow_call:
 permissions:
   contents: read
 

@@ -1,4 +1,4 @@
-# A tag like v0.2.0 publishes a release, if the gate and the smoke test of the packages pass.
+# A tag like v0.2.0 publishes a release, if the gate, `full`, the memory budgets on arm64 and the packages' smoke test pass.
 name: release
 on:
   push:
@@ -19,11 +19,17 @@ jobs:
   gate:
     uses: ./.github/workflows/ci.yml
 
+  full:
+    uses: ./.github/workflows/full.yml
+
+  memory:
+    uses: ./.github/workflows/memory.yml
+
   packages:
     uses: ./.github/workflows/packages.yml
 
   publish:
-    needs: [version, gate, packages]
+    needs: [version, gate, full, memory, packages]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

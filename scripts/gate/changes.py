@@ -55,7 +55,7 @@ SUBJECTS = {
         "memprof:copies data/years",
     ),
     "memory": Subject("memory cgroups hungry", "faults/small-server machine memprof:containers"),
-    "losses": Subject("loss failover", "data/three-servers data/reboots sim:losses"),
+    "losses": Subject("loss failover", "data/three-servers data/reboots data/reboots:short sim:losses"),
     "mirrors": Subject("mirror lease", "data/mirrors sim:mirrors"),
     "network": Subject(
         "net ingress link dns acme certificate traefik",

@@ -14,15 +14,20 @@ from programs import Expand
 from tiers import TIERS
 
 
+def is_selected(name: str, text: str) -> bool:
+    """`TEXT` selects the names that contain it, and `!ONE,OTHER` those that contain neither."""
+    return not any(each in name for each in text[1:].split(",")) if text.startswith("!") else text in name
+
+
 def narrowed(expand: Expand, texts: Sequence[str]) -> Expand:
     def matching(job: Job) -> list[Job]:
         found = {each.name.removeprefix(job.name): each for each in expand(job)}
-        for text in texts:
+        for text in (each for given in texts for each in given.removeprefix("!").split(",")):
             if not any(text in name for name in found):
                 # Only these jobs have several tests in one process.
                 hint = f"; try `cargo test {text}`" if job.name in ("unit", "house", "rules", "plays") else ""
                 raise LookupError(f"`{job.name}` has no job with `{text}` in its name{hint}")
-        return [each for name, each in found.items() if any(text in name for text in texts)]
+        return [each for name, each in found.items() if any(is_selected(name, text) for text in texts)]
 
     return matching
 

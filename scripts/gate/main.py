@@ -26,14 +26,15 @@ from tiers import TIERS
 HELP = """\
 scripts/test              for everybody: format, unit tests, the logic, simulated histories, and some tests with real daemons and
                           containers. It needs no root, and installs nothing
-scripts/test gate         what CI runs: also linters, memory, earlier releases, and a real scene of each subject. It needs root or
-                          sudo, and asks before it installs packages
-scripts/test full         the gate, and all other tests of the product. `all` is the same
-scripts/test extra        what runs only before a release
+scripts/test gate         what CI runs: also linters, memory, earlier releases, backups, failover and other real scenes. It needs
+                          root or sudo, and asks before it installs packages
+scripts/test full         the gate, and all other tests of the product. It runs each night. `all` is the same
+scripts/test extra        the manual's examples, arm64 and macOS. It runs each night too
 scripts/test changed [--list] [COMMIT]
                           the parts of `full` for the subjects that have changed since origin/main, or since COMMIT
 scripts/test --failed     the tests that have failed in this clone, and have not passed since
-scripts/test PART...      these parts. Of an end-to-end part, PART:TEXT has only the tests whose names contain TEXT
+scripts/test PART...      these parts. Of an end-to-end part, PART:TEXT has only the tests whose names contain TEXT,
+                          and 'PART:!ONE,OTHER' those whose names contain neither
 scripts/test FOLDER/PROGRAM[:VARIANT][:TEXT]
                           a program in ctl/tests/e2e, or its scenes whose names contain TEXT, like data/reboots:plain.
                           FOLDER/ has all programs of that folder that are in `full`

@@ -182,6 +182,10 @@ CHECKS = cheap(
     Job("wire", after=["build"], needs=["iproute2"], apart=True, expand=tests()),
 )
 
+# The comparisons with Docker that the gate runs: what happens to data, and what a container may reach.
+DATA_AND_ACCESS = "data- rights- secret- user- folder-owners net-internal net-separate net-mode-none port-at-"
+DATA_AND_ACCESS += " mount-proc mount-read-only mount-dev env-no-other"
+
 FULL = [
     # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
     # The time limit for a mutant is long, because the job may get little CPU time.
@@ -242,6 +246,7 @@ FULL = [
     ),
     # Small Compose files, compared with the recorded answers of Docker.
     scenes("compose/parity:one-node", "--nodes 1 --own-machine"),
+    scenes("compose/parity:data-and-access", "--nodes 1 --own-machine", only=DATA_AND_ACCESS),
     scenes("compose/parity:three-nodes", "--nodes 3"),
     scenes("compose/parity:without-root", "--without-root --own-machine", needs=["uidmap"]),
     scenes(
@@ -316,6 +321,8 @@ FULL = [
     scenes("network/edge", needs=["e2fsprogs", "nftables"]),
     # Each of three such servers reboots for three minutes while a client writes to a stack with `on_loss`.
     scenes("data/reboots", after=["tools:images"], needs=["e2fsprogs"]),
+    # Only the server with the data reboots, for 40 s.
+    scenes("data/reboots:short", "--short", only="plain", after=["tools:images"], needs=["e2fsprogs"]),
     # Slow starts, failed versions and wrong secrets on such servers, while visitors keep calling.
     scenes("data/three-servers", after=["tools:images"], needs=["e2fsprogs"]),
     scenes("faults/updates", needs=["e2fsprogs"]),

@@ -17,6 +17,11 @@ def variants(*programs: str) -> list[str]:
     return [job.name for job in FULL if job.part in programs]
 
 
+def without(part: str, *texts: str) -> str:
+    """The word for all tests of a part except those whose names contain one of the texts. So a new test is included."""
+    return f"{part}:!{','.join(texts)}"
+
+
 # What CI runs for each change. On two slow cores it must end within 50 minutes, and within 70 with an empty cache.
 GATE = [
     *parts(*BASIC, SEEDS, *CHECKS),
@@ -24,8 +29,24 @@ GATE = [
     "sim:everyday",
     "sim:team",
     # These need no release, so they use the second core while the first one links `discod`.
-    "node",
-    "root",
+    # Their slowest tests are left to `full`, unless they are about access control, upgrades, memory or data.
+    without(
+        "node",
+        "providers::aws::resources_that_aws_does_not_know_yet",
+        "providers::aws::the_aws_provider_passes",
+        "providers::hetzner::dns_records_are_set",
+        "providers::hetzner::the_script_for_hetzner_gives",
+        "reach::a_leader_with_a_wrong_address",
+        "reach::a_manager_that_can_no_longer_be_called",
+        "cluster_script::projects::a_script_that_loops",
+        "membership::below_the_minimum",
+    ),
+    without(
+        "root",
+        "certificates::faults::only_a_refusal_ends_an_order",
+        "certificates::fifteen_orders",
+        "containers::runners::runners_killed_during_many_starts",
+    ),
     # Memory at rest, in a bootstrap (`idle`) and in a deploy.
     "memprof:idle",
     "memprof:tasks",
@@ -36,21 +57,31 @@ GATE = [
     # Earlier releases.
     "containers:stored::",
     "upgrade",
-    # AWS, and hosts over SSH.
+    "cluster:upgrade::a_node_returns",
+    # AWS.
     "machines:on_aws::a_cluster_is_created_repaired_scaled_down_and_deleted",
-    "machines:hosts::three_machines_become_a_cluster",
     # Containers, and the everyday commands.
-    "compose/parity:one-node",
+    "compose/parity:data-and-access",
     "compose/habits",
-    "compose/ordinary-user:short",
     *variants("compose/rootless"),
     # HTTPS.
     "containers:https::",
     # Backups, and the restore of a volume and of a cluster.
     "containers:copied::bucket::",
     "containers:copied::restored::",
-    # Deploy from git.
-    "projects/ship:deploy",
+    "containers:copied::killed::",
+    "containers:copied::damage::",
+    "containers:copied::property::",
+    "containers:copied::stranded::",
+    # The same after the loss of server and laptop. This also installs over SSH, and builds an image.
+    "data/total-loss:folder-s3",
+    # Failover: a lost node, a killed leader, and a planned reboot.
+    "containers:copied::lost::",
+    "containers:copied::a_service_goes_on",
+    "cluster:faults::no_acknowledged",
+    "data/reboots:short",
+    # Automatic actions must not stop or delete anything after harmless events.
+    "faults/controls",
 ]
 
 TIERS = {

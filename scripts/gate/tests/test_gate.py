@@ -73,8 +73,13 @@ class Choice(unittest.TestCase):
         self.assertEqual(self.names("a:on", "b"), ["b:x", "b:y", "a:one"])
         self.assertEqual(self.names("a:on", "a", "b:y"), ["a:one", "a:two", "b:y"])
 
+    def test_a_test_that_one_word_leaves_out_can_be_named_by_another(self):
+        self.assertEqual(self.names("a:!on"), ["a:two"])
+        self.assertEqual(self.names("a:!on,tw"), [])
+        self.assertEqual(self.names("a:!on,tw", "a:one"), ["a:one"])
+
     def test_each_word_must_name_something(self):
-        for wrong in ("c", "b:z", "a:three"):
+        for wrong in ("c", "b:z", "a:three", "a:!one,three"):
             self.assertRaises(LookupError, self.names, "a:one", "b:x", wrong)
 
 

@@ -9,7 +9,7 @@ import unittest
 from changes import ALWAYS, OTHER_FILES, SUBJECTS, tests_of
 from choice import choose, with_earlier
 from e2e import ROOT
-from tiers import SHARDS
+from tiers import GATE, SHARDS
 
 
 def names(*words):
@@ -26,6 +26,23 @@ class Tiers(unittest.TestCase):
         shards = re.search(r"shard: \[(.*)\]", (ROOT / ".github/workflows/full.yml").read_text())[1].split(", ")
         self.assertEqual(shards, list(SHARDS))
         self.assertEqual(names(*(f"shard-{name}" for name in shards)), names("full", "extra"))
+
+    def test_the_gate_names_only_rust_tests_that_exist(self):
+        """The scheduler would notice a renamed test only after the builds."""
+        for program, texts in (word.split(":", 1) for word in GATE if "::" in word):
+            folder = next(ROOT.glob(f"*/tests/{program}/main.rs")).parent
+            source = "".join(file.read_text() for file in folder.rglob("*.rs"))
+            for *modules, test in (text.split("::") for text in texts.removeprefix("!").split(",")):
+                for item in [*(f"mod {module};" for module in modules), f"fn {test}"]:
+                    self.assertTrue(item in source, f"`{program}` has no `{item}`")
+
+    def test_a_release_waits_for_every_other_workflow(self):
+        workflows = ROOT / ".github/workflows"
+        release = (workflows / "release.yml").read_text()
+        called = dict(re.findall(r"^  (\w+):\n    uses: \./\.github/workflows/(.+)", release, re.MULTILINE))
+        needed = re.search(r"publish:\n    needs: \[(.*)\]", release)[1].split(", ")
+        others = {file.name for file in workflows.glob("*.yml")} - {"release.yml"}
+        self.assertEqual({called[job] for job in needed if job in called}, others)
 
     def test_the_gate_optimizes_only_discod(self):
         self.assertEqual(names("gate") & {"static:discod", "release:build", "compile:sim"}, {"static:discod"})
