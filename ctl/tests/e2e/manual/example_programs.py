@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 def need(program: str, folder: str) -> None:
     os.environ["PATH"] += f":{TOOLS / folder}"
     if not shutil.which(program):
-        raise Failed(f"there is no {program}; `scripts/test manual` installs it")
+        raise Failed(f"there is no {program}; `scripts/test manual/examples` installs it")
 
 
 def instance(stage: Stage, name: str) -> Path:
