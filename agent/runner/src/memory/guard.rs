@@ -25,7 +25,7 @@ use futures_lite::FutureExt;
 use std::{
     collections::BTreeMap,
     future::pending,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -57,6 +57,7 @@ pub(super) struct Guard {
     began: Instant,
     /// If not, it only measures.
     is_on: bool,
+    has_host_counters: bool,
     tasks_group: Option<PathBuf>,
     slice: Option<PathBuf>,
     ceiling: Option<Ceiling>,
@@ -76,6 +77,7 @@ impl Guard {
         Guard {
             began: Instant::now(),
             is_on: false,
+            has_host_counters: measure::has_host_counters(Path::new("/")),
             tasks_group,
             slice: reserve::slice(),
             ceiling: None,
@@ -138,7 +140,8 @@ impl Guard {
     }
 
     fn handle(&mut self, notice: Option<Notice>) {
-        self.sample = measure::sample(self.began.elapsed().as_millis() as u64);
+        self.sample =
+            measure::sample(self.began.elapsed().as_millis() as u64, self.has_host_counters);
         if self.sample.memory.swap_free > 0 {
             let pinned = self.workloads.iter().filter(|one| !one.may_swap());
             self.sample = self.sample.with_usable_swap(pinned.map(Workload::used).sum());

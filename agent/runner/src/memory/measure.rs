@@ -5,7 +5,7 @@ use disco_os::machine::{self, counter};
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
     path::Path,
 };
 
@@ -25,7 +25,16 @@ fn sum(text: &str, names: &[&str]) -> u64 {
     names.iter().filter_map(|name| counter(text, name)).sum()
 }
 
-pub(super) fn sample(at_ms: u64) -> Sample {
+/// Whether the machine below `root` is a container, whose paging counters are those of its host.
+/// systemd marks a container with a file. LXC also mounts the container's own `meminfo` over that of
+/// the kernel, but leaves `vmstat` as it is.
+pub(super) fn has_host_counters(root: &Path) -> bool {
+    let file_system = |path| fs::metadata(root.join(path)).map(|file| file.dev()).ok();
+    root.join("run/systemd/container").exists()
+        || file_system("proc/meminfo") != file_system("proc/vmstat")
+}
+
+pub(super) fn sample(at_ms: u64, has_host_counters: bool) -> Sample {
     let memory = machine::memory_state();
     let meminfo = read("/proc/meminfo");
     let bytes = |names: &[&str]| 1024 * sum(&meminfo, names);
@@ -46,6 +55,7 @@ pub(super) fn sample(at_ms: u64) -> Sample {
         // The kernel books most of a stall as a wait for the disk.
         waited_ms: waited_ms("memory").zip(waited_ms("io")).map(|(memory, io)| memory + io),
         kernel_kills: sum(&vmstat, &["oom_kill"]),
+        has_host_counters,
     }
 }
 

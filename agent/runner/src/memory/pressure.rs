@@ -13,7 +13,8 @@
 //!
 //! With swap, the kernel may keep much page cache while programs wait for their heaps, so the
 //! machine need not become tight. A wait for swap therefore counts as soon as less than a third of
-//! the memory is available.
+//! the memory is available. That rule needs the kernel's measurement of waiting time (PSI), and
+//! counters that describe this machine alone.
 
 use disco_model::cluster::memory::{MachineMemory, reserve};
 
@@ -48,6 +49,9 @@ pub(super) struct Sample {
     /// How long some program has waited for memory or a disk. `None`: the kernel has no PSI.
     pub waited_ms: Option<u64>,
     pub kernel_kills: u64,
+    /// The machine is a container such as LXC, so the counters above include the programs of its
+    /// host and of other containers.
+    pub has_host_counters: bool,
 }
 
 impl Sample {
@@ -133,6 +137,13 @@ impl Sample {
         }
     }
 
+    /// Whether the counters can prove that this machine's programs wait for swap. Without PSI, a
+    /// fast disk that serves many page faults looks like a slow one. In a container, the programs
+    /// that wait may belong to a neighbour.
+    fn measures_own_waits(&self) -> bool {
+        self.waited_ms.is_some() && !self.has_host_counters
+    }
+
     /// Returns whether the machine has been thrashing since `before`. This requires both major page
     /// faults and refaults: a backup or an image pull waits for the disk without page faults, and a
     /// program's first start causes no refaults.
@@ -150,7 +161,8 @@ impl Sample {
         // A backup also reads some pages from swap, but it mostly waits for files.
         let refaults = per_second(self.refaults, before.refaults);
         let swap_ins = per_second(self.swap_ins, before.swap_ins);
-        let is_for_swap = swap_ins >= SWAP_INS_PER_SECOND_MIN.max(refaults / 2);
+        let is_for_swap =
+            self.measures_own_waits() && swap_ins >= SWAP_INS_PER_SECOND_MIN.max(refaults / 2);
 
         waits && ((self.is_tight() && refaults >= 100) || (self.is_mostly_used() && is_for_swap))
     }

@@ -58,6 +58,9 @@ struct Play {
     stalls_below: u64,
     /// How long programs wait in each second of a stall.
     waits_ms: u64,
+    has_psi: bool,
+    /// The machine is a container, and the stall in its counters is that of its host.
+    has_host_counters: bool,
 }
 
 const CALM: Play = Play {
@@ -74,6 +77,8 @@ const CALM: Play = Play {
     swap_ins: 0,
     stalls_below: 40,
     waits_ms: 900,
+    has_psi: true,
+    has_host_counters: false,
 };
 
 /// The figures of a real machine whose swap file is on a disk with 250 reads a second.
@@ -101,7 +106,8 @@ impl Play {
             swap_ins: counters.stalled_seconds * self.swap_ins,
             major_faults: counters.stalled_seconds * 40,
             refaults: counters.stalled_seconds * self.refaults,
-            waited_ms: Some(counters.stalled_seconds * self.waits_ms),
+            waited_ms: self.has_psi.then_some(counters.stalled_seconds * self.waits_ms),
+            has_host_counters: self.has_host_counters,
             ..machine(available.max(self.kept_cache))
         };
         sample.memory.total = self.total * MIB;
@@ -229,6 +235,33 @@ fn nothing_is_stopped_while_the_machine_responds_or_for_memory_that_cannot_be_fr
 }
 
 #[test]
+fn a_wait_for_swap_counts_only_if_the_machine_can_measure_its_own_waits() {
+    // A quarter of the memory is available, and the counters show steady reads from swap.
+    let swapping = Play { app: |_| 90, others: |_| 48, stalls_below: 464, ..SWAPPING };
+    assert_eq!(swapping.victim(), Some(("app", 60)));
+
+    let healthy = [
+        Play { has_psi: false, waits_ms: 20, ..swapping },
+        Play { has_host_counters: true, ..swapping },
+    ];
+    assert_eq!(healthy.map(Play::victim), [None, None], "without PSI, and in a container");
+}
+
+#[test]
+fn a_leak_is_also_stopped_without_psi_and_in_a_container() {
+    for machine in [Play { has_psi: false, ..CALM }, Play { has_host_counters: true, ..CALM }] {
+        let leak = Play { app: |s| 24 + 2 * since(s), ..machine };
+        for (name, play, seconds) in [
+            ("exhausted memory", Play { stalls_below: 0, ..leak }, 69),
+            ("a stall on a tight machine", leak, 65),
+            ("the same with free swap", Play { swap_free: 900, ..leak }, 115),
+        ] {
+            assert_eq!(play.victim(), Some(("app", seconds)), "{name}");
+        }
+    }
+}
+
+#[test]
 fn a_long_stall_counts_no_more_once_a_program_has_freed_its_memory() {
     assert_eq!([30, 300].map(|left| machine(left).is_out_of_memory(60_000)), [true, false]);
 }
@@ -327,4 +360,25 @@ fn the_memory_of_a_group_has_its_swap_and_no_cache() {
         std::fs::write(group.path().join(file), text).expect("the disk works");
     }
     assert_eq!([30, 155].map(|tmpfs| measure::of_group(group.path(), tmpfs)), [122, 222]);
+}
+
+#[test]
+fn a_container_is_known_by_its_own_meminfo_or_by_the_mark_of_systemd() {
+    let has_host_counters = |files: &[&str]| {
+        let root = tempfile::tempdir().expect("a temporary folder");
+        for folder in ["proc", "run/systemd"] {
+            std::fs::create_dir_all(root.path().join(folder)).expect("the disk works");
+        }
+        for file in files {
+            std::fs::write(root.path().join(file), "").expect("the disk works");
+        }
+        // The files that the case does not replace are the kernel's.
+        for file in ["proc/meminfo", "proc/vmstat"].iter().filter(|file| !files.contains(file)) {
+            std::os::unix::fs::symlink("/proc/vmstat", root.path().join(file)).expect("a new link");
+        }
+        measure::has_host_counters(root.path())
+    };
+    assert!(!has_host_counters(&[]));
+    assert!(has_host_counters(&["proc/meminfo"]));
+    assert!(has_host_counters(&["run/systemd/container"]));
 }
