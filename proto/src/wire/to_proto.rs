@@ -575,6 +575,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         condition: Some(condition.into()),
         needs,
         has_worked: record.has_worked(),
+        catching_up: record.is_catching_up(),
         ties: ties.collect(),
         roll_problem,
         unplaced,

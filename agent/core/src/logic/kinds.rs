@@ -202,3 +202,5 @@ pub(crate) const FIXED_ADDRESSES: u32 = 12;
 pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;
 /// A version can give containers new mounted files while they keep their own files.
 pub const RESTARTS_WITH_FILES: u32 = 12;
+/// A failover restarts the services that were deployed after the backup of their database.
+pub(crate) const FAILOVER_RESTARTS: u32 = 13;

@@ -133,6 +133,25 @@ pub struct ServiceRecord {
     /// 12).
     #[n(61)]
     pub rerun: Option<Box<Rerun>>,
+    /// When the last update that changed the service's program was complete (kind 13).
+    #[n(80)]
+    pub deployed_ms: Option<u64>,
+    /// Set from a failover of the service's database until the service has restarted (kind 13).
+    #[n(81)]
+    pub failover_restart: Option<Box<FailoverRestart>>,
+}
+
+/// The progress of restarting a service whose database a failover has replaced with older data.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FailoverRestart {
+    /// The services with a restored volume, which must be ready before the restart.
+    #[n(0)]
+    pub databases: Vec<String>,
+    /// When the last of their volumes was restored, or when the restart began.
+    #[n(1)]
+    pub since_ms: u64,
+    #[n(2)]
+    pub has_begun: bool,
 }
 
 /// The progress of repeating a migration or a job after a failover.
@@ -164,6 +183,16 @@ impl ServiceRecord {
     /// Whether the current update stops each old task first, for lack of memory.
     pub fn stops_first_for_memory(&self) -> bool {
         self.stop_first_version == Some(self.version) && self.roll != Rollout::Done
+    }
+
+    /// Whether the service has yet to repeat its migration or complete its restart after a failover.
+    pub fn is_catching_up(&self) -> bool {
+        self.rerun.is_some() || self.failover_restart.is_some()
+    }
+
+    /// Returns the restart after a failover, if it has not begun yet.
+    pub fn pending_restart(&self) -> Option<&FailoverRestart> {
+        self.failover_restart.as_deref().filter(|restart| !restart.has_begun)
     }
 
     pub fn spec(&self) -> &ServiceSpec {

@@ -88,6 +88,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         has_firm_ties: None,
         finished_ms: None,
         rerun: None,
+        deployed_ms: None,
+        failover_restart: None,
         host: None,
         held_files: None,
         update_copies: None,

@@ -269,7 +269,7 @@ cluster chooses its managers by itself; use this command only to override its ch
         summary: "restore all volumes of a lost node from their backups",
         about: "Shows the age of each backup, asks once, and waits until the services run on other nodes. Later writes stay on NODE.
 Volumes that services use together are restored only if all of them can be.
-Exits with 1 if a volume is left on NODE, or if a service or its migration fails to start on the new node.",
+Exits with 1 if a volume is left on NODE, if a service fails to start, or if the last attempt at a repeated migration fails.",
         parse: |w| {
             Ok(Command::Node(NodeCommand::Restore { node: w.required(0), yes: w.switch("yes") }))
         },

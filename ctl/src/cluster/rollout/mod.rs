@@ -126,6 +126,9 @@ pub struct Wait<'a> {
     pub retries: bool,
     /// Those of `changed` that may fail: dependencies with `required: false`.
     pub optional: Vec<String>,
+    /// A newer version of a service does not fail the wait, because the cluster itself restarts
+    /// services, as it does after a failover.
+    pub follows_new_versions: bool,
 }
 
 impl Wait<'_> {

@@ -97,6 +97,9 @@ impl Reported {
                 awaited.tell(&mut seen, format!("{name} was removed"));
                 continue;
             };
+            if wait.follows_new_versions {
+                awaited.version = Some(service.version);
+            }
             awaited.note(&mut seen, service);
 
             let failure = match service.condition() {
@@ -451,6 +454,25 @@ mod tests {
             services: services.iter().map(service).collect(),
             knows_conditions: true,
             ..samples::status()
+        }
+    }
+
+    #[test]
+    fn a_wait_after_a_failover_follows_each_attempt_to_the_final_result() {
+        let retrying = Condition::Progressing(cause("web", Reason::Migrating, "it has failed"));
+        let failed = Condition::Failed(cause("web", Reason::UpdateStopped, "it has failed"));
+        let wait = Wait { follows_new_versions: true, ..changed(&["web"]) };
+
+        for (last, succeeds) in [(Condition::Ready, true), (failed, false)] {
+            let mut reported = Reported::default();
+            let results =
+                [(1, &retrying), (2, &retrying), (3, &last)].map(|(version, condition)| {
+                    let mut status = status_of(&[("web", condition)]);
+                    status.services[0].version = version;
+                    let seen = reported.compare(&status, &wait, Instant::now());
+                    (seen.settled, seen.failure.is_some())
+                });
+            assert_eq!(results, [(false, false), (false, false), (succeeds, !succeeds)]);
         }
     }
 

@@ -127,12 +127,14 @@ pub(in crate::commands) async fn restore(
     let done = format!("no volume is left to restore from node {name}");
 
     // The tasks of a lost node stay listed, so a repeated command waits for the same services.
-    // Services on other nodes count if they repeat a migration.
+    // Services on other nodes count if they repeat a migration or restart. Nodes of release 0.2.0
+    // show that only through a service's version and condition.
     let now = session.client.status(false).await.context(&done)?;
     let is_awaited = |service: &&v1::Service| {
         let had_task = service.tasks.iter().any(|task| task.node == node.id);
         let migrates = now.services.iter().filter(|new| new.name == service.name).any(|new| {
-            new.version != service.version
+            new.catching_up
+                || new.version != service.version
                 || new.condition().cause().is_some_and(|cause| cause.reason == Reason::Migrating)
         });
         !service.stopped && (had_task || migrates || begun.contains(&service.name))
@@ -162,28 +164,13 @@ async fn until_untied_run(
         }
     }
 
-    // A repeated migration gives its service a new version, which ends the wait for the old one.
-    let mut versions = versions_of(&status, &services);
-    while let Err(failure) = until_running(session, before, services.clone()).await {
-        let Ok(now) = session.client.status(false).await else { return Err(failure) };
-        let current = versions_of(&now, &services);
-        if current == versions {
-            return Err(failure);
-        }
-        versions = current;
-    }
-
+    until_running(session, before, services.clone(), true).await?;
     if tied.is_empty() {
         return check_folders(session, &services).await;
     }
     Err(Failure::negative(tied.join("; ")).hint(format!(
         "once another node has what they need, `disco node rm {node}` lets them start there"
     )))
-}
-
-fn versions_of(status: &v1::Status, names: &[String]) -> Vec<u64> {
-    let services = status.services.iter().filter(|service| names.contains(&service.name));
-    services.map(|service| service.version).collect()
 }
 
 /// Fails if one of these services has a split or incomplete bind mount. A failover does not restore

@@ -118,7 +118,7 @@ pub(in crate::commands) async fn until_moved_run(
                 .any(|one| one.used_by.contains(&service.name))
     };
     let services = before.services.iter().filter(was_here).map(|service| service.name.clone());
-    until_running(session, before, services.collect())
+    until_running(session, before, services.collect(), false)
         .await
         .with_context(|| format!("node {} is drained, but not all services run", node.name))
 }

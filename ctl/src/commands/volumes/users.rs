@@ -1,7 +1,10 @@
 //! Waits for the services of a volume that has moved, or has got other data.
 
 use crate::{
-    cluster::{mirrors, rollout},
+    cluster::{
+        mirrors,
+        rollout::{self, Wait},
+    },
     commands::session::ClusterSession,
     terminal::{
         message::{Failure, FailureContext as _},
@@ -48,7 +51,7 @@ pub(super) async fn until_used(
         }
     }
 
-    until_running(session, &status, awaited).await.context(&what)?;
+    until_running(session, &status, awaited, false).await.context(&what)?;
     if volume.mirror.is_some()
         && let Ok(status) = session.client.status(false).await
     {
@@ -58,13 +61,18 @@ pub(super) async fn until_used(
 }
 
 /// Waits until these services run. A service whose update had already stopped only gets a warning:
-/// that update never finishes, and says nothing about the move or restore.
+/// that update never finishes, and says nothing about the move or restore. After a failover, the
+/// wait follows the restarts and repeated migrations to their final result.
 pub(super) async fn until_running(
     session: &mut ClusterSession,
     status: &v1::Status,
     mut services: Vec<String>,
+    is_failover: bool,
 ) -> Result<(), Failure> {
-    for service in status.services.iter().filter(|service| service.roll() == Roll::Stopped) {
+    let had_stopped = |service: &&v1::Service| {
+        service.roll() == Roll::Stopped && !(is_failover && service.catching_up)
+    };
+    for service in status.services.iter().filter(had_stopped) {
         if let Some(index) = services.iter().position(|name| *name == service.name) {
             let name = services.remove(index);
             session.out.say(format!(
@@ -74,8 +82,8 @@ pub(super) async fn until_running(
         }
     }
     let progress = Progress::new(session.out);
-    let rolled =
-        rollout::until_rolled(&mut session.client, &services, |words| progress.line(words));
+    let wait = Wait { changed: services, follows_new_versions: is_failover, ..Wait::default() };
+    let rolled = rollout::until_settled(&mut session.client, &wait, |words| progress.line(words));
     rolled.await.map(drop)
 }
 

@@ -242,7 +242,10 @@ impl State {
             }
             Command::ServiceRun(service) => self.service_run(index, &service),
             Command::ServiceImage { service, image } => self.service_image(&service, image),
-            Command::ServiceRerun(service) => self.begin_rerun(&service),
+            Command::ServiceRerun(service) => {
+                self.begin_failover_restart(&service);
+                self.begin_rerun(&service)
+            }
             Command::ServiceMigrate(service) => self.begin_migration(&service),
             Command::RolloutEnded { service, version, roll } => {
                 self.record_rollout(&service, version, roll)
@@ -324,6 +327,7 @@ impl State {
             self.mark_older_volumes(kinds);
             self.mark_older_mirrors(kinds);
             self.date_older_jobs(kinds);
+            self.date_older_deploys(kinds);
             let begins_ties = !self.allows(kinds::TIES) && kinds >= kinds::TIES;
             self.kinds_allowed = Some(kinds);
             if begins_ties {

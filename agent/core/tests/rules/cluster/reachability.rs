@@ -161,6 +161,8 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         has_firm_ties: None,
         finished_ms: None,
         rerun: None,
+        deployed_ms: None,
+        failover_restart: None,
         host: None,
         held_files: None,
         update_copies: None,

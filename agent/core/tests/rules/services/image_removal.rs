@@ -67,6 +67,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         has_firm_ties: None,
         finished_ms: None,
         rerun: None,
+        deployed_ms: None,
+        failover_restart: None,
         host: None,
         held_files: None,
         update_copies: None,

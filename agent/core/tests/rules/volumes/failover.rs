@@ -14,7 +14,7 @@ use disco_model::{
     command::Command,
     projects::{project::ProjectName, script::Declaration},
     services::{
-        condition::Condition,
+        condition::{Condition, Phase},
         health::WaitCondition,
         service::{Reservation, RestartPolicy, ServiceSpec},
         task::{ProcessExit, TaskState},
@@ -29,7 +29,7 @@ const AFTER_MS: u64 = 60_000;
 const VOLUMES: [&str; 2] = ["rows", "uploads"];
 
 /// `db` and `files` run on n1, and each reserves 300 MiB. The two other nodes have this much memory.
-fn stack(memory_mib: u64) -> Cluster {
+pub(super) fn stack(memory_mib: u64) -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), "shop".to_owned())].into()));
 
@@ -55,7 +55,7 @@ fn stack(memory_mib: u64) -> Cluster {
 }
 
 /// The backups go to different nodes, so each volume alone would prefer another standby.
-fn back_up(cluster: &mut Cluster) {
+pub(super) fn back_up(cluster: &mut Cluster) {
     cluster.advance(1_000);
     for (name, node) in VOLUMES.into_iter().zip([2, 3]) {
         let node = Some(NodeId(node));
@@ -66,13 +66,13 @@ fn back_up(cluster: &mut Cluster) {
     cluster.advance(1_000);
 }
 
-fn fill(cluster: &mut Cluster, after_ms: u64) {
+pub(super) fn fill(cluster: &mut Cluster, after_ms: u64) {
     for number in arriving_after(cluster, after_ms) {
         cluster.apply(Command::Volume(Filled(number)));
     }
 }
 
-fn fail_over(cluster: &mut Cluster) {
+pub(super) fn fail_over(cluster: &mut Cluster) {
     cluster.mark_lost(1);
     fill(cluster, AFTER_MS);
     fill(cluster, 0);
@@ -142,7 +142,7 @@ fn a_standby_that_fails_beside_the_others_returns_to_its_folder_and_stays() {
     assert_eq!(standbys(&cluster), [(3, true), (2, true)]);
 }
 
-fn calling_db() -> ServiceSpec {
+pub(super) fn calling_db() -> ServiceSpec {
     ServiceSpec { links: Some([("db".into(), "db".into())].into()), ..container("a", 1) }
 }
 
@@ -176,7 +176,7 @@ fn a_standby_is_ready_only_with_its_images_and_also_fetches_those_of_callers() {
 
 /// Plans and reports until nothing changes. Returns the jobs that have run, in their order. The
 /// job `failing` exits with code 1.
-fn run_jobs(cluster: &mut Cluster, failing: &str) -> Vec<String> {
+pub(super) fn run_jobs(cluster: &mut Cluster, failing: &str) -> Vec<String> {
     let mut jobs = Vec::new();
     for _ in 0..30 {
         cluster.plan();
@@ -204,7 +204,7 @@ fn run_jobs(cluster: &mut Cluster, failing: &str) -> Vec<String> {
 }
 
 /// After the backup, `job` and `web` have migrated the database. `other` has nothing to do with it.
-fn migrated() -> Cluster {
+pub(super) fn migrated() -> Cluster {
     let mut cluster = stack(1024);
     let mut job = calling_db();
     job.restart.policy = RestartPolicy::Never;
@@ -269,10 +269,18 @@ fn a_repeated_migration_that_fails_gets_five_attempts_while_its_service_keeps_ru
             attempts +=
                 run_jobs(&mut cluster, failing).iter().filter(|job| *job == failing).count();
             assert_eq!(cluster.tasks("web").len(), 1);
+
+            // `disco node restore` waits as long as a service is progressing.
+            let condition = cluster.condition(service);
+            let expected = if attempts < 5 { Phase::Progressing } else { Phase::Failed };
+            assert_eq!(condition.phase(), expected, "attempt {attempts}: {condition:?}");
+            if attempts < 5 {
+                assert_eq!(cluster.condition("web").phase(), Phase::Progressing);
+            }
+            assert!(cluster.problems().concat().contains("stopped"), "{:?}", cluster.problems());
             cluster.advance(80_000);
         }
         assert_eq!(attempts, 5, "{failing}");
-        assert!(matches!(cluster.condition(service), Condition::Failed(_)));
 
         cluster.apply(Command::ServiceRestart(service.into()));
         run_jobs(&mut cluster, "");

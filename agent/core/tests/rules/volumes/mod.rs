@@ -7,6 +7,7 @@ pub mod copy_history_property;
 pub mod copy_places;
 mod disks;
 mod failover;
+mod failover_restarts;
 pub mod folders;
 mod mirrors;
 pub mod moves;

@@ -5,12 +5,13 @@
 
 use super::{
     progress_clocks::{goal, step, with_ingress},
+    reruns,
     rollout::UnplacedReplicas,
     unconfirmed_tasks::doubt,
 };
 use crate::logic::{plan::PlanInput, state::Assessor};
 use disco_model::services::{
-    condition::{Condition, Reason},
+    condition::{Cause, Condition, Reason},
     service_record::ServiceRecord,
 };
 use std::collections::BTreeMap;
@@ -34,6 +35,14 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
         }
         let mut cause = match with_ingress(state, &observed.conditions, service, own) {
             Condition::Progressing(cause) => cause,
+            Condition::Failed(cause) if reruns::will_try_again(input, service) => {
+                let message = format!("{}; the cluster tries again", cause.message);
+                return Condition::Progressing(Cause {
+                    reason: Reason::Migrating,
+                    message,
+                    ..cause
+                });
+            }
             settled => return settled,
         };
         if matches!(cause.reason, Reason::Unplaced | Reason::Queued) && cause.message.is_empty() {

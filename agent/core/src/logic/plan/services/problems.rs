@@ -167,7 +167,7 @@ fn not_ready(service: &ServiceRecord, condition: &Condition) -> Option<Problem> 
         Reason::NotListening => true,
         // These have problems of their own.
         Reason::UpdateStopped | Reason::TooFewNodes | Reason::IngressClosed => false,
-        _ => condition.trouble().is_some() || service.rerun.is_some(),
+        _ => condition.trouble().is_some() || service.is_catching_up(),
     };
     is_problem.then(|| Problem::ServiceNotReady {
         service: service.name.clone(),

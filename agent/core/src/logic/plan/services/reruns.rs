@@ -1,10 +1,14 @@
-//! Decides when a migration runs again after a failover. See `state/volumes/failover/reruns.rs`.
+//! Decides when a migration runs again after a failover, and when a service restarts after one. See
+//! `reruns.rs` and `restarts.rs` in `state/volumes/failover/`.
 
 use crate::logic::{
     plan::{Decision, PlanInput},
     state::State,
 };
-use disco_model::{command::Command, services::service_record::ServiceRecord};
+use disco_model::{
+    command::Command,
+    services::service_record::{Rollout, ServiceRecord},
+};
 
 /// How long the first attempt waits for the stateful services. The wait has a limit, because one
 /// of them may be unable to start without the migration.
@@ -13,23 +17,62 @@ const SERVICES_AWAITED_MS: u64 = 60_000;
 const RETRY_AFTER_MS: u64 = 10_000;
 
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let state = input.state;
-    for service in state.services.values() {
-        let Some(rerun) = State::open_rerun(service) else { continue };
-
-        let waited_ms = input.waited_ms(rerun.since_ms);
-        let is_due = match rerun.attempts {
-            0 => waited_ms >= SERVICES_AWAITED_MS || !waits_for_services(state, service),
-            attempts => waited_ms >= RETRY_AFTER_MS << (attempts - 1).min(3),
-        };
-        let waits_for_data = state.arriving().any(|(new, source)| {
-            source.is_failover.is_some() && state.depends_on_volume(service, &new.name)
-        });
-
-        if is_due && !waits_for_data {
+    for service in input.state.services.values() {
+        if is_rerun_due(input, service) || is_restart_due(input, service) {
             decisions.push(Decision::Propose(Command::ServiceRerun(service.name.clone())));
         }
     }
+}
+
+/// Whether a service that has failed after a failover gets another try without a user's help. Such
+/// a failure is not final, so commands keep waiting.
+pub(super) fn will_try_again(input: &PlanInput, service: &ServiceRecord) -> bool {
+    let state = input.state;
+    let Some(restart) = service.failover_restart.as_deref() else {
+        return State::open_rerun(service).is_some() && !waits_for_data(state, service);
+    };
+
+    // A program may exit while its database recovers. Its restart policy then starts it again.
+    state.is_running_server(service)
+        && input.waited_ms(restart.since_ms) < service.spec().update_deadline_ms()
+}
+
+fn is_rerun_due(input: &PlanInput, service: &ServiceRecord) -> bool {
+    let state = input.state;
+    let Some(rerun) = State::open_rerun(service) else { return false };
+
+    let waited_ms = input.waited_ms(rerun.since_ms);
+    let is_due = match rerun.attempts {
+        0 => waited_ms >= SERVICES_AWAITED_MS || !waits_for_services(state, service),
+        attempts => waited_ms >= RETRY_AFTER_MS << (attempts - 1).min(3),
+    };
+    is_due && !waits_for_data(state, service)
+}
+
+/// Whether the service's pending restart must begin now, or be cancelled.
+fn is_restart_due(input: &PlanInput, service: &ServiceRecord) -> bool {
+    let state = input.state;
+    let Some(restart) = service.pending_restart() else { return false };
+    if !state.may_restart_after_failover(service) {
+        return true;
+    }
+    if service.roll == Rollout::InProgress
+        || state.awaited_before_restart(service).is_some()
+        || waits_for_data(state, service)
+    {
+        return false;
+    }
+
+    // The service restarts only once, so give everything that it may call some time to get ready.
+    input.waited_ms(restart.since_ms) >= SERVICES_AWAITED_MS
+        || (state.databases_listen(restart) && !waits_for_services(state, service))
+}
+
+/// Whether a failover is still restoring a volume on which the service depends.
+fn waits_for_data(state: &State, service: &ServiceRecord) -> bool {
+    state.arriving().any(|(new, source)| {
+        source.is_failover.is_some() && state.depends_on_volume(service, &new.name)
+    })
 }
 
 /// Whether a stateful service that the migration may call is down, or an earlier migration has not

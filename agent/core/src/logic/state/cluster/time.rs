@@ -93,6 +93,8 @@ impl State {
         for service in services.values_mut() {
             service.finished_ms.iter_mut().for_each(|at| by.correct(at));
             service.rerun.iter_mut().for_each(|rerun| by.correct(&mut rerun.since_ms));
+            service.deployed_ms.iter_mut().for_each(|at| by.correct(at));
+            service.failover_restart.iter_mut().for_each(|it| by.correct(&mut it.since_ms));
         }
         let deploys = services.values_mut().flat_map(|service| &mut service.deploy);
         let branches = deploys.flat_map(|record| &mut record.branches).flatten();

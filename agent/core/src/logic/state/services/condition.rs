@@ -157,7 +157,7 @@ impl<'a> Assessor<'a> {
     pub(in crate::logic::state) fn is_ready(&self, service: &ServiceRecord) -> bool {
         // The task of `disco run`, of a build or of a migration is never rolled out.
         let is_rolled_out = service.roll == Rollout::Done || single_of(&service.name).is_some();
-        if service.halt.is_some() || !is_rolled_out || service.rerun.is_some() {
+        if service.halt.is_some() || !is_rolled_out || service.is_catching_up() {
             return false;
         }
         if service.spec().schedule.is_some() {
@@ -210,10 +210,17 @@ impl<'a> Assessor<'a> {
     /// Returns the service that this service waits for, and a message that describes the wait.
     fn awaited(&self, service: &'a ServiceRecord) -> Option<(&'a str, String)> {
         let state = self.state;
-        if service.roll == Rollout::Done {
-            return state.waits_to_start(service);
-        }
         let short = |other| ProjectName::of(&service.name).short_name(other);
+        if service.roll == Rollout::Done {
+            let restart = || {
+                let other = state.awaited_before_restart(service)?;
+                Some((
+                    other,
+                    format!("it must restart after a failover, and waits for {}", short(other)),
+                ))
+            };
+            return state.waits_to_start(service).or_else(restart);
+        }
         let own_migration = || {
             if service.migration.is_none() || state.migration_out_of_reach(service).is_some() {
                 return None;
@@ -303,6 +310,8 @@ impl<'a> Assessor<'a> {
             (Reason::Migrating, "`update.before` runs first".into())
         } else if service.rerun.is_some() && service.roll == Rollout::Done {
             (Reason::Migrating, "its migration must run again after a failover".into())
+        } else if service.pending_restart().is_some() && service.roll == Rollout::Done {
+            (Reason::Migrating, "it must restart after a failover".into())
         } else if let Some(task) = unready.max_by_key(|task| task.trouble().is_some()) {
             (Reason::Starting, note(task))
         } else if let Some(task) = alive().find(awaits_image) {

@@ -42,6 +42,8 @@ pub(in crate::logic::state) enum VersionCause {
     Change,
     /// The same containers start again, with their files.
     Restart,
+    /// Like `Restart`, after a failover. Through `restart.with`, it reaches no job.
+    Failover,
     /// The containers are made anew. After a change of a secret, they may have the old value in
     /// their files.
     Secret,
@@ -209,6 +211,8 @@ impl State {
                     has_firm_ties: self.allows(kinds::TIES).then_some(true),
                     finished_ms: None,
                     rerun: None,
+                    deployed_ms: None,
+                    failover_restart: None,
                 };
 
                 self.services.insert(name.clone(), record);
@@ -347,8 +351,10 @@ impl State {
 
         self.drop_unused_specs(name);
         if self.allows(kinds::HAND_OVER) {
-            self.mark_hand_overs(name, cause == VersionCause::Restart);
-            self.restart_dependents(name);
+            let is_restart = matches!(cause, VersionCause::Restart | VersionCause::Failover);
+            self.mark_hand_overs(name, is_restart);
+            self.note_restart(name, cause);
+            self.restart_dependents(name, cause);
         }
         next
     }
@@ -356,7 +362,7 @@ impl State {
     /// Restarts the services that ask for it with `restart.with`, if tasks of this service are
     /// being replaced. A service whose own tasks are being replaced needs no restart, so a circle
     /// ends.
-    fn restart_dependents(&mut self, name: &str) {
+    fn restart_dependents(&mut self, name: &str, cause: VersionCause) {
         let has = |service: &ServiceRecord, is_newest: bool| {
             self.tasks_of(&service.name)
                 .any(|task| task.wanted && (task.version == service.version) == is_newest)
@@ -370,15 +376,17 @@ impl State {
         let is_permanent = |other: &&ServiceRecord| {
             other.spec().schedule.is_none() && other.halt.is_none() && other.name != name
         };
+        let cause = if cause == VersionCause::Failover { cause } else { VersionCause::Restart };
         let others: Vec<String> = self
             .services
             .values()
             .filter(is_permanent)
             .filter(asks)
+            .filter(|other| cause != VersionCause::Failover || self.is_running_server(other))
             .map(|other| other.name.clone())
             .collect();
         for other in others {
-            self.replace_tasks(&other, &format!("it restarts with {name}"), VersionCause::Restart);
+            self.replace_tasks(&other, &format!("it restarts with {name}"), cause);
         }
     }
 
@@ -694,6 +702,7 @@ impl State {
                     if !went_back {
                         self.deploy_event("service.deployed", name, &shown);
                     }
+                    self.note_completed_update(name);
                     self.forget_failure(name);
                     self.forget_other_writers(name);
                     self.note_update(name);

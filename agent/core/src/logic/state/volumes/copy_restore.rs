@@ -152,6 +152,7 @@ impl State {
 
         if source.is_failover.is_some() {
             self.request_reruns(&name);
+            self.request_failover_restarts(&name);
         }
         CommandOutcome::Done
     }

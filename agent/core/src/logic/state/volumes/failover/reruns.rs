@@ -59,7 +59,11 @@ impl State {
 
         let rerun = Rerun { since_ms: self.stamp_ms, attempts: 0, version: None };
         for name in names {
-            self.services.entry(name).and_modify(|service| service.rerun = Some(Box::new(rerun)));
+            self.services.entry(name).and_modify(|service| {
+                service.rerun = Some(Box::new(rerun));
+                // The rerun ends with a restart of its own.
+                service.failover_restart = None;
+            });
         }
     }
 
