@@ -8,7 +8,10 @@
 use super::{
     archive::{Archive, layers_in_cluster},
     build_site::{self, BuildSite, has_usual_builder},
-    builder::{BuildRecipe, Builder, BuiltImage},
+    builder::{
+        BuildRecipe, Builder, BuiltImage,
+        used_images::{ImageLookup, UsedImages},
+    },
     builder_image,
     client::Client,
     node_builder,
@@ -67,6 +70,10 @@ struct Sent {
     /// See [`Builder::writes_layouts`].
     #[serde(default)]
     is_from_layout: bool,
+    /// The local images that the build has used. `None` for an archive, for a build on a node, and
+    /// in a record of release 0.2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    used_images: Option<UsedImages>,
 }
 
 impl Sent {
@@ -86,6 +93,21 @@ impl Sent {
         Some(*self.fingerprint.as_ref()? == recipe.fingerprint().ok()??)
     }
 
+    /// Whether the local images that the recipe uses are those from which the sent image was built.
+    /// `None` if only a build can tell.
+    async fn has_images_of(
+        &self,
+        recipe: &BuildRecipe<'_>,
+        lookup: &mut ImageLookup,
+        out: Out,
+    ) -> Option<bool> {
+        // A node cannot use the images of this machine.
+        if self.is_from_node() {
+            return Some(true);
+        }
+        lookup.are_unchanged(recipe, self.used_images.as_ref(), out).await
+    }
+
     fn is_from_node(&self) -> bool {
         self.source.is_empty()
     }
@@ -95,7 +117,8 @@ impl Sent {
         !recipe.has_remote_inputs() && self.has_sources_of(recipe) == Some(true)
     }
 
-    /// Whether this image is used again, so that no builder is needed.
+    /// Whether this image is used again without a build, provided that [`Self::has_images_of`] finds
+    /// no change.
     fn is_reused_for(&self, recipe: &BuildRecipe) -> bool {
         let has_same_site = build_site::is_wanted_on_node(recipe)
             .is_ok_and(|wanted| wanted.is_none_or(|on_node| on_node == self.is_from_node()));
@@ -157,10 +180,18 @@ pub async fn send_changed(
     let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
+    let mut lookup = ImageLookup::default();
 
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full = project.image_name(name);
-        let last = sent.get(&full).filter(|last| pushed.get(&full) == Some(&last.digest));
+        let stored = sent.clone();
+        let last = stored.get(&full).filter(|last| pushed.get(&full) == Some(&last.digest));
+        let has_same_images = match (&source, last) {
+            (LocalImageSource::Built(recipe), Some(last)) if policy != BuildPolicy::Never => {
+                last.has_images_of(recipe, &mut lookup, out).await == Some(true)
+            }
+            _ => false,
+        };
         let known = |id: &str| last.filter(|last| last.source == id).cloned();
         let record = match source {
             LocalImageSource::Archive(path) => {
@@ -181,7 +212,9 @@ pub async fn send_changed(
                 let failure = Failure::negative(format!("the image {name} has not been built"));
                 return Err(failure.hint("run `disco build`, or leave out --no-build"));
             }
-            LocalImageSource::Built(recipe) if last.is_some_and(|it| it.is_reused_for(&recipe)) => {
+            LocalImageSource::Built(recipe)
+                if has_same_images && last.is_some_and(|it| it.is_reused_for(&recipe)) =>
+            {
                 continue;
             }
             LocalImageSource::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref())
@@ -189,8 +222,16 @@ pub async fn send_changed(
             {
                 BuildSite::Here(builder) => {
                     recipe.hide_keys(out)?;
-                    let before = Sent::before_build(&recipe, last, out);
+                    // After a change of a base image, no hint may say that the build is needless.
+                    let comparable = if has_same_images { last } else { None };
+                    let before = Sent::before_build(&recipe, comparable, out);
+                    let present = lookup.present(&recipe, builder, out).await;
                     let images = build_here(client, &full, &recipe, builder, last).await?;
+                    let used = lookup.after_build(&recipe, builder, &present, out).await;
+                    for other in sent.values_mut().filter_map(|it| it.used_images.as_mut()) {
+                        other.follow_bases(&present, &used);
+                    }
+
                     let is_from_layout = images.iter().any(|image| image.layout.is_some());
                     let ids: String = images.iter().map(|image| image.id.as_str()).collect();
                     let is_mixed = on_nodes.as_ref().is_some_and(|planned| {
@@ -204,7 +245,7 @@ pub async fn send_changed(
                                     .await?;
                         }
                     }
-                    Sent { digest, source: ids, is_from_layout, ..before }
+                    Sent { digest, source: ids, is_from_layout, used_images: Some(used), ..before }
                 }
                 BuildSite::Nodes(planned) => {
                     // The user has already allowed a node to run these very steps.
@@ -244,7 +285,8 @@ pub async fn send_changed(
         }
         // Written after each image, so that a build that fails does not make the next apply send
         // the others again.
-        if sent.insert(full, record.clone()) != Some(record) && context.socket.is_none() {
+        sent.insert(full, record);
+        if sent != stored && context.socket.is_none() {
             sent.retain(|name, _| {
                 pushed.contains_key(name)
                     || plan.local_images.iter().any(|own| project.image_name(own) == *name)
@@ -337,6 +379,7 @@ pub async fn changed(
     let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
     let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
+    let mut lookup = ImageLookup::default();
     let mut changes = Vec::new();
     let mut unknown = Vec::new();
     let mut on_nodes = Vec::new();
@@ -374,10 +417,16 @@ pub async fn changed(
         if !pushed.contains_key(&full) {
             continue;
         }
-        let is_same = last.and_then(|sent| match &source {
-            LocalImageSource::Archive(path) => Some(archive_id(path).ok()? == sent.source),
-            LocalImageSource::Built(recipe) => sent.has_sources_of(recipe),
-        });
+        let is_same = match (last, &source) {
+            (None, _) => None,
+            (Some(last), LocalImageSource::Archive(path)) => {
+                archive_id(path).ok().map(|id| id == last.source)
+            }
+            (Some(last), LocalImageSource::Built(recipe)) => match last.has_sources_of(recipe) {
+                Some(true) => last.has_images_of(recipe, &mut lookup, out).await,
+                changed_or_unknown => changed_or_unknown,
+            },
+        };
         match is_same {
             Some(true) => on_nodes.retain(|other| *other != name),
             Some(false) => changes

@@ -177,14 +177,22 @@ fn port(
     Ok(stage.port)
 }
 
-/// The images from which the stages begin or copy. `given`: the arguments of the build.
+/// The images from which the stages begin or copy. `given`: the arguments of the build. A name with
+/// a form that only the builder can expand, like `${TAG%.*}`, is returned as an empty string.
 pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec<String> {
     let budget = SizeBudget::default();
-    let filled = |word: &str, args: &Values| {
-        let text = expand(word, &|name: &str| args.get(name).cloned(), &budget, &mut Vec::new());
-        text.map(|text| text.text).unwrap_or_default()
+    // A value that cannot be expanded becomes a NUL, which marks each name that is made from it.
+    let filled = |word: &str, args: &Values, global: &Option<Values>| {
+        let value_of = |name: &str| {
+            given.get(name).or(args.get(name)).or_else(|| global.as_ref()?.get(name)).cloned()
+        };
+        let text = expand(word, &value_of, &budget, &mut Vec::new());
+        text.map_or_else(|_| "\0".into(), |text| text.text)
     };
-    let mut args = given.clone();
+    let mut args = Values::new();
+    // The arguments before the first FROM. A FROM does not see those of earlier stages.
+    let mut global: Option<Values> = None;
+    let mut stage_count = 0;
     let mut stages = Vec::new();
     let mut images = Vec::new();
     for words in instructions(text) {
@@ -197,15 +205,25 @@ pub fn images_of_dockerfile(text: &str, given: &BTreeMap<String, String>) -> Vec
             options.filter_map(|option| Some(option.split_once("from=")?.1)).collect();
         if is_from {
             named.extend(rest.first().map(String::as_str));
+            global.get_or_insert_with(|| std::mem::take(&mut args));
+            args.clear();
         }
-        let named = named.into_iter().map(|word| filled(word, &args));
-        images.extend(named.filter(|name| !stages.contains(&name.to_ascii_lowercase())));
+        for name in named.into_iter().map(|word| filled(word, &args, &global)) {
+            if name.contains('\0') {
+                images.push(String::new());
+            } else if !name.is_empty() && !stages.contains(&name.to_ascii_lowercase()) {
+                images.push(name);
+            }
+        }
         if is_from {
+            // `--from` may name a stage by its number.
+            stages.push(stage_count.to_string());
+            stage_count += 1;
             stages.extend(rest.get(2).map(|name| name.to_ascii_lowercase()));
         } else if verb.eq_ignore_ascii_case("ARG") {
             for (name, value) in rest.iter().filter_map(|word| word.split_once('=')) {
-                let value = filled(value, &args);
-                args.entry(name.to_owned()).or_insert(value);
+                let value = filled(value, &args, &global);
+                args.insert(name.to_owned(), value);
             }
         }
     }
@@ -267,6 +285,14 @@ mod tests {
                     COPY --from=base / /\nCOPY --from=c / /\nRUN --mount=type=bind,from=d ls --from=e";
         let given = [("B".into(), "b".into())].into();
         assert_eq!(images_of_dockerfile(text, &given), ["a:1", "b", "c", "d"]);
+
+        for (text, expected) in [
+            ("ARG A=a\nARG A=$A:2\nFROM $A\nARG A=b B=b\nFROM $A\nFROM ${B:-c}", "a:2 a:2 c"),
+            ("FROM a\nFROM b\nCOPY --from=0 / /", "a b"),
+            ("ARG V=1.2\nARG TAG=${V%.*}\nFROM a:$TAG\nFROM b:${V#1}\nFROM c", "  c"),
+        ] {
+            assert_eq!(images_of_dockerfile(text, &BTreeMap::new()).join(" "), expected, "{text}");
+        }
     }
 
     #[test]

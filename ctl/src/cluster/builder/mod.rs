@@ -1,5 +1,7 @@
 //! Builds images on this machine with Docker, Podman or Buildah.
 
+pub mod used_images;
+
 use crate::{
     folder::{
         guard::outside,
@@ -15,7 +17,7 @@ use disco_pki::random_bytes;
 use disco_spec::{BuildSpec, BuildValue};
 use std::{
     collections::BTreeMap,
-    env::{self, temp_dir},
+    env::{self, consts::ARCH, temp_dir},
     fs,
     io::{self, ErrorKind, Write as _, stderr},
     os::{fd::AsFd as _, unix::fs::DirBuilderExt as _},
@@ -217,8 +219,16 @@ impl<'a> BuildRecipe<'a> {
         self.build.args.iter().filter_map(argument).collect()
     }
 
+    /// Returns the images that the Dockerfile and the additional contexts name. A name that cannot
+    /// be expanded is empty.
     fn named_images(&self) -> Vec<String> {
-        let mut names = images_of_dockerfile(&self.text().unwrap_or_default(), &self.arguments());
+        let text = self.text().unwrap_or_default();
+        let mut names = Vec::new();
+        for architecture in &self.architectures {
+            let mut arguments = platform_arguments(architecture);
+            arguments.extend(self.arguments());
+            names.extend(images_of_dockerfile(&text, &arguments));
+        }
         names.retain(|name| !self.build.contexts.contains_key(name));
         let contexts = self.build.contexts.values();
         names.extend(
@@ -356,8 +366,8 @@ impl<'a> BuildRecipe<'a> {
         })
     }
 
-    /// A digest of all that goes into the image from this machine. `None`: only a build can tell
-    /// whether the image changes.
+    /// A digest of the files and variables that go into the image. `None`: only a build can tell
+    /// whether the image changes. [`used_images`] compares the images that the build uses.
     ///
     /// # Errors
     /// A file is missing or cannot be read.
@@ -519,11 +529,8 @@ impl<'a> BuildRecipe<'a> {
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
         command.envs(self.needs_buildkit().then_some(("DOCKER_BUILDKIT", "1")));
 
-        let processor = [("x86_64", "amd64"), ("aarch64", "arm64")]
-            .into_iter()
-            .find(|(rust, _)| *rust == architecture);
-        let mut flags: Vec<(&str, String)> =
-            processor.map(|(_, go)| ("platform", format!("linux/{go}"))).into_iter().collect();
+        let mut flags: Vec<(&str, String)> = Vec::new();
+        flags.extend(docker_name_of(architecture).map(|it| ("platform", format!("linux/{it}"))));
         match (&build.inline, &build.dockerfile) {
             (Some(_), _) => flags.push(("file", "-".into())),
             (None, Some(file)) => flags.push((
@@ -688,6 +695,28 @@ impl<'a> BuildRecipe<'a> {
     }
 }
 
+/// Converts Rust's name of a CPU architecture to Docker's.
+fn docker_name_of(architecture: &str) -> Option<&'static str> {
+    match architecture {
+        "x86_64" => Some("amd64"),
+        "aarch64" => Some("arm64"),
+        _ => None,
+    }
+}
+
+/// Returns the arguments that builders predefine for a build for `architecture`, like `TARGETARCH`.
+fn platform_arguments(architecture: &str) -> BTreeMap<String, String> {
+    let native = docker_name_of(ARCH).unwrap_or(ARCH);
+    let target = docker_name_of(architecture).unwrap_or(native);
+    let mut arguments = BTreeMap::new();
+    for (prefix, name) in [("BUILD", native), ("TARGET", target)] {
+        arguments.insert(format!("{prefix}PLATFORM"), format!("linux/{name}"));
+        arguments.insert(format!("{prefix}OS"), "linux".into());
+        arguments.insert(format!("{prefix}ARCH"), name.into());
+    }
+    arguments
+}
+
 /// A new folder for an image. `None`: there is no place that Docker's flag can name.
 fn new_layout(name: &str) -> Option<PathBuf> {
     // /tmp is often in memory, and the first build writes all layers.
@@ -737,7 +766,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn with_recipe<T>(
+    pub(super) fn with_recipe<T>(
         options: &Value,
         is_written: bool,
         look: impl FnOnce(&BuildRecipe) -> T,
@@ -759,7 +788,7 @@ mod tests {
             draft: &draft,
             listings: &Listings::default(),
             flags: BuildFlags::default(),
-            architectures: Vec::new(),
+            architectures: vec![ARCH.into()],
             bases: Vec::new(),
             tag: None,
             part: Vec::new(),
