@@ -17,7 +17,7 @@ use std::{
     collections::BTreeMap,
     env::{self, consts::ARCH},
     os::unix::fs::MetadataExt as _,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 /// The file in `.disco` that says which archives this folder has pushed last.
@@ -84,12 +84,7 @@ pub async fn provide(
     planned: &PlannedBuilds,
 ) -> Result<bool, Failure> {
     let mut paths = archives(planned, &[])?;
-    // The archives are too large to be read at each apply.
-    let marks: Vec<(u64, i64)> = paths
-        .values()
-        .filter_map(|path| path.metadata().ok())
-        .map(|about| (about.len(), about.mtime()))
-        .collect();
+    let marks = Vec::from_iter(paths.values().filter_map(|path| mark_of(path)));
     let renews = project.is_first() && context.json(PUSHED)?.as_ref() != Some(&marks);
     paths.retain(|architecture, _| renews || !planned.of_builder.contains(architecture));
     if paths.is_empty() {
@@ -121,4 +116,31 @@ pub async fn provide(
         context.write_json(PUSHED, &marks)?;
     }
     Ok(true)
+}
+
+/// Returns the size and the ctime of an archive, which is too large to be read at each apply. Its
+/// mtime would not do: some package managers give every file the same.
+fn mark_of(path: &Path) -> Option<(u64, i64)> {
+    let about = path.metadata().ok()?;
+    Some((about.len(), about.ctime().wrapping_mul(1_000_000_000).wrapping_add(about.ctime_nsec())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, time::UNIX_EPOCH};
+
+    #[test]
+    fn a_new_archive_with_the_same_size_and_mtime_has_another_mark() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let install = |content: &str| {
+            fs::write(file.path(), content).unwrap();
+            file.as_file().set_modified(UNIX_EPOCH).unwrap();
+            mark_of(file.path()).unwrap()
+        };
+        let old = install("old");
+        assert_eq!(mark_of(file.path()), Some(old));
+        // Repeat the write until the file system's clock has ticked.
+        assert!((0..1_000_000).any(|_| install("new") != old));
+    }
 }

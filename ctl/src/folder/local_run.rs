@@ -418,6 +418,7 @@ mod tests {
         for (before, during, after, named, own) in [
             (":", "mkdir d/db; echo 2 >d/db/rows", ":", "./d/db/rows", ":"),
             (":", "echo 22 >d/seed; rm d/sub/b.json", ":", "./d/seed, ./d/sub/b.json", ":"),
+            ("touch -t 202001010000 d/seed", "echo 2 >d/seed", ":", "./d/seed", ":"),
             (":", "chmod 750 d; echo 2 >d/new.conf", ":", "./d/new.conf", ":"),
             (":", "echo 2 >d/rows; echo 22 >d/a.html", ":", "./d/rows", "echo 22 >d/a.html"),
             (

@@ -9,9 +9,10 @@ use crate::{
 use disco_copies::{CopyOptions, Error, FolderStorage, RepositoryStorage, copy, restore};
 use std::{
     fs::{self, File},
-    io,
+    io::{self, Read as _, Write as _},
     os::unix::fs::FileExt,
     path::Path,
+    process::{Command, Stdio},
 };
 
 /// Makes a few changes that the seed chooses.
@@ -60,6 +61,43 @@ fn random_changes_before_and_after_the_pause_are_told_apart() {
         fs::remove_dir_all(into).expect("it was restored");
     }
     restic(&place.0, &["check", "--read-data"]);
+}
+
+/// A write to a mapped page that is already dirty changes none of the file's timestamps.
+#[test]
+fn writes_to_a_memory_mapped_file_are_backed_up() {
+    const WRITER: &str = "import mmap, os, sys\n\
+        page = mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 1)\n\
+        while byte := os.read(0, 1): page[:] = byte; os.write(1, byte)";
+    let around = folder();
+    let (data, mut place) = prepared(around.path());
+    fs::write(data.join("mapped"), "0").expect("the disk works");
+    let mut writer = Command::new("python3")
+        .args(["-c", WRITER])
+        .arg(data.join("mapped"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("this test needs the program `python3`");
+    let mut write = |byte: &[u8]| {
+        writer.stdin.as_mut().expect("a pipe").write_all(byte)?;
+        writer.stdout.as_mut().expect("a pipe").read_exact(&mut [0])
+    };
+    let restored = |place: &mut FolderStorage, snapshot: &str| {
+        let into = around.path().join(snapshot);
+        restore(place, &SECRET, snapshot, "data", &into).expect("a restored folder");
+        fs::read_to_string(into.join("mapped")).expect("it was restored")
+    };
+
+    // Write before the backup, just before its pause, and just after it.
+    write(b"1").expect("the writer runs");
+    let mut pause = |begins| write(if begins { b"2" } else { b"3" });
+    let first = copy(&mut place, &SECRET, &[("data", &data)], &options(around.path()), &mut pause)
+        .expect("a copy");
+    assert_eq!(restored(&mut place, &first.snapshot), "2");
+    let second = back_up_now(&mut place, &data, around.path());
+    assert_eq!(restored(&mut place, &second.snapshot), "3");
+    assert!(writer.wait().expect("the writer ends with its input").success());
 }
 
 #[test]

@@ -289,7 +289,7 @@ fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::process::Command;
+    use std::{os::unix::fs::FileExt as _, process::Command};
 
     #[test]
     fn only_what_differs_from_a_stored_listing_is_sent() {
@@ -332,5 +332,30 @@ mod tests {
         let with_exception = take(later);
         sh("rm app/half/a");
         assert_eq!(take(later).since(Some(&with_exception)).deleted, paths("half"));
+    }
+
+    #[test]
+    fn a_cached_listing_hides_no_edit_that_keeps_the_size_and_the_mtime() {
+        for bytes in [1, READ_BYTES_MAX + 1] {
+            let folder = tempfile::tempdir().unwrap();
+            let sources = Sources::new(folder.path(), "Dockerfile");
+            let file = fs::File::create(folder.path().join("file")).unwrap();
+            let edit = |last: &[u8]| {
+                file.write_all_at(last, bytes - 1).unwrap();
+                file.set_modified(UNIX_EPOCH).unwrap();
+                file.metadata().map(|about| (about.ctime(), about.ctime_nsec())).unwrap()
+            };
+            let later = SystemTime::now() + Duration::from_secs(3600);
+            let take = |earlier: &[Entry]| Listing::take(&sources, earlier, later).unwrap().0;
+
+            let first_ctime = edit(b"a");
+            let cached = take(&[]);
+            assert_eq!(take(&cached.entries).entries[0].content, cached.entries[0].content);
+            // Repeat the edit until the file system's clock has ticked.
+            assert!((0..1_000_000).any(|_| edit(b"b") != first_ctime));
+            let edited = take(&cached.entries);
+            assert_ne!(edited.entries[0].content, cached.entries[0].content, "{bytes}");
+            assert_eq!(edited.since(Some(&cached)).changed, [PathBuf::from("file")]);
+        }
     }
 }

@@ -85,6 +85,23 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
 }
 
 #[test]
+fn records_are_set_again_after_an_hour_because_somebody_may_have_changed_them() {
+    let mut world = World::new();
+    world.set("web", public(&["a.org"]));
+    world.choose_dns(DnsProvider::Route53);
+    let first = world.dns_answers(Ok(()));
+    for is_due in [false, true] {
+        // The call to the certificate authority gets no answer, and will be repeated.
+        world.certificate_call = None;
+        world.now.mono += 1_800_000;
+        world.now.wall += 1_800_000;
+        world.advance(2_000);
+        assert_eq!(world.dns_call.is_some(), is_due);
+    }
+    assert_eq!(world.dns_answers(Ok(())), first);
+}
+
+#[test]
 fn a_name_that_fails_is_reported_waits_longer_each_time_and_does_not_stop_the_others() {
     let mut world = World::new();
     world.set("web", public(&["a.org", "b.org"]));

@@ -41,17 +41,20 @@ impl Resolver {
         if !chosen.is_empty() {
             return chosen.iter().filter_map(|server| address(server)).collect();
         }
+        self.servers_of(FILE)
+    }
 
-        // Reread the file if it has changed.
+    /// Returns the servers in the file at `path`, which is read again only if it has changed.
+    fn servers_of(&self, path: &str) -> Vec<SocketAddr> {
         let mut known = self.0.borrow_mut();
         let version =
-            fs::metadata(FILE).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+            fs::metadata(path).ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
         if known.0 != version || known.1.is_empty() {
-            match fs::read(FILE) {
+            match fs::read(path) {
                 // Keep the known servers. A lack of descriptors must not send private names to
                 // public servers.
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    log::debug!("cannot read {FILE}: {error}")
+                    log::debug!("cannot read {path}: {error}")
                 }
                 text => {
                     *known =
@@ -244,6 +247,20 @@ mod tests {
                     stub\nnameserver\tfe80::1%lo\nnameserver x\nnameserver ::1\n";
         assert_eq!(format!("{:?}", servers_in(text)), "[127.0.0.53:53, [fe80::1%1]:53, [::1]:53]");
         assert_eq!(servers_in("search lan").len(), FALLBACK.len());
+    }
+
+    #[test]
+    fn a_file_that_is_edited_in_place_is_read_again() {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let path = file.path().to_str().expect("the path is UTF-8");
+        let resolver = Resolver::default();
+        let is_used = |server: &str| {
+            fs::write(path, format!("nameserver {server}")).expect("the disk works");
+            resolver.servers_of(path) == Vec::from_iter(address(server))
+        };
+        assert!(is_used("192.0.2.1"));
+        // Repeat the edit until the file system's clock has ticked.
+        assert!((0..1_000_000).any(|_| is_used("192.0.2.2")));
     }
 
     #[test]

@@ -91,3 +91,31 @@ impl Drop for UnverifiedConnection<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::base::ids::{ClusterId, NodeId};
+    use disco_os::wall_clock::wall_ms;
+    use disco_pki::{Authority, public_key};
+    use std::time::Duration;
+
+    #[test]
+    fn a_replaced_certificate_is_loaded_even_if_the_clock_went_back() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let files = KeyFiles::new(folder.path());
+        let key = public_key(&files.key_or_new().expect("the disk works")).expect("a valid key");
+        let keys = Keys::new(folder.path());
+        for seconds in [2, 1] {
+            let authority = Authority::create(ClusterId(1), wall_ms());
+            let certificate = authority.sign_node(NodeId(1), &key, wall_ms()).expect("a valid key");
+            files.save_certificates(&certificate, authority.certificate()).expect("the disk works");
+            let written = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            let file = fs::File::open(&keys.certificate).expect("it was just written");
+            file.set_modified(written).expect("the disk works");
+
+            let loaded = keys.trust().expect("the files are valid").certificates();
+            assert_eq!(loaded.map(|(_, own)| own), Some(vec![certificate]));
+        }
+    }
+}

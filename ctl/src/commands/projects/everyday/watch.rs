@@ -402,4 +402,21 @@ mod tests {
         assert_eq!(Vec::from_iter(edited), ["kind", "src/build", "src/build/a"]);
         assert_eq!(deleted(&watched.arrived, &now), ["kind", "old"].map(PathBuf::from).into());
     }
+
+    #[test]
+    fn an_edit_is_seen_if_it_changes_either_the_size_or_the_mtime() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("app.conf");
+        let write = |text: &str, seconds| {
+            fs::write(&path, text).unwrap();
+            let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            fs::File::open(&path).unwrap().set_modified(modified).unwrap();
+        };
+        write("one", 2);
+        let watched = Watched::new(WatchRule::of_upload(folder.path().into())).unwrap();
+        for (text, seconds, waiting) in [("one", 2, 0), ("two", 1, 1), ("three", 2, 1)] {
+            write(text, seconds);
+            assert_eq!(watched.waiting(&watched.files.stamps().unwrap()), waiting, "{text}");
+        }
+    }
 }
