@@ -119,6 +119,14 @@ pub(crate) enum ToChild {
     Answer { id: u64, result: Result<Value, String> },
 }
 
+/// A function `configure` that a script declares, but neither exports nor registers as a hook.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnexportedConfigure {
+    pub file: String,
+    /// Whether the script refers to the function, for example to call it in `init`.
+    pub is_used: bool,
+}
+
 /// A message from the child to the host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToHost {
@@ -143,6 +151,7 @@ pub(crate) enum ToHost {
         hooks: Vec<String>,
         /// The names of the exports that are not functions.
         values: Vec<String>,
+        unexported: Option<UnexportedConfigure>,
     },
     /// The call has returned.
     Done { value: Value },

@@ -28,9 +28,9 @@ use super::{
     jobs::Hooks,
     loader::Loader,
     prelude::{self, object},
-    secrets,
+    secrets, unexported,
 };
-use crate::frame::{Arg, CallTarget, Modules, ScriptMode};
+use crate::frame::{Arg, CallTarget, Modules, ScriptMode, UnexportedConfigure};
 use disco_model::base::limits::SCRIPT_PRINTED_BYTES_MAX;
 
 /// The hooks that a script can set on the object `disco`, instead of exporting them.
@@ -42,6 +42,8 @@ pub(super) struct Engine {
     bridge: Rc<BindingState>,
     loader: Rc<Loader>,
     prelude: Prelude,
+    /// The name of the loaded module.
+    file: String,
     /// The namespace of the loaded module.
     exports: Option<JsObject>,
     /// The cluster object that init() returned.
@@ -104,7 +106,15 @@ impl Engine {
             named: part("named")?,
             hook: part("hook")?,
         };
-        Ok(Engine { context, bridge, loader, prelude, exports: None, cluster: None })
+        Ok(Engine {
+            context,
+            bridge,
+            loader,
+            prelude,
+            file: String::new(),
+            exports: None,
+            cluster: None,
+        })
     }
 
     /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles;
@@ -118,6 +128,7 @@ impl Engine {
             .load(file, &mut self.context)
             .map_err(|e| describe(e, &mut self.context))?;
         let promise = module.load_link_evaluate(&mut self.context);
+        file.clone_into(&mut self.file);
         self.exports = None;
         self.cluster = None;
         self.run_jobs()?;
@@ -205,6 +216,14 @@ impl Engine {
             }
         }
         (hooks, names(values))
+    }
+
+    /// Searches cluster.js for a `configure` that it does not export. Other scripts have no such hook.
+    pub(super) fn unexported(&self) -> Option<UnexportedConfigure> {
+        if self.bridge.mode.get() == ScriptMode::Client {
+            return None;
+        }
+        unexported::find(&self.loader, &self.file)
     }
 
     /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then

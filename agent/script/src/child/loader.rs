@@ -159,7 +159,7 @@ impl Loader {
         })
     }
 
-    fn text(&self, name: &str) -> Result<String, String> {
+    pub(super) fn text(&self, name: &str) -> Result<String, String> {
         match &self.source {
             Modules::Memory(texts) => {
                 texts.get(name).cloned().ok_or_else(|| format!("there is no module {name}"))

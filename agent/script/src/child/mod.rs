@@ -21,6 +21,7 @@ mod prelude;
 mod replay;
 mod run;
 mod secrets;
+mod unexported;
 mod web;
 
 pub(crate) use prelude::GLOBALS_ON_DEMAND;
@@ -327,7 +328,9 @@ impl Executor {
             Task::Load => {
                 self.engine.check_project()?;
                 let (hooks, values) = self.engine.exported_names();
-                Ok(ToHost::Loaded { hooks, values })
+                let has_configure = hooks.iter().any(|hook| hook == "configure");
+                let unexported = if has_configure { None } else { self.engine.unexported() };
+                Ok(ToHost::Loaded { hooks, values, unexported })
             }
             Task::Call { target, mode } => {
                 Ok(ToHost::Done { value: self.engine.result(target, value, *mode)? })

@@ -58,7 +58,8 @@ impl ScriptHost {
     /// modules must keep running as they are.
     pub async fn plan(&mut self, ops: &dyn HostOps) -> Result<(String, Declarations), ScriptError> {
         let (name, mut declared) = self.configure(ops).await?;
-        let warnings = self.exports.as_ref().expect("configure() has loaded the module").check();
+        let exports = self.exports.as_ref().expect("configure() has loaded the module");
+        let warnings = exports.check(!declared.declaration.services.is_empty());
         let failed = |message| ScriptError::Failed {
             place: self.place(None),
             message,

@@ -1,5 +1,6 @@
 //! Lists what a module exports, and finds mistakes in the names, such as a misspelt hook.
 
+use crate::frame::UnexportedConfigure;
 use disco_model::base::spelling::nearest;
 
 const CONFIGURE: &str = "configure";
@@ -11,12 +12,13 @@ const OF_START: [&str; 9] =
     ["start", "stop", "scale", "deploy", "undeploy", "status", "metrics", "events", "teardown"];
 
 /// The names that a module exports.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exports {
     /// The names of the functions.
     pub hooks: Vec<String>,
     /// The names of the other exports.
     pub(super) values: Vec<String>,
+    pub(super) unexported: Option<UnexportedConfigure>,
 }
 
 impl Exports {
@@ -24,12 +26,13 @@ impl Exports {
         self.hooks.iter().any(|known| known == hook)
     }
 
-    /// Returns a warning for each export of cluster.js that Disco does not use.
+    /// Returns a warning for each export of cluster.js that Disco does not use. `has_services`:
+    /// the script has declared a service.
     ///
     /// # Errors
-    /// There is no `configure`, but an export that seems meant as one. Such a script would remove
-    /// all services.
-    pub(super) fn check(&self) -> Result<Vec<String>, String> {
+    /// There is no hook `configure`, but an export or a function that seems meant as one. Such a
+    /// script would remove all services.
+    pub(super) fn check(&self, has_services: bool) -> Result<Vec<String>, String> {
         let unknown = || {
             self.hooks
                 .iter()
@@ -51,6 +54,16 @@ impl Exports {
                 return Err(format!(
                     "it exports `{name}` but no `configure`, so it would declare no service: \
                      write `export function configure(cluster)`"
+                ));
+            }
+            // A script may declare its services by calling the function itself.
+            if let Some(UnexportedConfigure { file, is_used }) = &self.unexported
+                && !(*is_used && has_services)
+            {
+                return Err(format!(
+                    "`configure` in {file} is not exported, so its services would be removed: \
+                     write `export` before it, or add `export {{ configure }};`. To run no \
+                     services, export an empty `configure`"
                 ));
             }
         }
@@ -97,7 +110,8 @@ mod tests {
         ];
         for (hooks, values, expected) in table {
             let names = |text: &str| text.split_whitespace().map(String::from).collect();
-            match (Exports { hooks: names(hooks), values: names(values) }.check(), expected) {
+            let exports = Exports { hooks: names(hooks), values: names(values), unexported: None };
+            match (exports.check(false), expected) {
                 (Ok(warnings), Ok("")) => assert!(warnings.is_empty(), "{warnings:?}"),
                 (Ok(warnings), Ok(part)) => {
                     assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}")

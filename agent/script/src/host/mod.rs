@@ -193,9 +193,9 @@ impl ScriptHost {
             }
             match self.exchange(ToChild::Load { file: file.clone(), mode }, bounds, None, ops).await
             {
-                Ok(ToHost::Loaded { hooks, values }) => {
+                Ok(ToHost::Loaded { hooks, values, unexported }) => {
                     self.set_state(State::Loaded);
-                    let exports = Exports { hooks, values };
+                    let exports = Exports { hooks, values, unexported };
                     self.exports = Some(exports.clone());
                     return Ok(exports);
                 }

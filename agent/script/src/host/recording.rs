@@ -61,7 +61,7 @@ impl ScriptHost {
             has_drifted: false,
         };
         if !evaluation.has_hooks {
-            self.exports = Some(Exports { hooks: Vec::new(), values: Vec::new() });
+            self.exports = Some(Exports::default());
         }
     }
 

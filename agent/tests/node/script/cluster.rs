@@ -226,6 +226,56 @@ fn modules_of_an_earlier_release_declare_what_they_did() {
     assert!(error.contains("exports `confgure` but no `configure`"), "{error}");
 }
 
+#[test]
+fn a_plan_refuses_a_configure_that_is_not_exported() {
+    const WEB: &str = "cluster.service('web', { image: 'web' })";
+    let host_of = |source: &str| {
+        let source = source.replace("INIT", INIT).replace("WEB", WEB);
+        let source = source.replace(
+            "NEW",
+            "new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) })",
+        );
+        ScriptHost::for_cluster(options(memory(&[
+            ("cluster.js", &source),
+            ("exported.js", "export function configure(cluster) {}"),
+            ("private.js", "function configure(cluster) {}"),
+        ])))
+    };
+
+    let refused = [
+        "INIT function configure(cluster) { WEB }",
+        "INIT async function configure(cluster) { WEB }",
+        "INIT const other = 1, configure = async (cluster) => { WEB };",
+        "INIT var configure = function (cluster) { WEB };",
+        "INIT import { configure } from './exported.js';",
+        "INIT export * from './private.js';",
+        "INIT function configure(cluster) { WEB } console.log(configure.name);",
+        "disco.start(NEW, {}); function configure(cluster) { WEB }",
+        "const cluster = NEW; disco.start(cluster); WEB; function configure() {}",
+    ];
+    for source in refused {
+        let error = smol::block_on(host_of(source).plan(&Session::default())).expect_err(source);
+        assert!(error.in_words().contains("is not exported"), "{}", error.in_words());
+    }
+    smol::block_on(host_of(refused[0]).configure(&Session::default()))
+        .expect("a stored version still loads");
+
+    let accepted = [
+        "INIT",
+        "INIT export function configure() {}",
+        "INIT function configure(cluster) { WEB } export { configure };",
+        "INIT // function configure() {}\nconst text = `\nfunction configure() {}`;",
+        "INIT function outer() { function configure() {} } { const configure = () => {}; }",
+        "INIT const configure = false, tool = { configure() {} };",
+        "INIT import './private.js';",
+        "disco.start(NEW, { configure }); function configure(cluster) { WEB }",
+        "function configure(cluster) { WEB; return cluster; } export const init = () => configure(NEW);",
+    ];
+    for source in accepted {
+        smol::block_on(host_of(source).plan(&Session::default())).expect(source);
+    }
+}
+
 /// The links of all services that these statements declare, like `a-web:db>a-db`.
 fn links_after(statements: &str) -> Vec<String> {
     let source = format!("export function configure(cluster) {{ {statements} }}");
