@@ -138,6 +138,8 @@ fn parse(
 ) -> Result<HostConfig, String> {
     let mut config =
         HostConfig { port: 22, agent: Keys::agent_of_environment(), ..HostConfig::default() };
+    let mut identity_files = Vec::new();
+    let mut certificate_files = Vec::new();
     let mut jump = None;
     let mut command = None;
     let mut has_known_hosts_command = false;
@@ -148,12 +150,12 @@ fn parse(
                 config.port = value.parse().map_err(|_| format!("`{value}` is not a port"))?
             }
             "user" => config.user = value.to_owned(),
-            "identityfile" if value != "none" => config.identity_files.push(in_home(value)),
-            "certificatefile" => config.certificate_files.push(in_home(value)),
+            "identityfile" if value != "none" => identity_files.push(value),
+            "certificatefile" => certificate_files.push(value),
             "identitiesonly" => config.only_identity_files = value == "yes",
             "identityagent" => config.agent = agent(value),
             "userknownhostsfile" | "globalknownhostsfile" => {
-                config.known_hosts.extend(value.split(' ').map(in_home))
+                config.known_hosts.extend(split_paths(value).iter().map(|path| in_home(path)))
             }
             "proxyjump" if value != "none" => jump = Some(value),
             "proxycommand" if value != "none" => command = Some(value),
@@ -168,19 +170,12 @@ fn parse(
         }
     }
 
-    // `ssh -G` leaves these tokens as they are.
-    let tokens = [
-        ("%r", config.user.clone()),
-        ("%h", config.host.clone()),
-        ("%p", config.port.to_string()),
-        ("%d", in_home("~/").display().to_string()),
-    ];
-    for file in config.identity_files.iter_mut().chain(&mut config.certificate_files) {
-        *file = tokens
-            .iter()
-            .fold(file.display().to_string(), |path, (token, value)| path.replace(token, value))
-            .into();
-    }
+    // `ssh -G` leaves the tokens in these paths as they are.
+    let expanded = |path: &&str| in_home(&with_tokens_replaced(path, &config));
+    (config.identity_files, config.certificate_files) = (
+        identity_files.iter().map(expanded).collect(),
+        certificate_files.iter().map(expanded).collect(),
+    );
 
     config.client = match (for_system_ssh, jump, command) {
         (Some(arguments), ..) => SshClient::System(SystemSsh {
@@ -200,6 +195,43 @@ fn parse(
         (None, None, None) => SshClient::BuiltIn,
     };
     Ok(config)
+}
+
+/// Replaces the tokens in the path of a key (ssh_config(5), "TOKENS"). It makes one pass, because
+/// the home folder's path may contain `%` itself.
+fn with_tokens_replaced(path: &str, config: &HostConfig) -> String {
+    let mut text = String::new();
+    let mut letters = path.chars();
+    while let Some(letter) = letters.next() {
+        if letter != '%' {
+            text.push(letter);
+            continue;
+        }
+        match letters.next() {
+            Some('%') | None => text.push('%'),
+            Some('d') => text.push_str(&in_home("~/").display().to_string()),
+            Some('h') => text.push_str(&config.host),
+            Some('p') => text.push_str(&config.port.to_string()),
+            Some('r') => text.push_str(&config.user),
+            Some(other) => text.extend(['%', other]),
+        }
+    }
+    text
+}
+
+/// Splits a list of paths, which `ssh -G` prints without quotes. A word continues the previous path
+/// unless it begins with `/` or `~`, or names a file.
+fn split_paths(list: &str) -> Vec<String> {
+    let mut paths: Vec<String> = Vec::new();
+    for word in list.split(' ') {
+        match paths.last_mut() {
+            Some(path) if !word.starts_with(['/', '~']) && !Path::new(word).is_file() => {
+                path.extend([" ", word]);
+            }
+            _ => paths.push(word.to_owned()),
+        }
+    }
+    paths
 }
 
 fn in_home(path: &str) -> PathBuf {
@@ -296,6 +328,14 @@ mod tests {
         assert!(
             matches!(target.trust, HostKeySource::KnownHosts(paths) if paths.ends_with(&["/a".into(), "/b".into()]))
         );
+    }
+
+    #[test]
+    fn a_path_may_have_percent_signs_and_spaces() {
+        let text = "hostname pi\nidentityfile /a%%2Fb/%%h %h\nglobalknownhostsfile /my hosts /b\n";
+        let config = parse(text, "pi", &[], None).expect("the text is complete");
+        assert_eq!(config.identity_files, [Path::new("/a%2Fb/%h pi")]);
+        assert_eq!(config.known_hosts, [Path::new("/my hosts"), Path::new("/b")]);
     }
 
     #[test]

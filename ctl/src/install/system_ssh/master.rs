@@ -63,7 +63,8 @@ pub(super) async fn log_in(
 
     // Because of `-f`, the process exits after the login, and a copy of it keeps running.
     let presented = folder.join(options::PRESENTED);
-    let mut process = command.args(&ssh.arguments).spawn().map_err(SshError::Start)?;
+    let arguments = options::last_arguments(ssh, folder).map_err(SshError::Start)?;
+    let mut process = command.args(arguments).spawn().map_err(SshError::Start)?;
     let exited = async { process.status().await.map_err(SshError::Start) };
     let is_off = async { Err(when_unreachable(target, ssh, &presented).await) };
     let limit = if may_prompt { PERSON_LOGIN_MAX } else { SCRIPT_LOGIN_MAX };

@@ -6,6 +6,7 @@
 
 mod master;
 mod options;
+mod paths;
 
 use super::{
     error::SshError,

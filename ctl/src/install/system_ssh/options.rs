@@ -1,5 +1,6 @@
 //! The options of the `ssh` that logs in. They take precedence over the user's configuration.
 
+use super::paths;
 use crate::install::{
     login,
     target::{Keys, SystemSsh},
@@ -73,8 +74,10 @@ pub(super) fn known_keys(
     ssh: &SystemSsh,
     folder: &Path,
 ) -> io::Result<Vec<String>> {
-    let files = files.iter().filter(|file| file.is_absolute());
-    let quoted = Vec::from_iter(files.map(|file| format!("\"{}\"", file.display())));
+    let mut quoted = Vec::new();
+    for file in files.iter().filter(|file| file.is_absolute()) {
+        quoted.push(format!("\"{}\"", paths::of_known_hosts(file, folder)?.display()));
+    }
     let mut options = vec![format!("-oGlobalKnownHostsFile={}", quoted.join(" "))];
     if !ssh.has_known_hosts_command {
         options.push(look_up_command(&[], folder)?);
@@ -102,9 +105,21 @@ pub(super) fn identities(keys: &Keys, ssh: &SystemSsh, folder: &Path) -> io::Res
         let copy = folder.join(KEY_COPIES).join(number.to_string());
         let is_copied = copy_if_unusable(file, &copy)?;
         must_name |= is_copied;
-        options.extend(["-i".into(), if is_copied { copy.into() } else { OsString::from(file) }]);
+        let path = if is_copied { copy } else { paths::of_key(file, folder)? };
+        options.extend([OsString::from("-i"), path.into()]);
     }
     Ok(if must_name { options } else { Vec::new() })
+}
+
+/// Returns the arguments that name the configuration file and the machine.
+pub(super) fn last_arguments(ssh: &SystemSsh, folder: &Path) -> io::Result<Vec<OsString>> {
+    let mut arguments = Vec::from_iter(ssh.arguments.iter().map(OsString::from));
+    if let Some(flag) = ssh.arguments.iter().position(|argument| argument == "-F")
+        && let Some(config) = arguments.get_mut(flag + 1)
+    {
+        *config = paths::of_config(Path::new(config), folder)?.into();
+    }
+    Ok(arguments)
 }
 
 /// Writes a private copy of a key that `disco` can read and `ssh` would ignore. Keys from a CI
