@@ -1,8 +1,8 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
 use super::{
-    Command, ComposeFiles, REMOVE_VAR, SEND_FILES, SEND_VAR, SHARE, STALE, Spec, YES, may_have,
-    needs, switch, valued,
+    Command, ComposeFiles, REMOVE_VAR, SEND_FILES, SEND_VAR, SHARE, STALE, Spec, VolumeCommand,
+    YES, may_have, needs, switch, valued,
 };
 use crate::args::{
     spec::{Flag, ParsedArguments},
@@ -292,8 +292,9 @@ service has failed or the script fails; a failed script changes nothing. If you 
         flags: &[],
         summary: "save the cluster's services, keys and secrets under a passphrase",
         about: "Asks for a passphrase, or reads it from standard input. From then on, each bucket or folder of `cluster.backups()` has a
-current cluster backup with this passphrase (docs/reference/backups.md). FILE gets one too. Earlier daily backups keep their passphrase.",
-        parse: |w| Ok(Command::Backup(w.operand(0).map(str::to_owned))),
+current cluster backup with this passphrase (docs/reference/backups.md). FILE gets one too. Earlier daily backups keep their passphrase.
+On a terminal, it asks before it replaces the passphrase. `disco backup list` lists the volumes' backups; `./list` names a file.",
+        parse: |w| Ok(backup(w.operand(0))),
     },
     Spec {
         words: &["restore"],
@@ -302,7 +303,7 @@ current cluster backup with this passphrase (docs/reference/backups.md). FILE ge
             valued("endpoint", "URL", "the address of a bucket that is not at AWS"),
             valued("region", "REGION", "the bucket's region"),
             valued("cluster", "ID", "which cluster, if the place has several"),
-            valued("at", "TIME", "take services and secrets from the last daily backup up to TIME, like 3d; the data is the newest"),
+            valued("at", "TIME", "take services and secrets from the last daily backup up to TIME, like 3d, with the passphrase of that time; the data is the newest"),
             switch("drill", "only try it, in a cluster that is cut off from the world (docs/guides/drill.md)"),
             switch("as-is", "take the services of a file, although its place has a newer one"),
             YES,
@@ -398,6 +399,20 @@ pub(super) fn version(text: &str) -> Result<u32, Failure> {
     text.parse().map_err(|_| {
         Failure::error(format!("`{text}` is no version")).hint("`disco history` lists the versions")
     })
+}
+
+/// Words after `disco backup` that ask for a listing. As file names, they would set the passphrase.
+const LISTING_WORDS: [&str; 10] =
+    ["list", "ls", "ps", "show", "status", "info", "history", "log", "copies", "snapshots"];
+
+fn backup(operand: Option<&str>) -> Command {
+    match operand.map(str::to_ascii_lowercase).as_deref() {
+        Some("help") => Command::Help(vec!["backup".into()]),
+        Some(word) if LISTING_WORDS.contains(&word) => {
+            Command::Volume(VolumeCommand::Copies { name: None })
+        }
+        _ => Command::Backup(operand.map(str::to_owned)),
+    }
 }
 
 #[cfg(test)]
@@ -505,6 +520,10 @@ mod tests {
                     eject: false,
                 },
             ),
+            ("backup list", Command::Volume(VolumeCommand::Copies { name: None })),
+            ("backup LS", Command::Volume(VolumeCommand::Copies { name: None })),
+            ("backup help", Command::Help(vec!["backup".into()])),
+            ("backup ./list", Command::Backup(Some("./list".into()))),
             ("backup lab.age", Command::Backup(Some("lab.age".into()))),
             (
                 "restore lab.age --yes",

@@ -48,8 +48,9 @@ pub enum VolumeCommand {
         name: String,
         yes: bool,
     },
+    /// `name`: `None` for all volumes.
     Copies {
-        name: String,
+        name: Option<String>,
     },
     Password {
         name: String,
@@ -318,12 +319,12 @@ A volume that has the new name already goes into the trash, as by `disco volume 
     },
     Spec {
         words: &["volume", "copies"],
-        operands: &[needs("NAME")],
+        operands: &[may_have("NAME")],
         flags: &[],
-        summary: "list the backups of a volume, the oldest first",
+        summary: "list the backups of a volume, or of all volumes, the oldest first",
         about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this \
-                machine's time zone.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.required(0) })),
+                machine's time zone.\n`disco volume backups` is the same command.",
+        parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.operand(0).map(str::to_owned) })),
     },
     Spec {
         words: &["volume", "password"],
@@ -438,7 +439,15 @@ mod tests {
                     yes: false,
                 }),
             ),
-            ("volume copies data", Command::Volume(VolumeCommand::Copies { name: "data".into() })),
+            (
+                "volume copies data",
+                Command::Volume(VolumeCommand::Copies { name: Some("data".into()) }),
+            ),
+            (
+                "volume backups data",
+                Command::Volume(VolumeCommand::Copies { name: Some("data".into()) }),
+            ),
+            ("volume backups", Command::Volume(VolumeCommand::Copies { name: None })),
             (
                 "volume password data",
                 Command::Volume(VolumeCommand::Password { name: "data".into(), saved: false }),

@@ -4,13 +4,16 @@
 //! cluster stores the key as a secret, and uses it to encrypt all later backups.
 
 use crate::{
-    cluster::{client::Client, status_watch::StatusWatch},
+    cluster::{
+        client::{CallError, Client},
+        status_watch::StatusWatch,
+    },
     commands::{projects::secret, session::ClusterSession},
     folder::files::{read_whole, replace_file},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         out::Out,
-        prompt::hidden,
+        prompt::{ask, hidden},
         text::{counted, plain, size},
     },
 };
@@ -22,7 +25,7 @@ use disco_model::{
     volumes::backup_options::{FILE, UploadState},
 };
 use disco_os::syscall::{Resource, set_soft_limit};
-use disco_pki::age::{self, Key};
+use disco_pki::age::{self, AgeError, Key};
 use proto::v1::{self, project_write::Change};
 use std::{
     io::{ErrorKind, IsTerminal as _, stdin},
@@ -58,9 +61,9 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
                    or run `disco backup FILE`",
             ));
     }
-    let (_, reply) =
-        set_passphrase(&mut session.client, session.out, new_passphrase(session.out).await?)
-            .await?;
+    let passphrase = new_passphrase(session.out).await?;
+    confirm_change(&mut session.client, session.out, &passphrase).await?;
+    let (_, reply) = set_passphrase(&mut session.client, session.out, passphrase).await?;
     until_stored(&mut session.client, session.out).await.map_err(|failure| {
         failure.hint("the passphrase is set, and the cluster tries again every minute")
     })?;
@@ -89,6 +92,40 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
         "warning: only this cluster has the keys to its backups, until `disco backup` sets \
          a passphrase",
     );
+}
+
+/// On a terminal, asks before `passphrase` replaces a different one. A person who misremembers the
+/// passphrase would otherwise change it without knowing.
+async fn confirm_change(client: &mut Client, out: Out, passphrase: &[u8]) -> Result<(), Failure> {
+    if !stdin().is_terminal() {
+        return Ok(());
+    }
+
+    // The first piece of a backup has the header, which only the current passphrase opens.
+    let what = "cannot compare the passphrase with the current one";
+    let mut pieces = match client.backup(0).await {
+        // The cluster has no passphrase yet.
+        Err(error) if error.is_not_found() => return Ok(()),
+        // The stored key is damaged, and this command is the way to replace it.
+        Err(CallError::Refused { coded, .. }) if coded.code == "invalid" => return Ok(()),
+        other => other.context(what)?,
+    };
+    let first = match proto::with_timeout(PIECE_MAX, pieces.message()).await {
+        Some(Ok(Some(piece))) => piece.data,
+        Some(Err(status)) => return Err(Failure::negative(what).because_of(&status)),
+        _ => return Err(Failure::negative(what).because("the node does not answer any more")),
+    };
+    drop(pieces);
+    let passphrase = passphrase.to_vec();
+    let is_current = smol::unblock(move || Key::of(&first, &passphrase).is_ok()).await;
+
+    let question =
+        "This is not the cluster's current passphrase. Replace it for all later backups?";
+    if is_current || ask(out, false, question).await? {
+        Ok(())
+    } else {
+        Err(Failure::negative("nothing was changed"))
+    }
 }
 
 async fn set_passphrase(
@@ -175,6 +212,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
     }
 
     // Set the passphrase, and download a backup that is encrypted with it.
+    confirm_change(&mut session.client, session.out, &passphrase).await?;
     let (key, v1::WriteReply { index, .. }) =
         set_passphrase(&mut session.client, session.out, passphrase).await?;
     let what = format!("{what}; the nightly backups have the new passphrase already");
@@ -277,13 +315,26 @@ async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
     }
 }
 
+/// Why a cluster backup cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unreadable {
+    #[error("the passphrase is wrong")]
+    Passphrase,
+    /// The passphrase opens the cluster's newest backup, but not the daily one that was asked for.
+    #[error("the passphrase was changed after that daily backup, so it needs the old passphrase")]
+    LaterPassphrase,
+    #[error("{0}")]
+    Other(String),
+}
+
 /// Decrypts and checks a whole file.
-pub(super) fn open(
-    file: &[u8],
-    passphrase: &[u8],
-) -> Result<ClusterBackup, Box<dyn std::error::Error + Send + Sync>> {
-    let content = Key::of(file, passphrase)?.open(file)?;
-    Ok(ClusterBackup::read(&content)?)
+pub(super) fn open(file: &[u8], passphrase: &[u8]) -> Result<ClusterBackup, Unreadable> {
+    let content = Key::of(file, passphrase).and_then(|key| key.open(file));
+    let content = content.map_err(|error| match error {
+        AgeError::Passphrase => Unreadable::Passphrase,
+        other => Unreadable::Other(other.to_string()),
+    })?;
+    ClusterBackup::read(&content).map_err(|error| Unreadable::Other(error.to_string()))
 }
 
 /// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``

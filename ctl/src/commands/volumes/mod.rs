@@ -3,6 +3,7 @@
 pub(super) mod backup;
 pub(super) mod failover;
 pub(super) mod import;
+mod listing;
 mod mirror;
 mod names;
 pub(super) mod retire;

@@ -2,7 +2,7 @@
 //! To "give up" a volume means to remove it from the cluster. Its node keeps the data for a time
 //! (normally 7 days), so that the user can bring the volume back.
 
-use super::{backup, backup::RestoreTarget, import, mirror, users::until_used};
+use super::{backup, backup::RestoreTarget, import, listing, mirror, users::until_used};
 use crate::{
     args::table::VolumeCommand,
     cluster::{client::CallError, mirrors, status_watch::StatusWatch},
@@ -52,7 +52,7 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
         }
         VolumeCommand::Rename { name, to, yes } => rename(session, &name, &to, yes).await,
         VolumeCommand::Forget { name, yes } => forget(session, &name, yes).await,
-        VolumeCommand::Copies { name } => copies(session, &name).await,
+        VolumeCommand::Copies { name } => listing::run(session, name.as_deref()).await,
         VolumeCommand::Password { name, saved } => password(session, &name, saved).await,
         VolumeCommand::Restore { name, to, new_name, at, snapshot, yes } => {
             let at_ms = at.map(|at| at.at_ms(now_ms()));
@@ -79,7 +79,7 @@ async fn resolve_names(
 ) -> Result<(), Failure> {
     use VolumeCommand::*;
     match command {
-        Ls { .. } | AcceptFailover => {}
+        Ls { .. } | AcceptFailover | Copies { name: None } => {}
         Import { name, .. } | Refill { name, .. } => {
             *name = session.target_volume_name(name).await?
         }
@@ -93,7 +93,7 @@ async fn resolve_names(
         }
         Accept { name }
         | Backup { name, .. }
-        | Copies { name }
+        | Copies { name: Some(name) }
         | Forget { name, .. }
         | Inspect { name }
         | Move { name, .. }
@@ -159,27 +159,6 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
         session.out.document(&document)?;
     } else {
         session.out.data(screen::details(volume, data.as_ref(), &status, now_ms()))?;
-    }
-    Ok(Exit::Done)
-}
-
-async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
-    let status = session
-        .client
-        .status(false)
-        .await
-        .with_context(|| format!("cannot list the backups of volume `{name}`"))?;
-    let volume = with_backups(&status, &session.project()?, name)?;
-    if session.out.json {
-        let one = |backup: screen::ListedBackup| {
-            let [node, bucket, folder] =
-                [&backup.place.node, &backup.place.bucket, &backup.place.folder]
-                    .map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "at_ms": backup.at_ms, "node": node, "bucket": bucket, "folder": folder, "snapshot": backup.snapshot, "damaged": backup.place.damaged, "unverified": backup.is_unverified() })
-        };
-        session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
-    } else {
-        session.out.data(screen::copies_table(volume, &status, now_ms(), session.out.paint))?;
     }
     Ok(Exit::Done)
 }

@@ -3,7 +3,7 @@
 
 use super::access::OpenPlace;
 use crate::{
-    commands::cluster::backup_file,
+    commands::cluster::backup_file::{self, Unreadable},
     terminal::{
         message::Failure,
         out::{Out, now_ms},
@@ -24,11 +24,11 @@ pub(super) struct BackupFile {
 }
 
 /// For each cluster that has a cluster backup: the newest one, or why none can be used.
-pub(super) type Clusters = BTreeMap<ClusterId, Result<BackupFile, String>>;
+pub(super) type Clusters = BTreeMap<ClusterId, Result<BackupFile, Unreadable>>;
 
 impl BackupFile {
-    pub fn open(bytes: Vec<u8>, passphrase: &[u8]) -> Result<BackupFile, String> {
-        let backup = backup_file::open(&bytes, passphrase).map_err(|error| error.to_string())?;
+    pub fn open(bytes: Vec<u8>, passphrase: &[u8]) -> Result<BackupFile, Unreadable> {
+        let backup = backup_file::open(&bytes, passphrase)?;
         Ok(BackupFile { backup, bytes })
     }
 }
@@ -51,17 +51,27 @@ pub(super) fn read(
             let file = match bytes {
                 Ok(bytes) => BackupFile::open(bytes, passphrase),
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(Unreadable::Other(error.to_string())),
             };
+            let opens_newest = || {
+                let newest = place.storage.read(&format!("{id}/{FILE}"));
+                newest.is_ok_and(|bytes| backup_file::open(&bytes, passphrase).is_ok())
+            };
+            let file = file.map_err(|why| match why {
+                Unreadable::Passphrase if at_ms.is_some() && opens_newest() => {
+                    Unreadable::LaterPassphrase
+                }
+                other => other,
+            });
             let file = file.and_then(|file| match file.backup.state.cluster {
                 other if other != *id => {
-                    Err(format!("its folder has the backup of cluster {other}"))
+                    Err(Unreadable::Other(format!("its folder has the backup of cluster {other}")))
                 }
                 _ => Ok(file),
             });
 
             // If several locations have the cluster, keep the newest readable backup.
-            let index = |file: &Result<BackupFile, String>| {
+            let index = |file: &Result<BackupFile, Unreadable>| {
                 file.as_ref().ok().map(|file| file.backup.index)
             };
             if clusters.get(id).is_none_or(|known| index(known) < index(&file)) {
@@ -73,11 +83,13 @@ pub(super) fn read(
 }
 
 /// Selects the only cluster that matches `wanted`, an id prefix or a name. A cluster whose backup
-/// has another passphrase counts too, because it may be the newer one.
+/// has another passphrase counts too, because it may be the newer one. `is_daily`: `clusters` has
+/// the backups for `--at`.
 pub(super) fn choose(
     out: Out,
     clusters: &mut Clusters,
     wanted: Option<&str>,
+    is_daily: bool,
 ) -> Result<BackupFile, Failure> {
     if clusters.is_empty() {
         return Err(Failure::negative("this location has no cluster backup").hint(
@@ -98,7 +110,15 @@ pub(super) fn choose(
         && let Some(file) = clusters.remove(&id)
     {
         return file.map_err(|why| {
-            Failure::negative(format!("cannot use the backup of cluster {id}")).because(plain(&why))
+            let failure = Failure::negative(format!("cannot use the backup of cluster {id}"))
+                .because(plain(&why.to_string()));
+            match why {
+                Unreadable::Passphrase | Unreadable::LaterPassphrase if is_daily => failure.hint(
+                    "with --at, enter the passphrase that the cluster had at that time; without \
+                     --at, the newest one",
+                ),
+                _ => failure,
+            }
         });
     }
 
@@ -106,7 +126,9 @@ pub(super) fn choose(
     for (id, file) in clusters {
         match file {
             Ok(file) => describe(out, &file.backup),
-            Err(why) => out.say(format!("{id}: its backup cannot be read: {}", plain(why))),
+            Err(why) => {
+                out.say(format!("{id}: its backup cannot be read: {}", plain(&why.to_string())))
+            }
         }
     }
     let what = if fitting.is_empty() {

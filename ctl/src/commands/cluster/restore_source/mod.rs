@@ -5,7 +5,7 @@ mod access;
 mod clusters;
 pub mod compose_folder;
 
-use super::backup_file;
+use super::backup_file::{self, Unreadable};
 use crate::{
     args::table::RestoreArgs,
     folder::{context::Context, files::read_whole},
@@ -44,7 +44,9 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
 
     // Read the backup that the user has named: a file, or a cluster in a backup location.
     let ask_passphrase = async || {
-        let given = backup_file::passphrase(out, &format!("passphrase of {}", args.source)).await?;
+        let when = if args.at.is_some() { " at that time" } else { "" };
+        let prompt = format!("passphrase of {}{when}", args.source);
+        let given = backup_file::passphrase(out, &prompt).await?;
         if given.is_empty() {
             return Err(Failure::negative("no passphrase was given")
                 .hint("without a terminal, `disco` reads it from standard input"));
@@ -75,7 +77,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         let bytes =
             read_whole(path, BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
         passphrase = ask_passphrase().await?;
-        BackupFile::open(bytes, &passphrase).map_err(|why| failed().because(why))?
+        BackupFile::open(bytes, &passphrase).map_err(|why| failed().because(why.to_string()))?
     } else {
         let (address, in_path) = access::address(args)?;
         places = access::open(context, out, &address, None).await?;
@@ -86,7 +88,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
             out.say(format!("warning: cluster {id} has a folder there, but no cluster backup"));
         }
         let wanted = args.cluster.clone().or(in_path.map(|id| id.to_string()));
-        clusters::choose(out, &mut others, wanted.as_deref())?
+        clusters::choose(out, &mut others, wanted.as_deref(), at_ms.is_some())?
     };
 
     // If this folder has already begun the same restore, continue with the backup chosen then.
@@ -218,11 +220,15 @@ impl Source {
     /// Compares the chosen backup with `stored`, the same cluster's backup in a backup location.
     /// With `may_take_newer`, a newer one replaces the chosen one, unless it lacks something that
     /// the user may want back. Otherwise only its volume backups are used.
-    fn compare(&mut self, out: Out, stored: Result<BackupFile, String>, may_take_newer: bool) {
+    fn compare(&mut self, out: Out, stored: Result<BackupFile, Unreadable>, may_take_newer: bool) {
         let newer = match stored {
             Ok(newer) if newer.backup.index > self.backup.index => newer,
             Ok(_) => return,
             Err(why) => {
+                let why = match why {
+                    Unreadable::Passphrase => "it has another passphrase".to_owned(),
+                    other => other.to_string(),
+                };
                 return self.warnings.push(format!(
                     "the cluster backup at the backup destination may be newer, but {why}"
                 ));
