@@ -24,12 +24,14 @@ mod web;
 
 use commands::projects::deploy;
 use std::{convert::Infallible, ffi::OsStr, process::ExitCode, sync::Arc};
-use terminal::message::{ErrorCode, Failure};
+use terminal::{
+    message::{ErrorCode, Failure},
+    redact::{self, Redactor},
+};
 
 fn main() -> ExitCode {
     // A small, short-lived process needs only one malloc arena.
     disco_os::syscall::tune_memory();
-    let mut arguments = std::env::args_os().skip(1);
     match std::env::args_os().nth(1).as_deref().and_then(OsStr::to_str) {
         // To run a script, `disco` re-executes itself as a child process with this argument.
         Some("__script") => disco_script::child_main(),
@@ -41,9 +43,13 @@ fn main() -> ExitCode {
     }
     // For a command line that cannot be parsed.
     let mut json = std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json");
-    let outcome = args::parse(&mut arguments)
-        .map_err(|failure| failure.coded(ErrorCode::own("usage")))
-        .and_then(|invocation| {
+    let mut redactor = Redactor::new();
+    redactor.note_variables(std::env::vars_os());
+    let parsed = args::parse_noting_secrets(std::env::args_os().skip(1), &mut redactor);
+    redact::install(redactor);
+
+    let outcome =
+        parsed.map_err(|failure| failure.coded(ErrorCode::own("usage"))).and_then(|invocation| {
             json = invocation.global.json;
             // One thread is enough: a command mostly waits for answers.
             let executor = Arc::new(smol::Executor::new());

@@ -7,6 +7,7 @@
 pub mod completions;
 mod habits;
 pub mod help;
+mod mistakes;
 pub mod spec;
 pub mod table;
 pub mod terminal_help;
@@ -14,9 +15,12 @@ pub mod units;
 
 pub use table::Command;
 
-use crate::terminal::message::Failure;
+use crate::terminal::{
+    message::Failure,
+    redact::{Expected, Redactor, without_value},
+};
 use disco_compose::{read_options::CommandOverrides, stored::VariableFlags};
-use disco_model::base::spelling::nearest;
+use mistakes::{sets_secret, unknown_flag, usage};
 use spec::ParsedArguments;
 use std::{ffi::OsString, path::PathBuf};
 use table::Spec;
@@ -76,12 +80,45 @@ pub struct Invocation {
     pub command: Command,
 }
 
-/// Parses the command-line arguments, which must not include the program's name.
+/// Parses the command-line arguments, which must not include the program's name. Tells
+/// `redactor` about them, so that no message quotes a secret among them.
 ///
 /// # Errors
 /// The message names the first word that is wrong or missing. If the wrong word resembles a valid
 /// one, the hint suggests the valid one.
+pub fn parse_noting_secrets(
+    arguments: impl IntoIterator<Item = OsString>,
+    redactor: &mut Redactor,
+) -> Result<Invocation, Failure> {
+    let arguments = Vec::from_iter(arguments);
+    let parsed = parse_words(&arguments, redactor);
+    let expected = if parsed.is_ok() { Expected::Name } else { Expected::Unknown };
+    for argument in &arguments {
+        let argument = argument.to_string_lossy();
+        // Of `--flag=VALUE`, only the value can be a secret.
+        let flag = argument
+            .split_once('=')
+            .filter(|(flag, _)| mistakes::is_like_flag(flag) && flag.starts_with('-'));
+        redactor.note(flag.map_or(&*argument, |(_, value)| value), expected);
+    }
+    parsed
+}
+
+#[cfg(test)]
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation, Failure> {
+    parse_noting_secrets(arguments, &mut Redactor::new())
+}
+
+/// Returns what the table expects for the operand or the flag's value with this name.
+fn expected_for(name: &str) -> Expected {
+    match name.trim_end_matches("...") {
+        "FILE" | "COMPOSE_FILE" | "PATH" | "DIR" | "D" | "FOLDER" | "BINARY" => Expected::Path,
+        "PLACE" | "TOKEN" => Expected::Unknown,
+        _ => Expected::Name,
+    }
+}
+
+fn parse_words(arguments: &[OsString], redactor: &mut Redactor) -> Result<Invocation, Failure> {
     use lexopt::Arg::{Long, Short, Value};
     let mut parser = lexopt::Parser::from_args(arguments);
     let mut typed: Vec<String> = Vec::new();
@@ -90,7 +127,13 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
     let mut before = ParsedArguments::default();
     let mut help = false;
     let mut version = false;
-    while let Some(argument) = parser.next().map_err(usage)? {
+    loop {
+        // A secret like `-hunter2` must not count as `-h` and further letters.
+        if sets_secret(spec) && is_at_short_flags(&mut parser) {
+            return Err(table::secret_on_command_line());
+        }
+        let Some(argument) = parser.next().map_err(usage)? else { break };
+
         // `disco link -t …` is short for `disco link add -t …`.
         if typed == ["link"]
             && matches!(argument, Short('t' | 'i' | 'n') | Long("to" | "image" | "name"))
@@ -112,6 +155,10 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
                 })?;
                 match spec {
                     Some(found) => {
+                        let operand = found.operands.get(words.operands.len());
+                        if let Some(operand) = operand {
+                            redactor.note(&word, expected_for(operand.name));
+                        }
                         words.operands.push(word);
                         let next = found.operands.get(words.operands.len());
                         if next.is_some_and(|next| next.takes_rest)
@@ -160,6 +207,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
                 let value = parser.value().map_err(|_| {
                     Failure::error(format!("`{shown}` needs a value: {shown} {name}"))
                 })?;
+                redactor.note(&value.to_string_lossy(), expected_for(name));
                 value.into_string().map_err(|v| {
                     Failure::error(format!("`{}` is not UTF-8", v.to_string_lossy()))
                 })?
@@ -188,6 +236,15 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
         None => Command::Help(typed),
     };
     Ok(Invocation { global: global(&words, &before), command })
+}
+
+/// Whether the next word has one dash and several letters.
+fn is_at_short_flags(parser: &mut lexopt::Parser) -> bool {
+    parser.try_raw_args().is_some_and(|rest| {
+        rest.peek().is_some_and(
+            |word| matches!(word.as_encoded_bytes(), [b'-', first, _, ..] if *first != b'-'),
+        )
+    })
 }
 
 /// Takes all remaining words, even those that look like flags.
@@ -241,37 +298,15 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
     if let Some(extra) = words.operands.get(spec.operands.len())
         && !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("..."))
     {
-        if spec.words == ["secret", "set"] {
+        if sets_secret(Some(spec)) {
             return Err(table::secret_on_command_line());
         }
+        let extra = without_value(extra);
         let habit = habits::hint(&format!("{name} {}", words.operands[0]));
         return Err(Failure::error(format!("`disco {name}` does not take `{extra}`"))
             .hint(habit.map_or_else(|| format!("usage: {}", help::usage(spec)), str::to_owned)));
     }
     Ok(())
-}
-
-fn usage(error: lexopt::Error) -> Failure {
-    Failure::error(error.to_string()).hint("see `disco --help`")
-}
-
-fn unknown_flag(shown: &str, spec: Option<&'static Spec>) -> Failure {
-    let of = spec.map_or(String::from("disco"), |s| format!("disco {}", s.words.join(" ")));
-    let failure = Failure::error(format!("`{of}` has no flag `{shown}`"));
-    if let Some(hint) =
-        habits::hint(&[spec.map_or(&[][..], |s| s.words), &[shown]].concat().join(" "))
-    {
-        return failure.hint(hint);
-    }
-    if spec.is_some()
-        && ["-f", "--file", "--env-file", "--profile", "-p", "--project-name"].contains(&shown)
-    {
-        return failure.hint(format!("write it before the command: `disco {shown} …`"));
-    }
-    match nearest(shown, table::flags(spec).map(|f| format!("--{}", f.long))) {
-        Some(near) => failure.hint(format!("did you mean `{near}`?")),
-        None => failure.hint(format!("see `{of} --help`")),
-    }
 }
 
 #[cfg(test)]

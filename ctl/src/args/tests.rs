@@ -92,3 +92,55 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
         assert_eq!(failure, Failure::error(what).hint(hint), "{line}");
     }
 }
+
+/// Returns the error for these arguments, as `disco` prints it.
+fn printed_error(arguments: &[&str]) -> String {
+    let mut redactor = Redactor::new();
+    let parsed = parse_noting_secrets(arguments.iter().map(OsString::from), &mut redactor);
+    redactor.error(&parsed.expect_err(arguments[0]).in_one_line())
+}
+
+#[test]
+fn no_usage_error_prints_a_secret() {
+    let key = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2Vw/hunter2=\n-----END PRIVATE KEY-----";
+    let token = "k7Qm2Xv9LpR4thunter2Zc8Wn3Y";
+    let hexadecimal = "0a1b2c3d4e5f6a7b8c9dhunter2";
+    let table: [&[&str]; 16] = [
+        &["secret", "set", "KEY", key],
+        &["secret", "set", "KEY", "--hunter2"],
+        &["secret", "set", "KEY", "--hunter-two"],
+        &["secret", "set", "KEY", "-hunter2"],
+        &["secret", "set", "KEY", "--no-wait=hunter2"],
+        &["kv", "set", "key", "--hunter"],
+        &["connect", key],
+        &["connect", "--", "-", key],
+        &["connect", "--hunter2+x/y=="],
+        &["status", "db=hunter2"],
+        &["status", token],
+        &[token],
+        &["scale", hexadecimal],
+        &["logs", "--since", "PASSWORD=hunter2"],
+        &["token", "create", &format!("--role={hexadecimal}")],
+        &["token", "create", "--role", key],
+    ];
+    for arguments in table {
+        let printed = printed_error(arguments);
+        assert!(!printed.contains("unter"), "{printed}");
+    }
+}
+
+#[test]
+fn a_typing_error_is_still_quoted() {
+    let table: [(&[&str], &str); 6] = [
+        (&["secret", "set", "KEY", "--no-wiat"], "`--no-wiat`"),
+        (&["up", "--abort-on-something"], "`--abort-on-something`"),
+        (&["status", "--ipv6"], "`--ipv6`"),
+        (&["status", "--json=yes"], "`--json` takes no value"),
+        (&["status", "./deploy/Shop2027"], "`./deploy/Shop2027`"),
+        (&["up", "--scale", "web=many"], "`web=many`"),
+    ];
+    for (arguments, quoted) in table {
+        let printed = printed_error(arguments);
+        assert!(printed.contains(quoted), "{printed}");
+    }
+}

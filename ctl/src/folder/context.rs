@@ -33,7 +33,10 @@ use crate::{
         guard::hide_from_git,
         programs::{SearchPaths, own_folder},
     },
-    terminal::message::{Failure, FailureContext as _},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        redact,
+    },
 };
 use disco_compose::read_options::ReadOptions;
 use disco_model::{
@@ -249,12 +252,13 @@ impl Context {
             return Ok(path);
         }
         Err(Failure::error(format!("there is no private key {}", path.display()))
-            .hint("`ssh-keygen -t ed25519` makes one"))
+            .hint("give the path of the key's file; `ssh-keygen -t ed25519` makes one"))
     }
 
     /// Resolves a path from client.js. `~/` is the user's home, and other paths are relative to the
     /// project folder unless they are absolute.
     pub fn place(&self, given: &str) -> PathBuf {
+        redact::note_path(given);
         match (given.strip_prefix("~/"), std::env::home_dir()) {
             (Some(rest), Some(home)) => home.join(rest),
             _ => self.folder.join(given),

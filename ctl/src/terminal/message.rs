@@ -2,9 +2,13 @@
 //!
 //! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause
 //! explains the line above it), and `hint:` says what to do next. All of them are sentences written
-//! for people, never the debug output of a value.
+//! for people, never the debug output of a value. They may quote any input: `redact` removes secrets
+//! when a message is shown.
 
-use super::text::{Paint, harmless};
+use super::{
+    redact,
+    text::{Paint, harmless},
+};
 use disco_model::{
     base::{codes::CodeWithFields, error_chain::with_causes},
     refusal::RefusalReason,
@@ -139,13 +143,15 @@ impl Failure {
     /// What `--json` prints.
     pub fn json(&self) -> serde_json::Value {
         let reason = self.code.as_ref().and_then(|code| code.reason.as_ref());
-        serde_json::json!({ "error": {
+        let mut document = serde_json::json!({ "error": {
             "code": self.code.as_ref().map_or("failed", |code| code.code.as_str()),
             "reason": reason.map(|reason| &reason.code),
             "fields": proto::wire::coded::fields_json(reason.map_or(&[][..], |reason| &reason.fields[..])),
             "message": self.in_one_line(),
             "hint": self.hint,
-        } })
+        } });
+        redact_strings(&mut document);
+        document
     }
 
     pub fn hint(mut self, hint: impl Into<String>) -> Failure {
@@ -188,7 +194,7 @@ impl Failure {
             line.push_str(": ");
             line.push_str(cause);
         }
-        line
+        redact::error(&line)
     }
 
     /// For a failure that is about services. See [`super::names::shown`].
@@ -205,6 +211,7 @@ impl Failure {
         let mut text = String::new();
         let mut line = |label: String, words: &str, margin: &str| {
             // The words quote files, scripts and answers of other programs.
+            let words = redact::error(words);
             let mut parts = words.trim_end().lines().map(|part| harmless(part, Paint::off()));
             let _ = writeln!(text, "{label} {}", parts.next().unwrap_or_default());
             for part in parts {
@@ -219,6 +226,15 @@ impl Failure {
             line(paint.green("hint:"), hint, "  ");
         }
         text
+    }
+}
+
+fn redact_strings(value: &mut serde_json::Value) {
+    match value {
+        serde_json::Value::String(text) => *text = redact::error(text),
+        serde_json::Value::Array(values) => values.iter_mut().for_each(redact_strings),
+        serde_json::Value::Object(fields) => fields.values_mut().for_each(redact_strings),
+        _ => {}
     }
 }
 

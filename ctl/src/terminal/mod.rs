@@ -11,5 +11,6 @@ pub mod out;
 pub mod progress;
 pub mod prompt;
 pub mod raw;
+pub mod redact;
 pub mod table;
 pub mod text;

@@ -1,6 +1,7 @@
 //! Writes data to stdout and human-readable messages to stderr, so that a pipe gets only the data.
 
 use crate::terminal::message::{Exit, Failure};
+use crate::terminal::redact;
 use crate::terminal::text::{Paint, harmless};
 use std::io::{self, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,12 +53,10 @@ impl Out {
         self.data(format!("{value}\n"))
     }
 
-    /// Writes a human-readable message to stderr, without escape sequences other than our colours.
-    /// Write errors are ignored.
+    /// Writes a human-readable message to stderr, without secrets, and without escape sequences
+    /// other than our colours. Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
-        super::meter::erase();
-        let words = with_flags(words.as_ref());
-        let _ = writeln!(io::stderr().lock(), "{}", harmless(&words, Paint::stderr()));
+        write_line(&redact::message(words.as_ref()));
     }
 
     /// Like `say`, but does not end the line, and passes escape sequences on.
@@ -73,9 +72,14 @@ impl Out {
         let _ =
             io::stderr().lock().write_all(with_flags(&failure.render(Paint::stderr())).as_bytes());
         if self.json {
-            self.say(failure.json().to_string());
+            write_line(&failure.json().to_string());
         }
     }
+}
+
+fn write_line(words: &str) {
+    super::meter::erase();
+    let _ = writeln!(io::stderr().lock(), "{}", harmless(&with_flags(words), Paint::stderr()));
 }
 
 static IS_LOCAL_RUN: AtomicBool = AtomicBool::new(false);

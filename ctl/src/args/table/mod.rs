@@ -28,7 +28,7 @@ pub use values::{KvCommand, SecretCommand, secret_on_command_line};
 pub use volumes::{BackupChoice, VolumeCommand};
 
 use super::spec::{self, Flag, Operand};
-use crate::terminal::{message::Failure, names::likeliest};
+use crate::terminal::{message::Failure, names::likeliest, redact::without_value};
 use disco_model::projects::deploy::DeployRequest;
 use std::net::SocketAddr;
 
@@ -369,8 +369,15 @@ const HIDDEN: &[Spec] = &[Spec {
     parse: |w| Ok(Command::Names(w.required(0))),
 }];
 
-/// The command with exactly these words.
+/// Other words for a command. `volume backups` must not be taken for a misspelt `volume backup`.
+const ALIASES: &[(&[&str], &[&str])] =
+    &[(&["volume", "backups"], &["volume", "copies"]), (&["backups"], &["volume", "copies"])];
+
+/// The command with exactly these words, or with this alias.
 pub fn find(words: &[String]) -> Option<&'static Spec> {
+    if let Some((_, meant)) = ALIASES.iter().find(|(alias, _)| alias.iter().eq(words.iter())) {
+        return commands().find(|spec| spec.words == *meant);
+    }
     commands().chain(HIDDEN).find(|s| s.words.iter().eq(words.iter()))
 }
 
@@ -399,8 +406,7 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
 /// it.
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
-    // The value in `disco secret NAME=VALUE` must not get into a log.
-    let shown = all.split_once('=').map_or_else(|| all.clone(), |(start, _)| format!("{start}=…"));
+    let shown = Vec::from_iter(typed.iter().map(|word| without_value(word))).join(" ");
     let failure = Failure::error(format!("there is no command `{shown}`"));
     if let Some(hint) = super::habits::hint(&all) {
         return failure.hint(hint);

@@ -1,0 +1,385 @@
+//! Keeps secrets out of messages, which often end up in the log of a CI job.
+//!
+//! An error quotes what it cannot use, and that may be a key that was given in place of its path.
+//! So all messages pass through [`message`] or [`error`], and their authors can quote freely.
+//! Private keys and passwords in URLs are recognized in any text. Other secrets are recognized
+//! among the arguments, the environment variables and the paths from client.js.
+
+use super::text::plain;
+use std::{
+    cmp::Reverse,
+    ffi::OsString,
+    path::Path,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+/// What a message shows in place of a secret.
+const HIDDEN: &str = "[hidden]";
+/// A shorter text is not taken for a token, because names can look as random.
+const TOKEN_BYTES_MIN: usize = 16;
+/// No word in a name has this many letters and digits.
+const UNBROKEN_BYTES_MIN: usize = 20;
+/// A shorter password could be a part of any message.
+const PASSWORD_BYTES_MIN: usize = 8;
+/// The last words in the names of variables that hold a secret.
+const SECRET_NAMES: [&str; 6] = ["PASSWORD", "PASSPHRASE", "PASS", "SECRET", "TOKEN", "LOGIN"];
+/// The last words in the names of variables that often hold a path.
+const PATH_NAMES: [&str; 3] = ["KEY", "FILE", "DIR"];
+
+static OF_PROCESS: Mutex<Redactor> = Mutex::new(Redactor::new());
+
+/// What `disco` expects where a value was given. The later variants hide more kinds of values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Expected {
+    /// A name or an id. Commits and digests are shown, although they look like hexadecimal tokens.
+    Name,
+    /// Not known, because the command line is wrong.
+    Unknown,
+    Path,
+}
+
+/// The secrets that have been given to this process.
+#[derive(Debug, Default)]
+pub struct Redactor {
+    /// The longest comes first, because it may contain the others.
+    secrets: Vec<String>,
+    /// Arguments like `NAME=VALUE`. Only errors hide these values, since most are no secrets.
+    assignments: Vec<String>,
+}
+
+/// Makes all later messages hide the secrets that `redactor` knows.
+pub fn install(redactor: Redactor) {
+    *of_process() = redactor;
+}
+
+/// Makes later messages hide `given` if it looks like a secret instead of a path.
+pub fn note_path(given: &str) {
+    of_process().note(given, Expected::Path);
+}
+
+/// Returns a message without its secrets.
+pub fn message(text: &str) -> String {
+    of_process().message(text)
+}
+
+/// Like [`message`], and also hides the values of arguments like `NAME=VALUE`.
+pub fn error(text: &str) -> String {
+    of_process().error(text)
+}
+
+fn of_process() -> MutexGuard<'static, Redactor> {
+    OF_PROCESS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Redactor {
+    pub const fn new() -> Redactor {
+        Redactor { secrets: Vec::new(), assignments: Vec::new() }
+    }
+
+    /// Remembers the values of these environment variables that seem to be secrets.
+    pub fn note_variables(&mut self, variables: impl Iterator<Item = (OsString, OsString)>) {
+        for (name, value) in variables {
+            let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+            let value = value.trim();
+            // A password like `postgres` is also the name of a service, which messages must show.
+            let is_word = value.chars().all(|c| c.is_ascii_lowercase() || "-_".contains(c));
+            let is_password = value.len() >= PASSWORD_BYTES_MIN && !is_word && !is_path(value);
+            let is_secret = ends_with_any(&name, &SECRET_NAMES);
+            if is_secret && is_password {
+                self.add(value);
+            }
+            let is_for_path = is_secret || ends_with_any(&name, &PATH_NAMES);
+            self.note(value, if is_for_path { Expected::Unknown } else { Expected::Name });
+        }
+    }
+
+    /// Remembers `value` if it seems to be a secret, and not what was expected.
+    pub fn note(&mut self, value: &str, expected: Expected) {
+        let value = value.trim();
+        if let Some((name, assigned)) = assignment(value) {
+            let is_variable = !name.contains(|c: char| c.is_ascii_lowercase());
+            if is_variable || ends_with_any(name, &SECRET_NAMES) || expected == Expected::Path {
+                self.assignments.push(value.to_owned());
+            }
+            return self.note(assigned, expected.min(Expected::Unknown));
+        }
+
+        let tokens = Vec::from_iter(runs(value).filter(|run| is_token(run, value)));
+        let is_document = value.contains('\n') || value.starts_with("{\"");
+        let is_secret = !tokens.is_empty()
+            || expected >= Expected::Unknown && is_lowercase_token(value)
+            || expected == Expected::Path && is_login(value);
+        if is_document || is_secret && !has_extension(value) && !is_path(value) {
+            self.add(value);
+            // A message may quote only a part of the value, or a path in which `//` became `/`.
+            let parts = tokens.iter().flat_map(|token| token.split("//"));
+            parts.filter(|part| part.len() >= PASSWORD_BYTES_MIN).for_each(|part| self.add(part));
+        }
+    }
+
+    fn add(&mut self, secret: &str) {
+        // Messages replace or escape line breaks and quotes.
+        let escaped = format!("{secret:?}");
+        for form in [secret, &plain(secret), &escaped[1..escaped.len() - 1]] {
+            if form.len() >= PASSWORD_BYTES_MIN && !self.secrets.iter().any(|known| known == form) {
+                self.secrets.push(form.to_owned());
+            }
+        }
+        self.secrets.sort_by_key(|secret| Reverse(secret.len()));
+    }
+
+    fn message(&self, text: &str) -> String {
+        let hide = |text: String, secret: &String| text.replace(secret, HIDDEN);
+        let text = self.secrets.iter().fold(text.to_owned(), hide);
+        without_url_passwords(&without_private_keys(&text))
+    }
+
+    /// See [`error`].
+    pub fn error(&self, text: &str) -> String {
+        let hide = |text: String, assignment: &String| {
+            let shown = without_value(assignment);
+            text.replace(assignment, &shown).replace(&plain(assignment), &shown)
+        };
+        self.message(&self.assignments.iter().fold(text.to_owned(), hide))
+    }
+}
+
+/// Shortens `NAME=VALUE` to `NAME=…`, and returns any other word as it is.
+pub fn without_value(word: &str) -> String {
+    assignment(word).map_or_else(|| word.to_owned(), |(name, _)| format!("{name}=…"))
+}
+
+/// Splits `NAME=VALUE`. The padding at the end of base64 is no assignment.
+fn assignment(word: &str) -> Option<(&str, &str)> {
+    let (name, value) = word.split_once('=')?;
+    let is_name = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
+        && !is_token(name, word);
+    (is_name && value.contains(|c| c != '=')).then_some((name, value))
+}
+
+fn ends_with_any(name: &str, words: &[&str]) -> bool {
+    let name = name.to_ascii_uppercase();
+    words.iter().any(|word| name.ends_with(word))
+}
+
+/// Splits `value` at each character that neither kind of base64 uses.
+fn runs(value: &str) -> impl Iterator<Item = &str> {
+    value.split(|c: char| !c.is_ascii_alphanumeric() && !"+/-_".contains(c))
+}
+
+/// Whether `run`, a part of `value`, looks like a random token with capital letters. The
+/// fingerprints and public keys of SSH look the same, but are no secrets.
+fn is_token(run: &str, value: &str) -> bool {
+    let has = |is: fn(&u8) -> bool| run.as_bytes().iter().any(is);
+    let is_random = has(u8::is_ascii_lowercase) && alternates(run) || is_unbroken(run);
+    is_random
+        && has(u8::is_ascii_uppercase)
+        && !run.starts_with("AAAA")
+        && !value.contains(&format!("SHA256:{run}"))
+}
+
+/// Whether `value` looks like a random token that needs no capital letters, such as a hexadecimal
+/// one or a UUID.
+fn is_lowercase_token(value: &str) -> bool {
+    let is_hexadecimal = value.len() >= UNBROKEN_BYTES_MIN
+        && value.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+    let is_random = runs(value).any(|run| alternates(run) || is_unbroken(run));
+    is_hexadecimal || is_random && !value.contains(['/', ':', ' '])
+}
+
+/// Whether at least every fifth character starts a new number or word. In random text almost every
+/// second one does, and in a name like `ShopBackup2027` far fewer.
+fn alternates(run: &str) -> bool {
+    let starts_anew = |pair: &&[u8]| {
+        let (before, after) = (pair[0], pair[1]);
+        before.is_ascii_digit() && after.is_ascii_alphabetic()
+            || before.is_ascii_alphabetic() && after.is_ascii_digit()
+            || before.is_ascii_lowercase() && after.is_ascii_uppercase()
+    };
+    run.len() >= TOKEN_BYTES_MIN
+        && 5 * run.as_bytes().windows(2).filter(starts_anew).count() >= run.len()
+}
+
+/// Whether `run` has a long sequence of letters and digits, other than a name in camel case.
+fn is_unbroken(run: &str) -> bool {
+    let is_camel_case = |word: &str| {
+        let mut after_capitals = word.split(|c: char| c.is_ascii_uppercase()).skip(1).peekable();
+        after_capitals.peek().is_some()
+            && after_capitals.all(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()))
+    };
+    run.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| {
+        word.len() >= UNBROKEN_BYTES_MIN
+            && word.contains(|c: char| c.is_ascii_digit())
+            && !is_camel_case(word)
+    })
+}
+
+/// Whether `value` has the form `USER:PASSWORD`.
+fn is_login(value: &str) -> bool {
+    value
+        .split_once(':')
+        .is_some_and(|(user, password)| !user.contains('/') && !password.starts_with(['/', '\\']))
+}
+
+/// Whether `value` ends like the name of a file.
+fn has_extension(value: &str) -> bool {
+    value.rsplit_once('.').is_some_and(|(_, end)| {
+        (1..=5).contains(&end.len()) && end.chars().all(|c| c.is_ascii_lowercase())
+    })
+}
+
+/// Whether `value` begins with a file or folder that exists. The rest may have a typing error.
+fn is_path(value: &str) -> bool {
+    let first = value.split_inclusive('/').take(if value.starts_with('/') { 2 } else { 1 });
+    let first = String::from_iter(first);
+    first == "~/" || first != "//" && Path::new(&first).exists()
+}
+
+/// Hides each private key in PEM format, also if its end is cut off or its line breaks are escaped.
+fn without_private_keys(text: &str) -> String {
+    const BEGIN: &str = "-----BEGIN ";
+    const DASHES: &str = "-----";
+    let mut shown = String::new();
+    let mut rest = text;
+    while let Some((before, block)) = rest.split_once(BEGIN) {
+        shown += before;
+        let key = block.split_once(DASHES).filter(|(label, _)| label.contains("PRIVATE KEY"));
+        let Some((_, body)) = key else {
+            shown += BEGIN;
+            rest = block;
+            continue;
+        };
+        shown += HIDDEN;
+        let end = body.split_once("-----END ").and_then(|(_, end)| end.split_once(DASHES));
+        let closing_quote = || body.find(['`', '"']).map_or("", |at| &body[at..]);
+        rest = end.map_or_else(closing_quote, |(_, after)| after);
+    }
+    shown + rest
+}
+
+/// Hides the password in `SCHEME://USER:PASSWORD@HOST`, unless it is a placeholder in capitals.
+fn without_url_passwords(text: &str) -> String {
+    let hide = |after_scheme: &str| {
+        let url = after_scheme.split(|c: char| c.is_whitespace() || "`\"".contains(c)).next()?;
+        let (login, _) = url.rsplit_once('@')?;
+        let (user, password) = login.split_once(':')?;
+        // In `HOST:5000/image@DIGEST`, the colon precedes a port.
+        let is_port = password.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok());
+        let is_placeholder = password.chars().all(|c| c.is_ascii_uppercase());
+        (!user.contains(['/', '@', '[']) && !is_port && !is_placeholder)
+            .then(|| format!("{user}:{HIDDEN}{}", &after_scheme[login.len()..]))
+    };
+    let mut parts = text.split("://");
+    let mut shown = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        shown += "://";
+        shown += hide(part).as_deref().unwrap_or(part);
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BODY: &str = "MC4CAQAwBQYDK2VwBCIEIJ+DYvh6SEqVTm50DFtMDoQikTmiCqirVv9mWG9qfSnF";
+    const COMMIT: &str = "3f2a9c1b7e4d4a6f8b0c5d1e2f3a4b5c6d7e8f90";
+
+    fn quoted(value: &str, expected: Expected) -> String {
+        let mut redactor = Redactor::new();
+        redactor.note(value, expected);
+        redactor.error(&plain(value))
+    }
+
+    #[test]
+    fn a_secret_is_hidden_where_something_else_is_expected() {
+        let table = [
+            (BODY, Expected::Name, HIDDEN),
+            ("ghp_16C7e42F292c6912E7710c838347Ae178B4a", Expected::Name, HIDDEN),
+            ("wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", Expected::Name, HIDDEN),
+            ("/k7Qm2//Xv9LpR4tZc8Wn3Yb6Hd1Fs5Gj0=", Expected::Name, HIDDEN),
+            ("eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0.dBjftJeZ4CVP-mB92K", Expected::Name, HIDDEN),
+            ("{\"auths\":{\"a\":\"b\"}}", Expected::Name, HIDDEN),
+            ("first line\nsecond line", Expected::Name, HIDDEN),
+            ("DB_URL=hunter2", Expected::Name, "DB_URL=…"),
+            ("A=1\nB=hunter2\n", Expected::Path, "A=…?"),
+            ("password=hunter2", Expected::Name, "password=…"),
+            ("s3://id:a/secret+word@bucket/x", Expected::Name, "s3://id:[hidden]@bucket/x"),
+            (COMMIT, Expected::Unknown, HIDDEN),
+            ("550e8400-e29b-41d4-a716-446655440000", Expected::Path, HIDDEN),
+            ("ann:hunter2", Expected::Path, HIDDEN),
+        ];
+        for (value, expected, shown) in table {
+            assert_eq!(quoted(value, expected), shown, "{value}");
+        }
+    }
+
+    #[test]
+    fn names_paths_and_public_keys_are_quoted() {
+        let paths = [
+            "lgoin",
+            "~/.ssh/id_ed25519",
+            "keys/deploy_key2",
+            "/tmp/tmp.k7Qm2Xv9LpR4tZc8Wn3Y/login",
+            "./k7Qm2Xv9LpR4tZc8Wn3Y",
+            "/nowhere/feature%2Fcart/My Keys/key",
+            "MyCompanyShopBackup2027",
+            "backup-2027-01-04T10:30:00Z.age",
+            "releases/3f2a9c1b7e4d4a6f8b0c5d1e2f3a4b5c6d7e8f90",
+            "s3://backups-0a1b2c3d4e5f6a7b/shop",
+        ];
+        let names = [
+            COMMIT,
+            "web=many",
+            "AUTH0_B2B_OAUTH2_S3_KEY",
+            "SHA256:uNiVztksCsDhcc0u9e8BujQXVUpKZIDTMczCvj3tD2s",
+            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl",
+            "https://USER:TOKEN@example.org",
+            "https://example.org:5000/shop@sha256:3f2a",
+            "ssh://git@example.org:22/shop",
+        ];
+        let paths = paths.map(|path| (path, Expected::Path));
+        for (value, expected) in paths.into_iter().chain(names.map(|name| (name, Expected::Name))) {
+            assert_eq!(quoted(value, expected), value);
+        }
+    }
+
+    #[test]
+    fn a_private_key_is_hidden_in_any_text() {
+        let key = format!("-----BEGIN PRIVATE KEY-----\n{BODY}\n-----END PRIVATE KEY-----");
+        let escaped = key.replace('\n', "\\n");
+        for form in [&key, &plain(&key), &escaped, &key[..60]] {
+            let shown = Redactor::new().message(&format!("`{form}` and `{form}` are wrong"));
+            assert!(!shown.contains(&BODY[..12]) && shown.ends_with("]` are wrong"), "{shown}");
+        }
+        let certificate = key.replace("PRIVATE KEY", "CERTIFICATE");
+        assert_eq!(Redactor::new().message(&certificate), certificate);
+    }
+
+    #[test]
+    fn a_variable_is_hidden_by_its_name_or_its_value() {
+        let variables = [
+            ("DB_PASSWORD", "Tr0ub4dor&3", true),
+            ("API_KEY", "0a1b2c3d4e5f6a7b8c9d0e1f2a3b4c5d", true),
+            ("ANYTHING", BODY, true),
+            ("POSTGRES_PASSWORD", "postgres", false),
+            ("SSH_KEY", "keys/id_ed25519", false),
+            ("GITHUB_SHA", COMMIT, false),
+        ];
+        let mut redactor = Redactor::new();
+        redactor.note_variables(variables.iter().map(|it| (it.0.into(), it.1.into())));
+        for (name, value, is_secret) in variables {
+            assert_eq!(redactor.message(value), if is_secret { HIDDEN } else { value }, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_addresses_in_a_login_are_still_shown() {
+        let login = format!("{{\"addresses\":[\"203.0.113.11:5080\"],\"key\":\"{BODY}\"}}");
+        let mut redactor = Redactor::new();
+        redactor.note_variables([("DISCO_LOGIN".into(), (&login).into())].into_iter());
+        let text = format!("{login}, {BODY}, 203.0.113.11:5080");
+        assert_eq!(redactor.message(&text), "[hidden], [hidden], 203.0.113.11:5080");
+    }
+}
