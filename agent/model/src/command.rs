@@ -796,6 +796,14 @@ impl Command {
             | ServiceRemove(_)
             | NodeDrain { .. } => 2,
             TaskSeen { tasks, .. }
+                if tasks
+                    .iter()
+                    .flat_map(|task| task.held_files.iter().flatten())
+                    .any(|held| held.restart_limit.is_some()) =>
+            {
+                13
+            }
+            TaskSeen { tasks, .. }
                 if tasks.iter().any(|task| {
                     task.held_files.is_some() || task.note.is_some() || task.attachment.is_some()
                 }) =>

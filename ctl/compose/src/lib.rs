@@ -42,7 +42,7 @@ pub use env_file::read_env_file;
 pub use files::ReadFile;
 pub use load::{DEFAULTS, OVERRIDES, is_override, plain_path};
 pub use secrets::secrets_of;
-pub use service::{AnonymousVolume, ServiceImage, WatchRule, full_name, mounts_of};
+pub use service::{AnonymousVolume, MountedFile, ServiceImage, WatchRule, full_name, mounts_of};
 pub use stored::PROJECT_NAME;
 
 use budget::{SizeBudget, VALUE_BYTES};
@@ -116,6 +116,7 @@ pub struct Stack {
     pub build_values: BTreeMap<String, String>,
     /// The file and line of each mount of a path in the project folder, by that path.
     pub mounts: BTreeMap<String, String>,
+    pub mounted_files: Vec<MountedFile>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
     /// The protections that services ask for and Disco cannot give: the name of the service, and a
@@ -295,6 +296,7 @@ fn read_with(
         service::description(&name, entry, declared.iter().find(|one| one.name == entry.name))
     };
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
+    let mounted_files = declared.iter().flat_map(|service| service.mounted_files.clone()).collect();
     let exposed =
         declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
     let at_port_of_image =
@@ -351,6 +353,7 @@ fn read_with(
         variables: Findings::default(),
         build_values,
         mounts,
+        mounted_files,
         warnings,
         unprotected,
         sources,

@@ -156,7 +156,12 @@ impl LocalRun {
         names.retain(|name| fs::read_dir(self.folder.join(path_of(name))).is_err());
         let shown = |name: &&String| format!("./{}", path_of(name).display());
         let first = names.iter().take(HeldFiles::NAMES_MAX).map(shown).collect();
-        let files = HeldFiles { path: path.into(), count: names.len() as u64, names: first };
+        let files = HeldFiles {
+            path: path.into(),
+            count: names.len() as u64,
+            names: first,
+            restart_limit: None,
+        };
         (!names.is_empty()).then(|| files.list())
     }
 

@@ -1,8 +1,10 @@
-//! Records the content that this folder has applied for each mounted path. The record distinguishes
-//! a local edit from a colleague's change or a rollback.
+//! Records the content that this folder has applied for each mounted path, and for each file of
+//! `configs` and `secrets`. The record distinguishes a local edit from a colleague's change or a
+//! rollback.
 
 use super::{context::Context, modules::Draft};
 use crate::terminal::message::Failure;
+use disco_compose::MountedFile;
 use disco_model::{base::digest::Digest, projects::project::ProjectName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,12 +35,15 @@ impl UploadHistory {
     /// # Errors
     /// The history cannot be written.
     pub fn record(context: &Context, project: &ProjectName, draft: &Draft) -> Result<(), Failure> {
-        if draft.files.fingerprints.is_empty() {
+        let files = draft.modules.mounted_files().filter(|file| draft.concerns(&file.service));
+        let mut fingerprints = draft.files.fingerprints.clone();
+        fingerprints.extend(files.map(|file| (UploadHistory::key_of(file), file.digest)));
+        if fingerprints.is_empty() {
             return Ok(());
         }
 
         let mut history = UploadHistory::read(context, project);
-        for (path, fingerprint) in &draft.files.fingerprints {
+        for (path, fingerprint) in &fingerprints {
             let new = Upload { fingerprint: fingerprint.hex(), services: draft.scope.only.clone() };
             let uploads = history.0.entry(path.clone()).or_default();
             uploads.retain(|upload| *upload != new);
@@ -48,6 +53,17 @@ impl UploadHistory {
 
         // The fingerprint of a short password file would allow guessing.
         context.write_secret_json(&file_name(project), &history)
+    }
+
+    /// The key that stands for a file of `configs` or `secrets` in place of its path. The same file
+    /// may also be mounted, and has another kind of fingerprint then.
+    pub fn key_of(file: &MountedFile) -> String {
+        format!("file {}", file.source)
+    }
+
+    /// Whether this folder has applied any content for this path.
+    pub fn knows(&self, path: &str) -> bool {
+        self.0.contains_key(path)
     }
 
     /// Whether this folder has applied this content.

@@ -21,6 +21,7 @@ use disco_model::{
         ApplyPlan, ManagerContact, NodeReport, Principal, QueryResult, RecoverView, ServiceView,
         StatusView, WriteResult, WrongClock,
     },
+    services::task::HeldFiles,
     services::{
         container::Image,
         image::ImageView,
@@ -32,6 +33,7 @@ use disco_model::{
         sleep::ASLEEP,
         task::{NodeOrders, ProcessExit, TaskRecord, TaskState},
     },
+    volumes::local_part::RestartLimit,
     volumes::{
         copies::{MoveStep, Repository},
         copy_progress::CopyProgress,
@@ -489,6 +491,19 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
     }
 }
 
+/// Returns either the files that a restart has left, or the changes that were not applied at all.
+/// They have separate fields, because `disco` 0.2.0 withdraws each upload in `held_files`.
+fn held_files(reports: Option<&[HeldFiles]>, are_left: bool) -> Vec<v1::HeldFiles> {
+    let all = reports.into_iter().flatten();
+    all.filter(|held| (held.restart_limit == Some(RestartLimit::LeavesFiles)) == are_left)
+        .map(|held| v1::HeldFiles {
+            path: held.path.clone(),
+            files: held.list(),
+            restart_limit: held.restart_limit.map_or("", RestartLimit::code).into(),
+        })
+        .collect()
+}
+
 /// Converts a service and its tasks to protobuf. `places` has the state and address of each node.
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
     let ServiceView { record, project_version, desired, tasks, unplaced, condition, ties } = view;
@@ -544,12 +559,8 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         runs: runs
             .map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect())
             .unwrap_or_default(),
-        held_files: record
-            .held_files
-            .iter()
-            .flatten()
-            .map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() })
-            .collect(),
+        held_files: held_files(record.held_files.as_deref(), false),
+        left_files: held_files(record.held_files.as_deref(), true),
         network,
         failed_migration: record
             .failed_migration

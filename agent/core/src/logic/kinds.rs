@@ -204,3 +204,6 @@ pub(crate) const FEWER_INTERRUPTIONS: u32 = 12;
 pub const RESTARTS_WITH_FILES: u32 = 12;
 /// A failover restarts the services that were deployed after the backup of their database.
 pub(crate) const FAILOVER_RESTARTS: u32 = 13;
+
+/// `disco restart` deletes nothing in a writable mount, and can send `configs` and `secrets`.
+pub const SAFE_RESTARTS: u32 = 13;

@@ -51,7 +51,8 @@ pub struct VersionScope {
     /// A tag that a service of the project runs is not looked up again.
     pub keeps_images: bool,
     /// The version comes from `disco restart`: a container keeps its own files if only the content
-    /// of its uploads changes (kind 12).
+    /// of its uploads changes (kind 12), or of its `files` and secrets (kind 13). See also
+    /// `VolumePart::is_from_restart`.
     pub keeps_containers: bool,
     /// The pull policies by the name of an image, or for all images under [`ALL_IMAGES`].
     pub pull_policies: BTreeMap<String, PullPolicy>,

@@ -507,6 +507,11 @@ impl Mount {
     pub fn part(&self) -> Option<&VolumePart> {
         if let MountSource::Local(files) = &self.source { files.part.as_deref() } else { None }
     }
+
+    /// See [`VolumePart::is_from_restart`].
+    pub fn is_from_restart(&self) -> bool {
+        self.part().is_some_and(|part| part.is_from_restart.is_some())
+    }
 }
 
 /// Whether the path `inner` is `outer`, or lies below it.
@@ -632,7 +637,8 @@ impl fmt::Display for Mount {
             MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. })
                 if volume.is_none() || part.is_some() =>
             {
-                write!(f, " ({})", &packed.layer.hex()[..12])
+                let sender = if self.is_from_restart() { ", from a restart" } else { "" };
+                write!(f, " ({}{sender})", &packed.layer.hex()[..12])
             }
             MountSource::Nfs(share) => write!(f, " (NFS, {})", share.options),
             _ => Ok(()),

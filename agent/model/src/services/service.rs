@@ -268,6 +268,10 @@ impl ServiceSpec {
 
     /// Like `kind`, for the fields that are not in `ADDED_OPTIONS`.
     fn kind_of_other_fields(&self) -> u32 {
+        if self.container.iter().flat_map(|it| &it.mounts).any(|mount| mount.is_from_restart()) {
+            return 13;
+        }
+
         if self.cdi_devices().next().is_some() {
             return 12;
         }

@@ -8,6 +8,7 @@
 
 use super::{
     backup_options::BackupOptions,
+    local_part::RestartLimit,
     local_volumes::{LocalVolumes, VolumeRoots, below},
 };
 use crate::{
@@ -15,10 +16,11 @@ use crate::{
     services::{
         container::{
             ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, OverwriteConsent,
-            PackedContent, VolumePart, contains, image_name,
+            PackedContent, TextOrSecret, VolumePart, contains, image_name,
         },
         image,
         service::ServiceSpec,
+        task::HeldFiles,
     },
 };
 use alloc::{
@@ -316,13 +318,61 @@ impl ServiceSpec {
                 if let MountSource::Local(files) = &mut mount.source {
                     (files.packed, files.fingerprint) = (None, None);
                     if let Some(part) = &mut files.part {
-                        part.overwrite = None;
+                        (part.overwrite, part.is_from_restart) = (None, None);
                     }
                 }
             }
             spec
         };
         without_content(self) == without_content(other)
+    }
+
+    /// Like [`Self::differs_only_in_uploads`], but also ignores the content of the option `files`,
+    /// which holds the `configs` and `secrets` of a Compose file.
+    pub fn differs_only_in_file_contents(&self, other: &ServiceSpec) -> bool {
+        let without_content = |spec: &ServiceSpec| {
+            let mut spec = spec.clone();
+            for content in spec.container.iter_mut().flat_map(|it| it.files.values_mut()) {
+                *content = TextOrSecret::Text(String::new());
+            }
+            spec
+        };
+        without_content(self).differs_only_in_uploads(&without_content(other))
+    }
+
+    /// Removes the content that `disco restart` has sent for volumes, so that a runner leaves those
+    /// volumes unchanged. A runner before kind 13 would apply the rules of `disco up` to it.
+    pub fn withhold_restart_uploads(&mut self) {
+        for mount in self.container.iter_mut().flat_map(|container| &mut container.mounts) {
+            if mount.is_from_restart()
+                && let MountSource::Local(files) = &mut mount.source
+            {
+                files.packed = None;
+            }
+        }
+    }
+
+    /// Returns a report for each mount whose content [`Self::withhold_restart_uploads`] has removed.
+    /// Only such a mount has a fingerprint without content, also in the copy of the spec that an
+    /// old runner stores.
+    pub fn withheld_uploads(&self) -> Vec<HeldFiles> {
+        let mounts = self.container.iter().flat_map(|container| &container.mounts);
+        let report = |mount: &Mount| match &mount.source {
+            MountSource::Local(files)
+                if files.part.is_some()
+                    && files.fingerprint.is_some()
+                    && files.packed.is_none() =>
+            {
+                Some(HeldFiles {
+                    path: files.written_path().to_owned(),
+                    count: 0,
+                    names: Vec::new(),
+                    restart_limit: Some(RestartLimit::OldRunner),
+                })
+            }
+            _ => None,
+        };
+        mounts.filter_map(report).collect()
     }
 }
 

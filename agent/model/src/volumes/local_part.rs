@@ -4,8 +4,7 @@ use crate::base::digest::Digest;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
-/// The folder at the top of a volume that keeps the files which a service had written and an upload
-/// has replaced.
+/// The folder at the top of a volume that keeps the files which an upload has replaced or deleted.
 pub const REPLACED: &str = ".disco-replaced";
 
 /// Where a file or folder beside cluster.js lies in its volume. Before a task starts, the node
@@ -27,6 +26,51 @@ pub struct VolumePart {
     pub first_layer: Option<Digest>,
     #[n(4)]
     pub overwrite: Option<OverwriteConsent>,
+    /// `Some(true)`: the content comes from `disco restart`, which asks no questions. So the node
+    /// deletes nothing, and adds no files to a folder that a service has changed (kind 13).
+    #[n(5)]
+    pub is_from_restart: Option<bool>,
+}
+
+/// Why a node has not applied changes that `disco restart` has sent. `disco up` applies them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum RestartLimit {
+    /// The changes delete files. These files stay, and all other changes are applied. For each of
+    /// the other variants, no change is applied.
+    #[n(0)]
+    LeavesFiles,
+    /// The service has changed the same files.
+    #[n(1)]
+    Conflict,
+    /// The changes add files to a folder that the service has changed.
+    #[n(2)]
+    AddsFiles,
+    /// The changes work only if files are deleted, as when a folder takes the place of a file.
+    #[n(3)]
+    NeedsDeletion,
+    /// The node's runner does not know the rules for a restart.
+    #[n(4)]
+    OldRunner,
+}
+
+impl RestartLimit {
+    /// The name of the variant in the API.
+    pub fn code(self) -> &'static str {
+        match self {
+            Self::LeavesFiles => "leaves_files",
+            Self::Conflict => "conflict",
+            Self::AddsFiles => "adds_files",
+            Self::NeedsDeletion => "needs_deletion",
+            Self::OldRunner => "old_runner",
+        }
+    }
+
+    pub fn from_code(code: &str) -> Option<RestartLimit> {
+        [Self::LeavesFiles, Self::Conflict, Self::AddsFiles, Self::NeedsDeletion, Self::OldRunner]
+            .into_iter()
+            .find(|limit| limit.code() == code)
+    }
 }
 
 /// The user's consent that an upload replaces files which a service has changed. The node uses each

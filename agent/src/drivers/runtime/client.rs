@@ -18,7 +18,7 @@ use disco_model::{
         runner::{NodeInfo, Reply, Request},
         service::is_detached,
         sleep::ASLEEP,
-        task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+        task::{HeldFiles, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder},
     },
 };
 use disco_os::frame;
@@ -68,6 +68,8 @@ pub(super) struct Client {
     building: BTreeSet<TaskNumber>,
     /// The tasks that were asked to stop since their last start. Their exit code means nothing.
     stopped: BTreeSet<TaskNumber>,
+    /// The uploads that were left out of each task's order, because the runner is too old for them.
+    withheld: BTreeMap<TaskNumber, Vec<HeldFiles>>,
 }
 
 /// Why a conversation with the runner is over.
@@ -111,6 +113,7 @@ impl Client {
             runner_kinds: 0,
             building: BTreeSet::new(),
             stopped: BTreeSet::new(),
+            withheld: BTreeMap::new(),
         };
 
         if client.found {
@@ -258,7 +261,7 @@ impl Client {
         &mut self,
         writer: &mut &Async<UnixStream>,
         id: u64,
-        call: TaskCall,
+        mut call: TaskCall,
     ) -> io::Result<()> {
         match &call {
             TaskCall::Start { order, .. } if self.is_too_new(order) => {
@@ -288,8 +291,25 @@ impl Client {
             _ => {}
         }
 
+        if let TaskCall::Start { order, .. } = &mut call {
+            if self.runner_kinds < 13 {
+                order.spec.withhold_restart_uploads();
+            }
+            self.note_withheld_uploads(order);
+        }
+
         let image = self.fetches.config_for(&call).await;
         frame::send(writer, &Request::Call { id, call, image }).await
+    }
+
+    /// Remembers which uploads this order lacks, so that they can be added to the runner's report.
+    fn note_withheld_uploads(&mut self, order: &TaskOrder) {
+        let withheld = order.spec.withheld_uploads();
+        if withheld.is_empty() {
+            self.withheld.remove(&order.number);
+        } else {
+            self.withheld.insert(order.number, withheld);
+        }
     }
 
     /// Receives the state of all tasks. `false`: the connection ended before all tasks were
@@ -314,6 +334,7 @@ impl Client {
                 }
                 Ok(Reply::Found { order, event }) => {
                     self.fetches.uses_images_of(&order);
+                    self.note_withheld_uploads(&order);
                     states.insert(order.number, event);
                     orders.push(*order);
                 }
@@ -367,6 +388,7 @@ impl Client {
                 if let Some(TaskCall::Forget { number }) = self.open.remove(&id) {
                     self.known.remove(&number);
                     self.stopped.remove(&number);
+                    self.withheld.remove(&number);
                     self.fetches.forget(number);
                     self.prune_logs();
                 }
@@ -401,7 +423,10 @@ impl Client {
         self.spawner.0.spawn(work).detach();
     }
 
-    fn tell(&mut self, number: TaskNumber, event: TaskEvent) {
+    fn tell(&mut self, number: TaskNumber, mut event: TaskEvent) {
+        if let TaskEvent::HeldFiles(held) = &mut event {
+            held.extend(self.withheld.get(&number).into_iter().flatten().cloned());
+        }
         if let Some(ending) = ending_of(&event, self.stopped.contains(&number)) {
             self.note_end(number, ending);
         }

@@ -1,12 +1,27 @@
 //! The files that a service gets from `secrets` and `configs`.
 
-use super::Service;
+use super::{Service, full_name};
 use crate::load::plain_path;
 use crate::yaml::{Node, Value};
+use disco_model::base::digest::Digest;
+use disco_pki::sha256;
 use serde_json::{Map as Options, Value as Json, json};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+
+/// A file of `secrets` or `configs` that Docker would mount into a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountedFile {
+    /// The service's name in the project.
+    pub service: String,
+    /// The path on this machine, relative to the project folder if it lies inside.
+    pub source: String,
+    /// The path in the container.
+    pub target: String,
+    /// The SHA-256 of the content.
+    pub digest: Digest,
+}
 
 pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     for section in ["secrets", "configs"] {
@@ -19,7 +34,7 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 }
 
 /// Returns the path in the container and the content of a secret or configuration.
-fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
+fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Json), String> {
     let mut source = String::new();
     let mut target = None;
     let mut permissions = Options::new();
@@ -49,6 +64,7 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
 
     // Get the content from the top-level `secrets` or `configs` entry.
     let secrets = service.shared.secrets;
+    let mut mounted = None;
     for (field, value) in service.defined(section, &source, place)?.fields(&[
         "file",
         "environment",
@@ -75,6 +91,7 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
                 permissions.extend(own);
                 let text =
                     text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
+                mounted = Some((service.shared.files.name_of(&file), Digest::new(sha256(&text))));
                 // A declaration holds only text.
                 if section != "secrets"
                     && let Ok(text) = str::from_utf8(&text)
@@ -99,6 +116,18 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             }
             _ => continue,
         };
+
+        // Of two files at one path, the last one counts.
+        service.mounted_files.retain(|file| file.target != path);
+        if let Some((source, digest)) = mounted {
+            let name = full_name(service.shared.stack, service.name);
+            service.mounted_files.push(MountedFile {
+                service: name,
+                source,
+                target: path.clone(),
+                digest,
+            });
+        }
 
         if permissions.is_empty() {
             return Ok((path, content));

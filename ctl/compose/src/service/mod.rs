@@ -48,6 +48,7 @@ use std::{
 
 pub(crate) use check::order as check_order;
 pub use develop::WatchRule;
+pub use files::MountedFile;
 pub use image::ServiceImage;
 pub use mounts::{AnonymousVolume, mounts_of};
 
@@ -195,6 +196,7 @@ pub(crate) struct Service<'a> {
     pub unprotected: Vec<String>,
     /// See `Stack::mounts`.
     pub mounts: Vec<(String, String)>,
+    pub mounted_files: Vec<MountedFile>,
     /// See `Stack::build_values`.
     pub build_values: BTreeMap<String, String>,
     /// See `Scope`.
@@ -293,6 +295,7 @@ impl<'a> Service<'a> {
             options: Options::new(),
             unprotected: Vec::new(),
             mounts: Vec::new(),
+            mounted_files: Vec::new(),
             build_values: Default::default(),
             shared_networks: Vec::new(),
             shared_volumes: Vec::new(),

@@ -16,13 +16,26 @@ use disco_model::{
 use proto::v1::{project_read::Query, read_reply};
 use std::collections::BTreeSet;
 
-/// A service whose uploads differ from the folder.
+/// A service whose mounted files differ from the folder.
 #[derive(Clone)]
 pub struct ChangedUploads {
     /// The service's full name.
     pub service: String,
     pub deployed: ServiceSpec,
     pub uploads: Vec<ChangedUpload>,
+    /// Only `disco restart` compares these, because a secret can only be compared by the cluster.
+    pub files: Vec<ChangedFile>,
+}
+
+/// A file of a service's `configs` or `secrets` that differs from the deployed content.
+#[derive(Clone)]
+pub struct ChangedFile {
+    /// The path on this machine.
+    pub source: String,
+    /// The path in the container.
+    pub target: String,
+    /// The deployed content came from this folder, and the file was edited since the last apply.
+    pub is_own_edit: bool,
 }
 
 #[derive(Clone)]
@@ -47,10 +60,9 @@ impl ChangedUploads {
         }
 
         let name = project.short_name(service).into_owned();
-        let reply = session.client.look_up(false, &project, Query::ServiceSpec(name.clone())).await;
-        let Ok(read_reply::Result::ServiceSpec(bytes)) = reply else { return None };
-        let deployed: ServiceSpec = codec::decode(&bytes).ok()?;
+        let deployed = deployed_spec(session, service).await?;
 
+        let context = &session.context;
         let history = UploadHistory::read(context, &project);
         let mut uploads = Vec::new();
         for mount in &deployed.container.as_ref()?.mounts {
@@ -80,12 +92,28 @@ impl ChangedUploads {
             });
         }
 
-        (!uploads.is_empty()).then(|| ChangedUploads { service: service.into(), deployed, uploads })
+        let files = Vec::new();
+        (!uploads.is_empty()).then(|| ChangedUploads {
+            service: service.into(),
+            deployed,
+            uploads,
+            files,
+        })
     }
 
     /// Lists the paths for a message.
     pub fn paths(&self) -> String {
-        let paths = BTreeSet::from_iter(self.uploads.iter().map(|it| it.deployed.written_path()));
-        Vec::from_iter(paths).join(", ")
+        let uploads = self.uploads.iter().map(|it| it.deployed.written_path());
+        let files = self.files.iter().map(|it| it.source.as_str());
+        Vec::from_iter(BTreeSet::from_iter(uploads.chain(files))).join(", ")
     }
+}
+
+/// Returns the spec of the service with this full name, or `None` if it cannot be read.
+pub async fn deployed_spec(session: &mut ClusterSession, service: &str) -> Option<ServiceSpec> {
+    let project = session.project().ok()?;
+    let query = Query::ServiceSpec(project.short_name(service).into_owned());
+    let reply = session.client.look_up(false, &project, query).await;
+    let Ok(read_reply::Result::ServiceSpec(bytes)) = reply else { return None };
+    codec::decode(&bytes).ok()
 }

@@ -57,14 +57,24 @@ pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Fa
 /// the old file, and report success.
 async fn warn_of_older_files(session: &mut ClusterSession, task: &str) {
     let service = task.split_once('.').map_or(task, |(service, _)| service);
-    let Some(mut changed) = ChangedUploads::find(session, service).await else { return };
+    let mut paths = Vec::new();
+    if let Some(mut changed) = ChangedUploads::find(session, service).await {
+        // Otherwise a colleague has deployed newer files than this folder has.
+        changed.uploads.retain(|upload| upload.is_edited || upload.is_own);
+        paths.extend(changed.uploads.iter().map(|it| it.deployed.written_path().to_owned()));
+    }
+    // Changes that a node has held back are deployed, but are not in the container either.
+    if let Ok(status) = session.client.status(false).await {
+        let own = status.services.into_iter().filter(|it| it.name == service);
+        paths.extend(own.flat_map(|it| it.held_files).map(|held| held.path));
+    }
 
-    // Otherwise a colleague has deployed newer files than this folder has.
-    changed.uploads.retain(|upload| upload.is_edited || upload.is_own);
-    if !changed.uploads.is_empty() {
+    paths.sort();
+    paths.dedup();
+    if !paths.is_empty() {
         session.out.say(plain(&format!(
             "warning: the container does not have this folder's version of {}; `disco up -d` sends it",
-            changed.paths()
+            paths.join(", ")
         )));
     }
 }

@@ -119,6 +119,11 @@ impl Modules {
         context.folder.join(ENTRY).symlink_metadata().is_ok()
     }
 
+    /// The files of `configs` and `secrets` in the Compose files, once for each use.
+    pub fn mounted_files(&self) -> impl Iterator<Item = &disco_compose::MountedFile> {
+        self.stacks.iter().flat_map(|stack| &stack.mounted_files)
+    }
+
     /// Reads the folder alone. What is to be applied needs `cluster::variables::modules`.
     ///
     /// # Errors

@@ -45,6 +45,7 @@ use disco_model::{
         service_record::Rollout,
         task::{HeldFiles, ProcessExit, TaskNumber, TaskReport, TaskState},
     },
+    volumes::local_part::RestartLimit,
     volumes::mirror::{MirrorChange, MirrorSupport},
     volumes::{
         backup_options::{BackupOptions, Bucket, VolumeBackupOptions},
@@ -103,10 +104,11 @@ samples! {
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
     Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range()), declare_all(super::specs::spec_of_kind_10(), with_heartbeat()),
-        with_evaluation(declare_all(specs::spec_of_kind_11(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_kind_12(), with_heartbeat()))],
+        with_evaluation(declare_all(specs::spec_of_kind_11(), with_heartbeat())), with_evaluation(declare_all(specs::spec_of_kind_12(), with_heartbeat())),
+        with_evaluation(declare_all(specs::spec_of_kind_13(), with_heartbeat()))],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10()), service_set(specs::spec_of_kind_11()), service_set(specs::spec_of_kind_12())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9()), service_set(super::specs::spec_of_kind_10()), service_set(specs::spec_of_kind_11()), service_set(specs::spec_of_kind_12()), service_set(specs::spec_of_kind_13())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -115,7 +117,7 @@ samples! {
     TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
     TaskStop: [Command::TaskStop(TaskNumber(1))],
     TaskForget: [Command::TaskForget(TaskNumber(1))],
-    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files()],
+    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), holding_files(Some(RestartLimit::LeavesFiles))],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
     MinNodes: [Command::MinNodes { below: true, live: 1 }],
@@ -226,6 +228,8 @@ pub fn values() -> Vec<(&'static str, Command)> {
         spec.surroundings_mut().expect("it has options").swap = Some(value);
         all.push((name, service_set(spec)));
     }
+    let limits = values!(RestartLimit: LeavesFiles, Conflict, AddsFiles, NeedsDeletion, OldRunner);
+    all.extend(limits.map(|(name, value)| (name, holding_files(Some(value)))));
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
     let checks = values!(HealthCheck: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
@@ -838,13 +842,14 @@ fn task_seen(state: TaskState, exit: ProcessExit, fetched: Option<u8>) -> Comman
     Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
 }
 
-fn holding_files() -> Command {
+fn holding_files(restart_limit: Option<RestartLimit>) -> Command {
     let mut command = task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40));
     if let Command::TaskSeen { tasks, .. } = &mut command {
         tasks[0].held_files = Some(vec![HeldFiles {
             path: "./rows".into(),
             count: 2,
             names: vec!["./rows/a".into()],
+            restart_limit,
         }]);
         tasks[0].attachment = Some(disco_model::network::table::NetworkAttachment::Routed);
         tasks[0].note = Some(disco_model::services::task_note::TaskNote::Exited { exit_code: 1 });

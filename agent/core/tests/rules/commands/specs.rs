@@ -83,6 +83,7 @@ pub fn full_spec() -> ServiceSpec {
                 is_file: true,
                 first_layer: digest,
                 overwrite: Some(OverwriteConsent { id: 1, newest_volume: 2 }),
+                is_from_restart: None,
             };
             (files.fingerprint, files.part) = (digest, Some(part.into()));
         }
@@ -194,6 +195,16 @@ pub fn spec_of_kind_12() -> ServiceSpec {
     let address = std::net::Ipv4Addr::new(172, 20, 0, 2).into();
     let options = spec.surroundings_mut().expect("it has options");
     options.ipv4_addresses = Some([("back".into(), address)].into());
+    spec
+}
+
+pub fn spec_of_kind_13() -> ServiceSpec {
+    let mut spec = spec_of_kind_12();
+    for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
+        if let MountSource::Local(files) = &mut mount.source {
+            files.part.iter_mut().for_each(|part| part.is_from_restart = Some(true));
+        }
+    }
     spec
 }
 

@@ -8,16 +8,24 @@ use crate::{
     support::cluster::Cluster,
     volumes::placement::with,
 };
-use disco_core::logic::{plan, state::CommandOutcome};
+use disco_core::logic::{kinds, plan, state::CommandOutcome};
 use disco_model::{
     base::digest::Digest,
     command::Command,
-    projects::{plan_line::PlannedChange, project::ProjectName, script::Declaration},
+    projects::{
+        plan_line::PlannedChange,
+        project::ProjectName,
+        scope::MODULE,
+        script::{Declaration, ModuleSet},
+    },
     services::{
         container::{LocalFiles, Mount, MountSource, OverwriteConsent, PackedContent},
         task::{HeldFiles, TaskState},
     },
-    volumes::local_files::{FileList, LocalPathContent},
+    volumes::{
+        local_files::{FileList, LocalPathContent},
+        local_part::RestartLimit,
+    },
 };
 
 const FIRST: ProjectName = ProjectName::FIRST;
@@ -30,6 +38,7 @@ struct Sent {
     checkout: u8,
     overwrite: bool,
     is_deleted: bool,
+    is_restart: bool,
 }
 
 /// Reads services like `a=./data b=/mnt:ro,./data`, as the leader would. `SOURCE@x` is mounted at
@@ -80,7 +89,13 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
         &Default::default(),
     )
     .expect("nothing is wrong");
-    cluster.state.complete(&FIRST, &mut declaration, true);
+    let scope = if sent.is_restart { "keep-containers\n" } else { "" };
+    let set = ModuleSet {
+        files: [(MODULE.into(), scope.into())].into(),
+        kind: Some(kinds::SAFE_RESTARTS),
+        ..ModuleSet::default()
+    };
+    cluster.state.complete_version(&FIRST, &set, None, &mut declaration);
     declaration
 }
 
@@ -152,7 +167,7 @@ fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
         (0, 2, false, true, false),
     ] {
         let before = wanted(&cluster, "a")[0].number;
-        apply(&mut cluster, services, Sent { content, checkout, overwrite, is_deleted: false });
+        apply(&mut cluster, services, Sent { content, checkout, overwrite, ..Sent::default() });
         assert_eq!(
             (wanted(&cluster, "a")[0].number != before, overwrites(&cluster)),
             (restarts, may_overwrite),
@@ -211,7 +226,12 @@ fn a_deleted_folder_withdraws_only_an_upload_that_was_held_back() {
         let mut cluster = Cluster::new(1);
         apply(&mut cluster, "a=./data", Sent::default());
         if is_held {
-            let held = HeldFiles { path: "./data".into(), count: 1, names: Vec::new() };
+            let held = HeldFiles {
+                path: "./data".into(),
+                count: 1,
+                names: Vec::new(),
+                restart_limit: None,
+            };
             cluster.state.services.get_mut("a").expect("it runs").held_files = Some(vec![held]);
         }
         let deleted = Sent { is_deleted: true, ..Sent::default() };
@@ -220,6 +240,46 @@ fn a_deleted_folder_withdraws_only_an_upload_that_was_held_back() {
         let MountSource::Local(files) = &container.mounts[0].source else { unreachable!() };
         assert_eq!(files.packed.is_none(), is_held);
         assert_eq!(planned(&cluster, "a=./data", deleted), "");
+    }
+}
+
+#[test]
+fn an_apply_after_a_restart_replaces_tasks_only_to_finish_the_delivery() {
+    let services = "a=./data b=./data";
+    for limit in [None, Some(RestartLimit::LeavesFiles), Some(RestartLimit::AddsFiles)] {
+        let mut cluster = Cluster::new(1);
+        let marks = |cluster: &Cluster| {
+            ["a", "b"].map(|name| {
+                let container = cluster.service(name).spec().container.as_ref();
+                container.expect("it has one").mounts[0].is_from_restart()
+            })
+        };
+        let edited = Sent { content: 1, ..Sent::default() };
+        let restart = Sent { is_restart: true, ..edited };
+        apply(&mut cluster, services, Sent::default());
+        apply(&mut cluster, services, restart);
+        assert_eq!(marks(&cluster), [true; 2]);
+
+        // An old runner gets no content, and the daemon can tell from what that runner stores.
+        let mut spec = cluster.service("a").spec().clone();
+        assert_eq!(spec.withheld_uploads(), []);
+        spec.withhold_restart_uploads();
+        assert_eq!(spec.withheld_uploads()[0].path, "./data");
+
+        // One of the services reports what the node has not applied. Another restart changes nothing.
+        let held =
+            HeldFiles { path: "./data".into(), count: 0, names: vec![], restart_limit: limit };
+        cluster.state.services.get_mut("a").expect("it runs").held_files =
+            limit.map(|_| vec![held]);
+        assert_eq!(planned(&cluster, services, restart), "");
+
+        let before = wanted(&cluster, "b")[0].number;
+        apply(&mut cluster, services, edited);
+        assert_eq!(marks(&cluster), [limit.is_none(); 2], "{limit:?}");
+        assert_eq!(wanted(&cluster, "b")[0].number == before, limit.is_none(), "{limit:?}");
+
+        apply(&mut cluster, services, Sent { content: 2, ..edited });
+        assert_eq!(marks(&cluster), [false; 2], "{limit:?}");
     }
 }
 

@@ -11,25 +11,22 @@ use crate::container::{
     volumes::{
         copy,
         copy::AttachedMount,
-        uploads::{FileListing, UploadDelivery, join},
+        uploads::{FileListing, RestartPlan, UploadDelivery, join, make_folders, open_inside},
     },
 };
 use disco_model::{
     base::codec,
     services::{container::VolumePart, task::HeldFiles},
-    volumes::local_part::REPLACED,
+    volumes::local_part::{REPLACED, RestartLimit},
 };
 use rustix::{
-    fs::{Mode, OFlags, ResolveFlags, XattrFlags, lgetxattr, lsetxattr, openat2},
+    fs::{XattrFlags, lgetxattr, lsetxattr},
     mount::{OpenTreeFlags, open_tree},
 };
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::{
-        fd::OwnedFd,
-        unix::fs::{MetadataExt, PermissionsExt},
-    },
+    os::{fd::OwnedFd, unix::fs::MetadataExt},
     path::{Path, PathBuf},
 };
 
@@ -59,6 +56,21 @@ pub(in crate::container) struct PartMountPoint<'a> {
     pub at: &'a Path,
     /// The user that will write to it. `None`: the mount is read-only, or the user is unknown.
     pub writer: Option<&'a ProcessUser>,
+    /// The paths of all mounts in the container.
+    pub mount_points: &'a [&'a str],
+}
+
+impl PartMountPoint<'_> {
+    /// Returns the paths inside the part at `below` that the node itself may have created, relative
+    /// to that part.
+    fn paths_of_node(&self, below: &Path) -> Vec<PathBuf> {
+        let nested =
+            self.mount_points.iter().filter_map(|it| Path::new(it).strip_prefix(self.at).ok());
+        let at_top = [REPLACED, "lost+found"]
+            .into_iter()
+            .filter_map(|it| Path::new(it).strip_prefix(below).ok());
+        nested.chain(at_top).map(Path::to_owned).collect()
+    }
 }
 
 impl OpenPart<'_> {
@@ -136,8 +148,9 @@ impl OpenPart<'_> {
 
     /// Copies the uploaded files at `from`, which belong to `layer`, into the volume, unless they
     /// are already there. If that would overwrite the service's own changes without the user's
-    /// consent, copies nothing and returns the affected files. The file `note` names the layer that
-    /// was delivered last, and is empty if that layer is unknown.
+    /// consent, copies nothing and returns the affected files. Also returns the changes that a
+    /// restart may not make. The file `note` names the layer that was delivered last. It is empty if
+    /// that layer is unknown or was not delivered completely, so that the next start compares again.
     fn deliver(
         &self,
         layer: &str,
@@ -163,7 +176,7 @@ impl OpenPart<'_> {
 
         // Work out which files were delivered before, including by an interrupted delivery.
         let mut all = listing(&place.notes.join(LISTING));
-        let new = FileListing::of(from)?;
+        let mut new = FileListing::of(from)?;
         let mut last = all.part(below);
         match (first, delivered(&to)) {
             _ if is_missing => last = FileListing::default(),
@@ -178,71 +191,68 @@ impl OpenPart<'_> {
                 .note_arrived(&mut last)?;
         }
 
-        let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
-        let lost = delivery.losses()?;
-        let is_agreed = used.as_ref().is_some_and(|used| !used.exists());
         let mut write_listing = |listing: &FileListing| {
             all.remove(below);
             all.add(below, listing.clone());
             write_note(&place.notes.join(LISTING), &codec::encode(&all))
         };
-
         write_listing(&last)?;
         write_note(note, b"")?;
-        if !lost.is_empty() && !is_agreed {
-            let shown =
-                |name: &PathBuf| join(Path::new(self.written), name).to_string_lossy().into_owned();
-            let names = lost.iter().take(HeldFiles::NAMES_MAX).map(shown).collect();
-            return Ok(Some(HeldFiles {
-                path: self.written.to_owned(),
-                count: lost.len() as u64,
-                names,
-            }));
+
+        // A restart delivers only the changes that cannot harm the service's data. A missing file
+        // is always delivered, because the container cannot start without it.
+        let is_restart = self.part.is_from_restart.is_some() && !is_missing;
+        let mut left = Vec::new();
+        if is_restart {
+            let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
+            match delivery.plan_restart(&place.paths_of_node(below))? {
+                RestartPlan::Hold(limit, files) => return Ok(Some(self.held(&files, Some(limit)))),
+                RestartPlan::Deliver { target, left_files } => (new, left) = (target, left_files),
+            }
         }
 
-        // Keep the files that will be replaced, and then deliver the new files.
-        if !lost.is_empty() {
-            delivery.keep(&lost, &join(&folder_for_replaced(place.volume)?, below))?;
+        let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
+        let mut lost = delivery.losses()?;
+        if lost.is_empty() && delivery.replaces_file_with_journal(place.at)? {
+            lost.push(PathBuf::new());
+        }
+        let is_agreed = !is_restart && used.as_ref().is_some_and(|used| !used.exists());
+        if !lost.is_empty() && !is_agreed {
+            return Ok(Some(self.held(&lost, is_restart.then_some(RestartLimit::Conflict))));
+        }
+
+        // Keep the files that will be replaced or deleted, and then deliver the new files.
+        let mut adjusted = last.clone();
+        let replaced = delivery.replace_whole_databases(&lost, &mut adjusted)?;
+        delivery.set_aside(&replaced, place.volume, below)?;
+        if !replaced.is_empty() {
+            write_listing(&adjusted)?;
         }
         write_note(&begun, &codec::encode(&new))?;
-        delivery.carry_out()?;
+        UploadDelivery { last: &adjusted, ..delivery }.carry_out()?;
         // Without extended attributes, the user is asked more often after a move.
         let _ = lsetxattr(&to, DELIVERED, layer.as_bytes(), XattrFlags::empty());
 
         write_listing(&new)?;
         used.map_or(Ok(()), |used| write_note(&used, b""))?;
-        write_note(note, layer.as_bytes()).and_then(|()| fs::remove_file(begun))?;
-        Ok(None)
-    }
-}
-
-/// Makes the next of the numbered folders in [`REPLACED`]. Only the volume's owner may look into
-/// it, because its files leave the folders that have protected them.
-fn folder_for_replaced(volume: &Path) -> io::Result<PathBuf> {
-    let mut number = 1;
-    loop {
-        let below = Path::new(REPLACED).join(number.to_string());
-        let folder = volume.join(&below);
-        if fs::symlink_metadata(&folder).is_err() {
-            make_folders(volume, &below)?;
-            fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
-            return Ok(folder);
+        if left.is_empty() {
+            write_note(note, layer.as_bytes())?;
         }
-        number += 1;
+        fs::remove_file(begun)?;
+        Ok((!left.is_empty()).then(|| self.held(&left, Some(RestartLimit::LeavesFiles))))
     }
-}
 
-/// Opens a path inside a volume. Another container may be changing the volume, so the kernel checks
-/// that no symbolic link leads outside.
-fn open_inside(volume: &Path, below: &Path) -> io::Result<OwnedFd> {
-    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-    Ok(openat2(
-        File::open(volume)?,
-        Path::new(".").join(below),
-        OFlags::PATH | OFlags::CLOEXEC,
-        Mode::empty(),
-        resolve,
-    )?)
+    /// Returns a report about these files, whose paths are relative to the part.
+    fn held(&self, files: &[PathBuf], restart_limit: Option<RestartLimit>) -> HeldFiles {
+        let shown =
+            |name: &PathBuf| join(Path::new(self.written), name).to_string_lossy().into_owned();
+        HeldFiles {
+            path: self.written.to_owned(),
+            count: files.len() as u64,
+            names: files.iter().take(HeldFiles::NAMES_MAX).map(shown).collect(),
+            restart_limit,
+        }
+    }
 }
 
 /// A volume whose files become a folder of another one.
@@ -279,21 +289,6 @@ impl OpenMerge {
 /// differs counts as changed by the service.
 fn listing(note: &Path) -> FileListing {
     fs::read(note).ok().and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
-}
-
-/// Makes a folder inside a volume, and those above it. Each gets the owner of the folder around it.
-fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
-    let mut path = volume.to_owned();
-    for part in below.components() {
-        let around = fs::metadata(&path)?;
-        path.push(part);
-        if fs::symlink_metadata(&path).is_err() {
-            fs::create_dir(&path)
-                .and_then(|()| copy::give(&path, None, (around.uid(), around.gid())))?;
-        }
-        open_inside(volume, path.strip_prefix(volume).unwrap_or(below))?;
-    }
-    Ok(())
 }
 
 /// Gives the files of `owners` to the container's user, if that user could not otherwise write to

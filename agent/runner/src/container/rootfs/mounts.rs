@@ -469,11 +469,18 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, RunnerError> {
 }
 
 /// Fills empty volumes, delivers files from beside cluster.js, and lets the container's user `who`
-/// use them. Call it after `pivot_root`, and before any mount is attached.
+/// use them. Call it after `pivot_root`, and before any mount is attached. `other_mounts` has the
+/// paths of the container's tmpfs mounts and declared files.
 pub(in crate::container) fn fill(
     opened: &mut Opened<'_>,
     who: Option<&ProcessUser>,
+    other_mounts: &[&str],
 ) -> Result<(), RunnerError> {
+    let mut mount_points = other_mounts.to_vec();
+    for mount in opened.mounts.iter().map(|open| open.mount) {
+        mount_points.push(&mount.path);
+    }
+
     let mut held = Vec::new();
     for (source, volume) in std::mem::take(&mut opened.volumes) {
         let mut parts: Vec<_> = opened
@@ -513,6 +520,7 @@ pub(in crate::container) fn fill(
                 notes: &notes,
                 at: Path::new(&open.mount.path),
                 writer,
+                mount_points: &mount_points,
             };
             let (tree, files) =
                 part.prepare(&place).map_err(cannot(format!("copy {written} into its volume")))?;

@@ -133,7 +133,9 @@ pub(in crate::container) fn build(
     let who = ProcessUser::of(process).ok();
     // Fill the volumes and write to /etc before attaching the mounts. A mount could cover the
     // image's files, or be the node's own /etc.
-    mounts::fill(&mut attached, who.as_ref())?;
+    let files = root.files.iter().map(|file| file.path.as_str());
+    let other_mounts = Vec::from_iter(root.tmpfs.iter().map(String::as_str).chain(files));
+    mounts::fill(&mut attached, who.as_ref(), &other_mounts)?;
     drop(before);
     texts.write()?;
     let _ = fs::File::create_new(CONTAINER_MARK);
@@ -193,7 +195,7 @@ pub(in crate::container) fn build_for_files(
     // The next steps need a place for mounts, and a file to hide others with.
     of_kernel("/dev", "tmpfs", PLAIN, "mode=755,size=64k")?;
     fs::write("/dev/null", "").map_err(cannot("make /dev/null"))?;
-    mounts::fill(&mut attached, None)?;
+    mounts::fill(&mut attached, None, &[])?;
     attached.mounts.into_iter().try_for_each(mounts::attach)?;
     for path in ["/dev"].into_iter().chain(root.read_only.then_some("/")) {
         mount_remount(path, MountFlags::BIND | read_only, c"")

@@ -27,11 +27,12 @@ use disco_pki::random_bytes;
 use proto::v1;
 
 /// Returns the changed files that nodes have withheld from the project's services, once for each
-/// path.
+/// path. What a restart has held back concerns only services that this apply leaves unchanged.
 fn of(project: &ProjectName, status: &v1::Status) -> Vec<v1::HeldFiles> {
     let services = status.services.iter().filter(|service| project.owns(&service.name));
     let mut held: Vec<v1::HeldFiles> =
         services.flat_map(|service| service.held_files.clone()).collect();
+    held.retain(|held| held.restart_limit.is_empty());
     held.sort_by(|one, other| one.path.cmp(&other.path));
     held.dedup_by(|one, other| one.path == other.path);
     held

@@ -3,21 +3,17 @@
 //! The files travel in a version that concerns only their services, and that keeps the containers.
 //! If that version would change anything more, it is not sent, and the restart only warns.
 
+use super::restart_configs::{self, secret_at};
 use crate::{
-    cluster::rollout::{self, scope},
+    cluster::rollout,
     commands::{
         projects::apply::{Planner, Settled},
         services::changed_uploads::ChangedUploads,
         session::ClusterSession,
     },
     folder::modules::Draft,
-    review::{Caller, Command, Intent, Plan},
-    terminal::{
-        message::{Failure, FailureContext as _},
-        names::shown,
-        out::Out,
-        text::plain,
-    },
+    review::{Caller, Command, Intent, Line, Plan},
+    terminal::{message::Failure, names::shown, out::Out},
 };
 use disco_compose::is_compose;
 use disco_core::logic::kinds;
@@ -29,9 +25,10 @@ use disco_model::{
         scope::{MODULE, VersionScope},
     },
     services::service::ServiceSpec,
-    volumes::local_files::{LocalPathContent, is_image_name},
+    volumes::local_files::is_image_name,
 };
 use proto::v1::{self, project_read::Query, read_reply};
+use std::collections::BTreeSet;
 
 /// Edits that a restart may send.
 pub struct Edits {
@@ -43,8 +40,7 @@ pub struct Edits {
 pub struct SentEdits {
     /// The log index of the version.
     pub index: u64,
-    draft: Draft,
-    services: Vec<ChangedUploads>,
+    pub services: Vec<ChangedUploads>,
 }
 
 impl Edits {
@@ -55,17 +51,26 @@ impl Edits {
         status: &v1::Status,
         waits: bool,
     ) -> Option<Edits> {
-        if !status.images.iter().any(|image| is_image_name(&image.name)) {
-            return None;
-        }
         let mut changed = Vec::new();
-        for service in &status.services {
-            changed.extend(ChangedUploads::find(session, &service.name).await);
+        if status.images.iter().any(|image| is_image_name(&image.name)) {
+            for service in &status.services {
+                changed.extend(ChangedUploads::find(session, &service.name).await);
+            }
         }
+        Box::pin(restart_configs::add_changed(session, status, &mut changed)).await;
 
         let (services, others): (Vec<_>, Vec<_>) =
-            changed.into_iter().partition(|service| may_send(service, waits));
+            changed.into_iter().partition(|service| may_send(service, waits, status.kinds_allowed));
         warn_of_unsent(session.out, &others);
+        let mut uploads = others.iter().flat_map(|changed| &changed.uploads);
+        if status.kinds_allowed < kinds::SAFE_RESTARTS
+            && uploads.any(|upload| upload.deployed.volume.is_some())
+        {
+            session.out.say(
+                "warning: until `disco upgrade` is finished, a restart sends nothing to writable \
+                 mounts, and `disco up` can damage a SQLite database there with a local `-wal` file",
+            );
+        }
         if services.is_empty() {
             return None;
         }
@@ -93,53 +98,7 @@ impl Edits {
 
         let index = sent.index.unwrap_or_default();
         rollout::until_loaded(&mut session.client, &sent.planner().project, index).await?;
-        Ok(Some(SentEdits { index, draft: sent.planner().draft.clone(), services }))
-    }
-}
-
-impl SentEdits {
-    /// Reverts the edits that would replace files written by a service, and reports which edits
-    /// were delivered. Only the node can detect such a conflict, and only when the task starts.
-    pub async fn finish(mut self, session: &mut ClusterSession) -> Result<(), Failure> {
-        let status = session.client.status(false).await.context("cannot list the services")?;
-
-        let mut withdrawn = Vec::new();
-        for mut changed in self.services {
-            let service = scope::find(&status, &changed.service);
-            let held = service.map_or(&[][..], |service| &service.held_files);
-            let uploads = Vec::from_iter(changed.uploads.extract_if(.., |upload| {
-                held.iter().any(|held| held.path == upload.deployed.written_path())
-            }));
-            if !changed.uploads.is_empty() {
-                let name = shown(&changed.service);
-                session.out.say(plain(&format!("{name} gets your edits of {}", changed.paths())));
-            }
-            if !uploads.is_empty() {
-                withdrawn.push(ChangedUploads { uploads, ..changed });
-            }
-        }
-        if withdrawn.is_empty() {
-            return Ok(());
-        }
-
-        // Held files would stay a problem in the status, so declare the earlier content again.
-        warn_of_unsent(session.out, &withdrawn);
-        let list = &mut self.draft.files;
-        for earlier in withdrawn.iter().flat_map(|it| &it.uploads).map(|it| &it.deployed) {
-            let path = earlier.written_path();
-            if let (Some(packed), Some(fingerprint)) = (earlier.packed, earlier.fingerprint) {
-                let content = match list.found.get(path) {
-                    Some(LocalPathContent::File(_)) => LocalPathContent::File(packed),
-                    _ => LocalPathContent::Folder(Some(packed)),
-                };
-                list.found.insert(path.into(), content);
-                list.fingerprints.insert(path.into(), fingerprint);
-            }
-        }
-        self.draft.modules.known = session.modules().await?.known;
-
-        let Some(settled) = settle(session, self.draft, &withdrawn).await else { return Ok(()) };
-        settled.send(session).await?.wait(session, &mut Default::default()).await
+        Ok(Some(SentEdits { index, services }))
     }
 }
 
@@ -153,14 +112,21 @@ fn warn_of_unsent(out: Out, services: &[ChangedUploads]) {
 }
 
 /// Whether all differences are this folder's own edits, and a restart is all that they cause.
-fn may_send(changed: &ChangedUploads, waits: bool) -> bool {
+/// `kinds_allowed` is the cluster's newest kind of log command.
+fn may_send(changed: &ChangedUploads, waits: bool, kinds_allowed: u32) -> bool {
+    // Earlier releases would delete files in a volume, and replace a container whose `configs` or
+    // `secrets` change.
+    let has_safe_restarts = kinds_allowed >= kinds::SAFE_RESTARTS;
     let runs_job = changed.deployed.before.is_some() || changed.deployed.schedule.is_some();
     !runs_job
+        && changed.files.iter().all(|file| file.is_own_edit && has_safe_restarts)
         && changed.uploads.iter().all(|upload| {
             // The node reports a conflict in a volume, which takes a wait. Nobody checks the
             // writable copy that each of several replicas has.
-            let is_safe =
-                if upload.deployed.volume.is_some() { waits } else { upload.is_read_only };
+            let is_safe = match &upload.deployed.volume {
+                Some(_) => waits && has_safe_restarts,
+                None => upload.is_read_only,
+            };
             upload.is_own && upload.is_edited && is_safe
         })
 }
@@ -212,7 +178,7 @@ fn reaches_others(status: &v1::Status, services: &[ChangedUploads]) -> bool {
     users.any(|user| services.iter().all(|changed| changed.service != *user))
 }
 
-/// Returns the draft's plan if it needs no question, and changes only the services' uploads.
+/// Returns the draft's plan if it needs no question, and changes only the services' edited files.
 async fn settle(
     session: &mut ClusterSession,
     draft: Draft,
@@ -222,28 +188,51 @@ async fn settle(
     let planner = Planner::new(session, draft, intent).await.ok()?;
     let project = planner.project.clone();
     let settled = Box::pin(planner.settle_unasked(session)).await.ok()??;
-    changes_only_uploads(settled.plan(), &project, services).then_some(settled)
+    changes_only_edits(settled.plan(), &project, services).then_some(settled)
 }
 
-fn changes_only_uploads(plan: &Plan, project: &ProjectName, services: &[ChangedUploads]) -> bool {
-    let is_upload = |change: &PlannedChange| {
-        let PlannedChange::ServiceChanged { service, options, .. } = change else { return false };
-        let name = project.full_name(service);
-        let Some(changed) = services.iter().find(|it| it.service == name) else { return false };
-        let next =
-            plan.reply.chosen.get(&name).and_then(|it| codec::decode::<ServiceSpec>(it).ok());
-
-        options.iter().all(|option| option == "volumes" || option == "stopped")
-            && next.is_some_and(|next| next.differs_only_in_uploads(&changed.deployed))
+/// Whether the plan changes each of the services, and nothing but their edited files.
+fn changes_only_edits(plan: &Plan, project: &ProjectName, services: &[ChangedUploads]) -> bool {
+    let find = |name: &str| services.iter().find(|it| it.service == project.full_name(name));
+    let next_spec = |changed: &ChangedUploads| {
+        codec::decode::<ServiceSpec>(plan.reply.chosen.get(&changed.service)?).ok()
     };
-    plan.lines.len() == services.len()
-        && plan.lines.iter().all(|line| line.change.as_ref().is_some_and(is_upload))
+
+    let mut edited_secrets = BTreeSet::new();
+    for changed in services {
+        let Some(next) = next_spec(changed) else { return false };
+        if !next.differs_only_in_file_contents(&changed.deployed) {
+            return false;
+        }
+        let secrets = changed.files.iter().filter_map(|file| secret_at(&next, &file.target));
+        edited_secrets.extend(secrets.map(str::to_owned));
+    }
+
+    let mut restarted = BTreeSet::new();
+    let is_edit = |line: &Line| match &line.change {
+        Some(PlannedChange::ServiceChanged { service, options, .. }) => {
+            let Some(changed) = find(service) else { return false };
+            restarted.insert(service.clone());
+            options.iter().all(|option| match option.strip_prefix("files.") {
+                Some(target) => changed.files.iter().any(|file| file.target == target),
+                None => option == "volumes" || option == "stopped",
+            })
+        }
+        Some(PlannedChange::SecretsChanged { added, changed, removed, restarts, .. }) => {
+            restarted.extend(restarts.iter().cloned());
+            removed.is_empty()
+                && added.iter().chain(changed).all(|name| edited_secrets.contains(name))
+                && restarts.iter().all(|service| find(service).is_some())
+        }
+        _ => false,
+    };
+    plan.lines.iter().all(is_edit) && restarted.len() == services.len()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::services::changed_uploads::ChangedUpload;
+    use crate::commands::services::changed_uploads::{ChangedFile, ChangedUpload};
     use disco_model::services::container::LocalFiles;
 
     /// This folder's edit of a read-only mount, after `change`.
@@ -259,7 +248,12 @@ mod tests {
             ChangedUpload { deployed, is_read_only: true, is_own: true, is_edited: true };
         let mut spec = ServiceSpec::default();
         change(&mut spec, &mut upload);
-        ChangedUploads { service: "web".into(), deployed: spec, uploads: vec![upload] }
+        ChangedUploads {
+            service: "web".into(),
+            deployed: spec,
+            uploads: vec![upload],
+            files: Vec::new(),
+        }
     }
 
     #[test]
@@ -269,16 +263,25 @@ mod tests {
             upload.deployed.volume = Some("conf".into());
         };
 
-        // Whether the edit is sent with a wait, and with `--no-wait`.
+        let config = |is_own_edit| {
+            let file = ChangedFile { source: "conf".into(), target: "/conf".into(), is_own_edit };
+            ChangedUploads { files: vec![file], ..edit(|_, _| {}) }
+        };
+
+        // Whether the edit is sent with a wait, with `--no-wait`, and to a cluster of 0.2.0.
+        let calls = [(true, kinds::SAFE_RESTARTS), (false, kinds::SAFE_RESTARTS), (true, 12)];
         for (case, changed, expected) in [
-            ("an ordinary edit", edit(|_, _| {}), [true, true]),
-            ("a colleague's files", edit(|_, upload| upload.is_own = false), [false, false]),
-            ("a rollback", edit(|_, upload| upload.is_edited = false), [false, false]),
-            ("a migration", edit(|spec, _| spec.before = Some(vec!["up".into()])), [false, false]),
-            ("a writable copy", edit(|_, upload| upload.is_read_only = false), [false, false]),
-            ("a volume", edit(in_volume), [true, false]),
+            ("an ordinary edit", edit(|_, _| {}), [true; 3]),
+            ("a colleague's files", edit(|_, upload| upload.is_own = false), [false; 3]),
+            ("a rollback", edit(|_, upload| upload.is_edited = false), [false; 3]),
+            ("a migration", edit(|spec, _| spec.before = Some(vec!["up".into()])), [false; 3]),
+            ("a writable copy", edit(|_, upload| upload.is_read_only = false), [false; 3]),
+            ("a volume", edit(in_volume), [true, false, false]),
+            ("a config", config(true), [true, true, false]),
+            ("a colleague's config", config(false), [false; 3]),
         ] {
-            assert_eq!([true, false].map(|waits| may_send(&changed, waits)), expected, "{case}");
+            let sent = calls.map(|(waits, kinds_allowed)| may_send(&changed, waits, kinds_allowed));
+            assert_eq!(sent, expected, "{case}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `disco stop`, `disco start` and `disco restart`. The cluster keeps the order among the services.
 
-use super::restart_files::Edits;
+use super::{restart_files::Edits, restart_report};
 use crate::commands::projects::selection;
 use crate::{
     cluster::{
@@ -116,8 +116,9 @@ pub async fn restart(
     reply.index = reply.index.max(version.unwrap_or(0));
 
     let names = follow(&mut session, &before, names, version, wait).await?;
-    if let Some(sent) = sent {
-        Box::pin(sent.finish(&mut session)).await?;
+    if sends_edits {
+        let edited = sent.map(|sent| sent.services).unwrap_or_default();
+        restart_report::print(&mut session, &before, &names, edited).await?;
     }
     session.changed(&reply, summary("restart", wait, &names))
 }

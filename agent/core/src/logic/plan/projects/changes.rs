@@ -161,7 +161,7 @@ pub(crate) fn changes_with_summary(
         let (options, texts): (Vec<_>, Vec<_>) =
             differences(known, &comparable).into_iter().unzip();
         if options.is_empty() {
-            let held = known.held_files.iter().flatten();
+            let held = known.held_files.iter().flatten().filter(|it| it.restart_limit.is_none());
             changes.extend(held.map(|held| PlannedChange::FilesHeld {
                 path: held.path.clone(),
                 files: held.list(),

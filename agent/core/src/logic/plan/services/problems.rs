@@ -132,7 +132,9 @@ pub(in crate::logic::plan) fn problems(
         if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
             problems.push(Problem::ServiceWaitsForVolume { service: name.clone(), why });
         }
-        if let Some(held) = service.held_files.iter().flatten().next() {
+        if let Some(held) =
+            service.held_files.iter().flatten().find(|it| it.restart_limit.is_none())
+        {
             problems.push(Problem::FilesHeldBack {
                 service: name.clone(),
                 path: held.path.clone(),

@@ -36,6 +36,7 @@ impl State {
         declaration.services.extend(untouched.clone());
         declaration.apply_volume_defaults(project);
         self.complete(project, declaration, set.version == 0);
+        self.mark_restart_uploads(project, set, declaration);
         if let Some(site) = self.preview_site(project) {
             site.confine(declaration, scope.knows_address);
         } else if let Some(name) = self.site_name(project)

@@ -147,6 +147,7 @@ impl State {
         let has_versions = self.allows(kinds::VERSIONS);
         let keeps_containers =
             new_modules && self.allows(kinds::RESTARTS_WITH_FILES) && set.scope().keeps_containers;
+        let mut restarted = Vec::new();
         for (name, mut spec) in
             declaration.services.into_iter().filter(|(name, _)| !untouched.contains(name))
         {
@@ -167,6 +168,7 @@ impl State {
                 self.set_spec(name.clone(), spec);
                 if keeps_containers {
                     self.keep_containers(&name);
+                    restarted.push(name);
                 }
             }
         }
@@ -182,6 +184,10 @@ impl State {
 
         self.check_update_backups();
         self.set_stack_secrets(project, secrets);
+        if self.allows(kinds::SAFE_RESTARTS) {
+            // A changed secret has just given its services another version.
+            restarted.iter().for_each(|name| self.keep_containers(name));
+        }
         if let Some(permissions) = set.permissions {
             self.forget_versions_beyond(project, permissions);
         }

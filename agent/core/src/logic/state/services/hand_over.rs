@@ -74,15 +74,20 @@ impl State {
         }
     }
 
-    /// Turns an update that only changes the content of uploads into a restart, so that the
+    /// Turns an update that only changes the content of mounted files into a restart, so that the
     /// containers keep their own files. Call it after the version was added.
     pub(in crate::logic::state) fn keep_containers(&mut self, name: &str) {
+        let is_alike = if self.allows(kinds::SAFE_RESTARTS) {
+            ServiceSpec::differs_only_in_file_contents
+        } else {
+            ServiceSpec::differs_only_in_uploads
+        };
         let Some(service) = self.services.get(name) else { return };
         for task in self.tasks.values_mut().filter(|task| task.service == name && task.wanted) {
             if let Some(runs) = service.specs.get(&task.version)
                 && task.version != service.version
                 && (task.has_run() || task.follows.is_some())
-                && runs.differs_only_in_uploads(service.spec())
+                && is_alike(runs, service.spec())
             {
                 task.hands_over = Some(HandOver::All);
             }

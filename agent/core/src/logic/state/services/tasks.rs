@@ -221,6 +221,9 @@ impl State {
             seen.listening.map(|ports| ports.into_iter().take(LISTENING_PORTS_MAX).collect());
         seen.error = crate::logic::state::events::bounded(&seen.error, EVENT_TEXT_BYTES_MAX);
         for files in seen.held_files.iter_mut().flatten() {
+            if !self.takes_reports_of(kinds::SAFE_RESTARTS) {
+                files.restart_limit = None;
+            }
             files.names.truncate(HeldFiles::NAMES_MAX);
             files.names.iter_mut().chain([&mut files.path]).for_each(|name| {
                 *name = crate::logic::state::events::bounded(name, EVENT_TEXT_BYTES_MAX)

@@ -4,10 +4,14 @@
 use crate::logic::{kinds, state::State};
 use disco_model::{
     base::ids::NodeId,
-    projects::{project::ProjectName, script::Declaration},
+    projects::{
+        project::ProjectName,
+        script::{Declaration, ModuleSet},
+    },
     services::{
         container::{LocalFiles, Mount, MountSource, contains},
         service::{ServiceSpec, single_of},
+        service_record::Rollout,
         task::{TaskNumber, TaskRecord, TaskReport},
     },
     volumes::{
@@ -46,18 +50,72 @@ impl State {
                     .find(|before| before.path == files.path);
                 let has_volume =
                     files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
-                let mut held = self
-                    .services
-                    .values()
-                    .filter(|service| project.owns(&service.name))
-                    .flat_map(|service| service.held_files.iter().flatten());
                 let is_held = self.allows(kinds::WITHDRAWN_UPLOADS)
-                    && held.any(|held| held.path == files.written_path());
+                    && self.has_held_files(project, files.written_path());
                 keep_content(files, before, has_volume, is_held);
             }
         }
         if self.has_rules_of_kind_8(project, is_plan) {
             self.share_folders(declaration, is_new);
+        }
+    }
+
+    /// Whether a node reports that it has not applied all changes of this mounted path.
+    fn has_held_files(&self, project: &ProjectName, path: &str) -> bool {
+        let services = self.services.values().filter(|service| project.owns(&service.name));
+        services.flat_map(|service| service.held_files.iter().flatten()).any(|it| it.path == path)
+    }
+
+    /// Sets `VolumePart::is_from_restart` for the content that `disco restart` sends. Call it after
+    /// [`State::complete`].
+    ///
+    /// A later apply of the same content keeps the mark if the node has applied all changes, so
+    /// that the service keeps running. Otherwise the apply removes the mark. That replaces the
+    /// task, and the node applies the remaining changes or reports a conflict.
+    pub(in crate::logic::state) fn mark_restart_uploads(
+        &self,
+        project: &ProjectName,
+        set: &ModuleSet,
+        declaration: &mut Declaration,
+    ) {
+        if !self.allows(kinds::SAFE_RESTARTS) {
+            return;
+        }
+        // A plan has no version yet, and the script's record says nothing about it.
+        let script = self.script_of(project).filter(|_| set.version != 0);
+        let is_repeated = script.is_some_and(|script| script.applied == set.version);
+        let is_rollback = script.is_some_and(|script| script.is_return.is_some());
+        let is_automatic = script.is_some_and(|script| script.failed.is_some());
+        let is_restart = set.scope().keeps_containers && set.kind >= Some(kinds::SAFE_RESTARTS);
+
+        for (name, spec) in &mut declaration.services {
+            let service = self.services.get(name);
+            let is_updating = service.is_some_and(|service| service.roll != Rollout::Done);
+            for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
+                let MountSource::Local(files) = &mut mount.source else { continue };
+                let mut deployed = service.into_iter().flat_map(|it| local_files(it.spec()));
+                let before = deployed.find(|before| before.path == files.path);
+                let was_marked = before
+                    .and_then(|before| before.part.as_ref())
+                    .is_some_and(|part| part.is_from_restart.is_some());
+
+                let is_marked = if files.packed.is_none() {
+                    false
+                } else if before.is_some_and(|before| before.packed == files.packed) {
+                    let is_complete =
+                        !is_updating && !self.has_held_files(project, files.written_path());
+                    was_marked && (is_restart || is_repeated || is_complete)
+                } else if is_rollback {
+                    // A rollback must restore all files. But if a restart fails, its automatic
+                    // rollback must not delete the files that an earlier restart has left.
+                    is_restart && is_automatic && was_marked
+                } else {
+                    is_restart
+                };
+                if let Some(part) = &mut files.part {
+                    part.is_from_restart = is_marked.then_some(true);
+                }
+            }
         }
     }
 

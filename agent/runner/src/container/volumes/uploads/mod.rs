@@ -6,19 +6,30 @@
 //! or delete something that the service has written, nothing at all is delivered until the user has
 //! agreed: half of a database's new files among half of its old ones would destroy it.
 
+mod restart;
+mod set_aside;
+mod sqlite;
+
+pub(in crate::container) use restart::RestartPlan;
+
 use super::copy;
 use disco_model::base::codec;
 use minicbor::{Decode, Encode, bytes::ByteVec};
 use ring::digest::{Context, SHA256};
-use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
+use rustix::fs::{
+    Mode, OFlags, ResolveFlags, XattrFlags, lgetxattr, lremovexattr, lsetxattr, openat2,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
     fs::{self, File},
     io::{self, ErrorKind, Read},
-    os::unix::{
-        ffi::OsStrExt,
-        fs::{MetadataExt, OpenOptionsExt, lchown},
+    os::{
+        fd::OwnedFd,
+        unix::{
+            ffi::OsStrExt,
+            fs::{MetadataExt, OpenOptionsExt, lchown},
+        },
     },
     path::{Path, PathBuf},
 };
@@ -194,32 +205,10 @@ impl UploadDelivery<'_> {
         if deleted.len() > DELETED_UNASKED_MAX.max(files / 2) {
             lost.append(&mut deleted);
         }
+        lost.extend(self.database_losses()?);
+        lost.sort();
+        lost.dedup();
         Ok(lost)
-    }
-
-    /// Gives the folder `kept`, on the same file system, what the volume has at the paths of
-    /// [`Self::losses`].
-    pub(in crate::container) fn keep(&self, lost: &[PathBuf], kept: &Path) -> io::Result<()> {
-        for name in lost {
-            // What lies behind a link stays, so only the link is lost.
-            let mut names = Vec::from_iter(name.ancestors());
-            names.reverse();
-            let is_folder = |name: &Path| {
-                fs::symlink_metadata(join(self.to, name)).is_ok_and(|about| about.is_dir())
-            };
-            let name = names.into_iter().find(|name| !is_folder(name)).unwrap_or(name);
-            let (from, to) = (join(self.to, name), join(kept, name));
-            let Ok(about) = fs::symlink_metadata(&from) else { continue };
-            if fs::symlink_metadata(&to).is_ok() {
-                continue;
-            }
-            let folder = to.parent().unwrap_or(kept);
-            fs::create_dir_all(folder)?;
-            // The delivery never writes into a file, and takes the rights from the one in its place.
-            if about.is_dir() { fs::rename(from, &to) } else { fs::hard_link(from, &to) }?;
-            File::open(folder)?.sync_all()?;
-        }
-        Ok(())
     }
 
     /// What the volume has at this path. Something that lies behind a link or a file of the service
@@ -430,12 +419,40 @@ pub(in crate::container) fn join(top: &Path, name: &Path) -> PathBuf {
     if name.as_os_str().is_empty() { top.to_owned() } else { top.join(name) }
 }
 
+/// Opens a path inside a volume. Another container may be changing the volume, so the kernel checks
+/// that no symbolic link leads outside.
+pub(in crate::container) fn open_inside(volume: &Path, below: &Path) -> io::Result<OwnedFd> {
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    Ok(openat2(
+        File::open(volume)?,
+        Path::new(".").join(below),
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        resolve,
+    )?)
+}
+
+/// Makes a folder inside a volume, and those above it. Each gets the owner of the folder around it.
+pub(in crate::container) fn make_folders(volume: &Path, below: &Path) -> io::Result<()> {
+    let mut path = volume.to_owned();
+    for part in below.components() {
+        let around = fs::metadata(&path)?;
+        path.push(part);
+        if fs::symlink_metadata(&path).is_err() {
+            fs::create_dir(&path)
+                .and_then(|()| copy::give(&path, None, (around.uid(), around.gid())))?;
+        }
+        open_inside(volume, path.strip_prefix(volume).unwrap_or(below))?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Makes a folder from words like `a=text`, `a/b=text` and `link>target`.
-    fn folder(top: &Path, files: &str) {
+    pub(super) fn folder(top: &Path, files: &str) {
         let _ = fs::remove_dir_all(top);
         fs::create_dir(top).unwrap();
         for file in files.split_whitespace() {
@@ -502,6 +519,7 @@ mod tests {
             (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02}=1 ")).collect();
         let all: String =
             (0..=DELETED_UNASKED_MAX).map(|number| format!("f{number:02} ")).collect();
+        let long = "n".repeat(255);
         // Delivered last, in the volume, new; what would be lost, and the volume after the
         // delivery.
         for (last, volume, new, lost, after) in [
@@ -516,6 +534,15 @@ mod tests {
             ("d/a=1 e=1", "d/a=1 e=1", "d=1 e/a=1", "", "d=1 e/a=1"),
             ("d/a=1", "d>other other/a=1", "d/a=2", "d/a", "d/a=2 other/a=1"),
             (&many, &many, "keep=", all.trim(), "keep="),
+            // A database and its journals are one file, and are replaced together.
+            ("db=1", "db=own", "db=1 db-wal=2", "db", "db=1 db-wal=2"),
+            ("db=1", "db=1 db-shm=own db-wal=own", "db=2", "db-shm db-wal", "db=2"),
+            ("db=1", "db=1 db-journal=own", "a=1", "db-journal", "a=1"),
+            ("db=1 db-wal=1", "db=own", "db=1 db-wal=2", "db", "db=1 db-wal=2"),
+            ("db=1 db-wal=1", "db=own", "db=1", "", "db=own"),
+            ("db=1", "db=1", "db=2 db-wal=2", "", "db=2 db-wal=2"),
+            ("db=1 a=1", "db=own db-wal=own a=1", "db=1 b=1", "", "db=own db-wal=own b=1"),
+            ("a=1", "a=own", &format!("a=1 {long}=1"), "", &format!("a=own {long}=1")),
         ] {
             let top = tempfile::tempdir().unwrap();
             let [from, to] = ["from", "to"].map(|name| top.path().join(name));
@@ -533,7 +560,11 @@ mod tests {
             assert_eq!(losses.join(" "), lost, "{last} | {volume} | {new}");
             let own = FileListing::of(&to).unwrap();
             let kept = top.path().join("kept");
-            delivery.keep(&delivery.losses().unwrap(), &kept).unwrap();
+            let mut adjusted = before.clone();
+            let replaced =
+                delivery.replace_whole_databases(&delivery.losses().unwrap(), &mut adjusted);
+            delivery.keep(&replaced.unwrap(), &kept).unwrap();
+            let delivery = UploadDelivery { last: &adjusted, ..delivery };
             for _ in 0..2 {
                 delivery.carry_out().unwrap();
                 for name in &losses {

@@ -1,0 +1,174 @@
+//! Decides which changes `disco restart` may deliver to a volume.
+//!
+//! A restart asks no questions, and the user's folder may hold leftovers of a local test run. So a
+//! restart deletes nothing, and adds files only to a folder that no service has changed.
+
+use super::{Content, FileListing, UNFINISHED, UploadDelivery, join, key, path_of, sqlite};
+use disco_model::volumes::local_part::{REPLACED, RestartLimit};
+use minicbor::bytes::ByteVec;
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+pub(in crate::container) enum RestartPlan {
+    /// Nothing is delivered, because of these files.
+    Hold(RestartLimit, Vec<PathBuf>),
+    /// Deliver `target` in place of the new listing, unless it conflicts with the service's changes.
+    /// It still has the `left_files`, which the user has deleted.
+    Deliver { target: FileListing, left_files: Vec<PathBuf> },
+}
+
+impl UploadDelivery<'_> {
+    /// Applies the rules for a restart. `paths_of_node` are the mount points and other folders that
+    /// the node creates in the destination, which are no changes of the service.
+    pub(in crate::container) fn plan_restart(
+        &self,
+        paths_of_node: &[PathBuf],
+    ) -> io::Result<RestartPlan> {
+        // Sort the changes by what they would do in the volume.
+        let mut left = BTreeSet::new();
+        let mut written = BTreeSet::new();
+        let mut added = Vec::new();
+        let mut in_the_way = Vec::new();
+        for name in self.changed() {
+            let path = path_of(name).to_owned();
+            match (self.now(&path)?, self.new.content(name)) {
+                (now, new) if now.as_ref() == new => {}
+                (Some(Content::Other), _) | (None, None | Some(Content::Folder)) => {}
+                (Some(_), None) => _ = left.insert(name),
+                (Some(now), Some(new)) if (now == Content::Folder) != (*new == Content::Folder) => {
+                    in_the_way.push(path)
+                }
+                (now, Some(_)) => {
+                    written.insert(name);
+                    if now.is_none() || self.last.content(name).is_none() {
+                        added.push(path);
+                    }
+                }
+            }
+        }
+
+        // A journal that stays would corrupt the new version of its database.
+        let has_new_companion =
+            |name: &ByteVec| sqlite::companions(name).iter().any(|other| written.contains(other));
+        let stale = left.iter().filter(|name| has_new_companion(name));
+        in_the_way.extend(stale.map(|name| path_of(name).to_owned()));
+        if !in_the_way.is_empty() {
+            return Ok(RestartPlan::Hold(RestartLimit::NeedsDeletion, in_the_way));
+        }
+        if !added.is_empty() && (self.has_new_entries(paths_of_node)? || self.has_edits()?) {
+            return Ok(RestartPlan::Hold(RestartLimit::AddsFiles, added));
+        }
+
+        // The listing keeps the left files, so that the next `disco up` deletes them.
+        let mut target = self.new.clone();
+        target.0.extend(left.iter().map(|name| ((*name).clone(), self.last.0[*name].clone())));
+        let paths = || left.iter().map(|name| path_of(name));
+        let folders = BTreeSet::from_iter(paths().filter_map(Path::parent));
+        let left_files = paths().filter(|path| !folders.contains(path)).map(Path::to_owned);
+        Ok(RestartPlan::Deliver { target, left_files: left_files.collect() })
+    }
+
+    /// Whether a service has created a file or folder. Stops at the first one, so the work is
+    /// bounded by the size of the upload, however large the volume is.
+    fn has_new_entries(&self, paths_of_node: &[PathBuf]) -> io::Result<bool> {
+        let mut folders = Vec::from_iter(self.to.is_dir().then(PathBuf::new));
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(join(self.to, &folder))? {
+                let entry = entry?;
+                let name = folder.join(entry.file_name());
+                let is_folder = entry.file_type()?.is_dir();
+
+                // A mount point is a folder or an empty file.
+                let is_of_node = paths_of_node.iter().any(|path| path.starts_with(&name))
+                    && (is_folder || entry.metadata()?.len() == 0);
+                let is_delivered = self.last.0.contains_key(&key(&name));
+                if !is_of_node && !is_delivered && entry.file_name() != UNFINISHED {
+                    return Ok(true);
+                }
+                if is_folder && name != Path::new(REPLACED) {
+                    folders.push(name);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether a service has changed or deleted something that was delivered.
+    fn has_edits(&self) -> io::Result<bool> {
+        for (name, entry) in &self.last.0 {
+            if self.now(path_of(name))?.as_ref() != Some(&entry.content) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::tests::folder, *};
+
+    #[test]
+    fn a_restart_deletes_nothing_and_adds_files_only_to_an_unchanged_folder() {
+        // Delivered last, in the volume, new; the outcome, and the volume afterwards.
+        for (last, volume, new, outcome, after) in [
+            ("app=1", "app=1 cache/app=own", "app=2", "left:", "app=2 cache/app=own"),
+            ("a=1", "a=1", "a=2 d/b=1", "left:", "a=2 d/b=1"),
+            ("a=1 b=1 d/c=1", "a=1 b=own d/c=1", "a=2", "left: b d/c", "a=2 b=own d/c=1"),
+            ("a=1 b=1", "a=1", "a=2", "left:", "a=2"),
+            ("a=1 old=1", "a=1 old=1", "a=1 new=1", "left: old", "a=1 new=1 old=1"),
+            ("db=1", "db=own", "db=1 db-wal=2", "AddsFiles: db-wal", "db=own"),
+            ("a=1", "a=1 own=", "a=2 b=1", "AddsFiles: b", "a=1 own="),
+            ("a=1 b=1", "a=1", "a=1 b=1 c=1", "AddsFiles: c", "a=1"),
+            ("a=1 b=1", "a=1", "a=1 b=2", "AddsFiles: b", "a=1"),
+            ("d/a=1", "d/a=1 d/own=1", "d/a=1 b=1", "AddsFiles: b", "d/a=1 d/own=1"),
+            ("a=1", "a=1", "a/b=1", "NeedsDeletion: a", "a=1"),
+            ("d/a=1", "d/a=1", "d=1", "NeedsDeletion: d", "d/a=1"),
+            ("db=1 db-wal=1", "db=1 db-wal=1", "db=2", "NeedsDeletion: db-wal", "db=1 db-wal=1"),
+            ("db=1", "db=1 db-wal=own", "db=2", "lost: db-wal", "db=1 db-wal=own"),
+            // What the node has created is no change of the service.
+            ("a=1", "a=1 m/point=", "a=1 b=1", "left:", "a=1 b=1 m/point="),
+            ("a=1", "a=1 m/point= m/own=", "a=1 b=1", "AddsFiles: b", "a=1 m/point= m/own="),
+            (
+                "a=1",
+                "a=1 .disco-replaced/1/a=0",
+                "a=1 b=1",
+                "left:",
+                "a=1 b=1 .disco-replaced/1/a=0",
+            ),
+        ] {
+            let case = format!("{last} | {volume} | {new}");
+            let top = tempfile::tempdir().unwrap();
+            let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+            let [after, last, new] = [after, last, new].map(|files| {
+                folder(&from, files);
+                FileListing::of(&from).unwrap()
+            });
+            folder(&to, volume);
+
+            let delivery = UploadDelivery { from: &from, to: &to, last: &last, new: &new };
+            let paths_of_node = ["m/point", REPLACED].map(PathBuf::from);
+            let (word, files) = match delivery.plan_restart(&paths_of_node).unwrap() {
+                RestartPlan::Hold(limit, files) => (format!("{limit:?}"), files),
+                RestartPlan::Deliver { target, left_files } => {
+                    let delivery = UploadDelivery { new: &target, ..delivery };
+                    let lost = delivery.losses().unwrap();
+                    if lost.is_empty() {
+                        delivery.carry_out().unwrap();
+                        ("left".into(), left_files)
+                    } else {
+                        ("lost".into(), lost)
+                    }
+                }
+            };
+
+            let named =
+                files.iter().fold(word + ":", |text, it| format!("{text} {}", it.display()));
+            assert_eq!(named, outcome, "{case}");
+            assert_eq!(FileListing::of(&to).unwrap(), after, "{case}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Treats a SQLite database and its journals as one file.
+//!
+//! SQLite applies whatever journal it finds beside a database. A journal from the user's machine
+//! would overwrite pages of the service's database, and the service's journal would corrupt the
+//! user's database. See "Mispairing database files and hot journals" in SQLite's "How To Corrupt An
+//! SQLite Database File".
+
+use super::{Content, Entry, FileListing, UploadDelivery, key, path_of};
+use minicbor::bytes::ByteVec;
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+const SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+
+/// Returns the other names among `X`, `X-wal`, `X-shm` and `X-journal`, given any one of them.
+pub(super) fn companions(name: &ByteVec) -> Vec<ByteVec> {
+    let is_file_name = |path: &&[u8]| path.last().is_some_and(|last| *last != b'/');
+    let stripped = SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix.as_bytes()));
+    let Some(database) = Some(stripped.unwrap_or(name)).filter(is_file_name) else {
+        return Vec::new();
+    };
+    let all = [""].iter().chain(&SUFFIXES).map(|suffix| [database, suffix.as_bytes()].concat());
+    all.map(ByteVec::from).filter(|other| other != name).collect()
+}
+
+impl UploadDelivery<'_> {
+    /// Returns the files that the service has written, and that belong to the same database as a
+    /// file which the delivery changes.
+    pub(super) fn database_losses(&self) -> io::Result<Vec<PathBuf>> {
+        let mut lost = Vec::new();
+        for name in self.changed() {
+            let new = self.new.content(name);
+            if !matches!(new.or(self.last.content(name)), Some(Content::File(_))) {
+                continue;
+            }
+
+            let mut written = Vec::new();
+            for other in companions(name) {
+                let now = self.now_if_valid(&other)?;
+                let is_users =
+                    [self.last, self.new].iter().any(|it| it.content(&other) == now.as_ref());
+                if matches!(now, Some(Content::File(_))) && !is_users {
+                    written.push(path_of(&other).to_owned());
+                }
+            }
+            if !written.is_empty() && self.now(path_of(name))?.as_ref() != new {
+                lost.append(&mut written);
+            }
+        }
+        Ok(lost)
+    }
+
+    /// Whether the delivery replaces a file that is mounted alone, and whose journal has content.
+    /// The journal is outside of the mount: in the volume, or beside the path `at` in the container.
+    pub(in crate::container) fn replaces_file_with_journal(&self, at: &Path) -> io::Result<bool> {
+        let top = key(Path::new(""));
+        let new = self.new.content(&top);
+        if !matches!(new, Some(Content::File(_))) || self.last.content(&top) == new {
+            return Ok(false);
+        }
+
+        let has_journal =
+            [self.to, at].into_iter().flat_map(|path| companions(&key(path))).any(|other| {
+                fs::symlink_metadata(path_of(&other)).is_ok_and(|it| it.is_file() && it.len() > 0)
+            });
+        Ok(has_journal && self.now(Path::new(""))?.is_some_and(|now| Some(&now) != new))
+    }
+
+    /// Prepares to overwrite the files at `lost`. Records in `last` what the volume has now for each
+    /// of their companions, so that a delivery from `last` replaces each database as a whole.
+    /// Returns `lost` and those companions.
+    pub(in crate::container) fn replace_whole_databases(
+        &self,
+        lost: &[PathBuf],
+        last: &mut FileListing,
+    ) -> io::Result<Vec<PathBuf>> {
+        let mut replaced = BTreeSet::from_iter(lost.iter().cloned());
+        for name in lost.iter().map(|path| key(path)) {
+            if !matches!(self.now(path_of(&name))?, Some(Content::File(_))) {
+                continue;
+            }
+            for member in companions(&name).into_iter().chain([name]) {
+                match self.now_if_valid(&member)? {
+                    Some(content @ Content::File(_)) => {
+                        let permissions =
+                            last.0.get(&member).map_or((0, 0, 0), |it| it.permissions);
+                        replaced.insert(path_of(&member).to_owned());
+                        last.0.insert(member, Entry { content, permissions });
+                    }
+                    None => _ = last.0.remove(&member),
+                    Some(_) => {}
+                }
+            }
+        }
+        Ok(replaced.into_iter().collect())
+    }
+
+    /// Like `now`, for a name that its suffix may have made too long for the file system.
+    fn now_if_valid(&self, name: &ByteVec) -> io::Result<Option<Content>> {
+        match self.now(path_of(name)) {
+            Err(error) if error.kind() == ErrorKind::InvalidFilename => Ok(None),
+            now => now,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_database_that_is_mounted_alone_conflicts_only_while_its_journal_has_content() {
+        for (new, journal, conflicts) in
+            [("2", "rows", true), ("2", "", false), ("1", "rows", false)]
+        {
+            let top = tempfile::tempdir().unwrap();
+            let [from, to, at] = ["from", "to", "at"].map(|name| top.path().join(name));
+            fs::write(&from, new).unwrap();
+            fs::write(&to, "1").unwrap();
+            fs::write(top.path().join("at-wal"), journal).unwrap();
+
+            let [new, last] = [&from, &to].map(|path| FileListing::of(path).unwrap());
+            let delivery = UploadDelivery { from: &from, to: &to, last: &last, new: &new };
+            assert_eq!(delivery.replaces_file_with_journal(&at).unwrap(), conflicts);
+        }
+    }
+}

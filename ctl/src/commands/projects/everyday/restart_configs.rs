@@ -1,0 +1,122 @@
+//! Finds the files of `configs` and `secrets` that differ from what the services have.
+//!
+//! Docker mounts these files, so its users expect a restart to read their edits. In Disco, the text
+//! of a config is a part of the service's spec, and other files become secrets of the project.
+
+use crate::{
+    cluster::{rollout::scope, taken_over},
+    commands::{
+        services::changed_uploads::{ChangedFile, ChangedUploads, deployed_spec},
+        session::ClusterSession,
+    },
+    folder::upload_history::UploadHistory,
+    review::Plan,
+};
+use disco_compose::MountedFile;
+use disco_model::{
+    base::digest::Digest,
+    projects::{plan_line::PlannedChange, project::ProjectName},
+    services::{container::TextOrSecret, service::ServiceSpec},
+};
+use disco_pki::sha256;
+use proto::v1;
+use std::collections::BTreeSet;
+
+/// Adds the differing files of the services in `status` to `changed`. Adds nothing if the folder
+/// cannot be read, because a restart must also work in a broken folder.
+pub async fn add_changed(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    changed: &mut Vec<ChangedUploads>,
+) {
+    let Ok(project) = session.project() else { return };
+    let history = UploadHistory::read(&session.context, &project);
+    let declared = session.declared();
+
+    // Leave out the configs whose deployed text is the same, which needs no plan.
+    let mut candidates = Vec::new();
+    for file in declared.mounted_files() {
+        let service = project.full_name(&file.service);
+        if scope::find(status, &service).is_some()
+            && let Some(deployed) = deployed_spec(session, &service).await
+            && text_digest(&deployed, &file.target) != Some(file.digest)
+        {
+            candidates.push((file, service, deployed));
+        }
+    }
+    if candidates.is_empty() {
+        return;
+    }
+
+    let names = BTreeSet::from_iter(candidates.iter().map(|(file, ..)| file.service.clone()));
+    let plan = plan_for(session, &project, names).await;
+    for (file, service, deployed) in candidates {
+        let key = UploadHistory::key_of(file);
+        let is_edited = history.knows(&key) && !history.is_latest(&key, &file.service, file.digest);
+        let text = text_digest(&deployed, &file.target);
+        let differs = match &plan {
+            Some(plan) => changes_file(plan, file, &deployed),
+            None => is_edited || text.is_some(),
+        };
+        if !differs {
+            continue;
+        }
+
+        // For a secret, the guards of the plan decide whether it came from another folder.
+        let is_own_edit = is_edited && text.is_none_or(|text| history.contains(&key, text));
+        let file =
+            ChangedFile { source: file.source.clone(), target: file.target.clone(), is_own_edit };
+        match changed.iter_mut().find(|it| it.service == service) {
+            Some(known) => known.files.push(file),
+            None => changed.push(ChangedUploads {
+                service,
+                deployed,
+                uploads: Vec::new(),
+                files: vec![file],
+            }),
+        }
+    }
+}
+
+/// The name of the secret that the container gets at this path.
+pub fn secret_at<'a>(spec: &'a ServiceSpec, target: &str) -> Option<&'a str> {
+    match spec.container.as_ref()?.files.get(target)? {
+        TextOrSecret::Secret(name) => Some(name),
+        TextOrSecret::Text(_) => None,
+    }
+}
+
+/// The SHA-256 of the text that the container gets at this path, unless that is a secret.
+fn text_digest(spec: &ServiceSpec, target: &str) -> Option<Digest> {
+    match spec.container.as_ref()?.files.get(target)? {
+        TextOrSecret::Text(text) => Some(Digest::new(sha256(text.as_bytes()))),
+        TextOrSecret::Secret(_) => None,
+    }
+}
+
+/// Asks the leader what applying these services would change. Prints and uploads nothing.
+async fn plan_for(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    names: BTreeSet<String>,
+) -> Option<Plan> {
+    let mut draft = session.draft().await.ok()?;
+    draft.choose(names, false);
+    draft.scope.keeps_images = true;
+    let request = taken_over::request(&mut session.client, project, &draft).await.ok()?;
+    let plan = Plan::new(session.client.plan(request).await.ok()?);
+    (plan.reply.error.is_empty() || !plan.lines.is_empty()).then_some(plan)
+}
+
+fn changes_file(plan: &Plan, file: &MountedFile, deployed: &ServiceSpec) -> bool {
+    let secret = secret_at(deployed, &file.target);
+    plan.changes().any(|change| match change {
+        PlannedChange::ServiceChanged { service, options, .. } => {
+            *service == file.service && options.contains(&format!("files.{}", file.target))
+        }
+        PlannedChange::SecretsChanged { added, changed, .. } => {
+            added.iter().chain(changed).any(|name| Some(name.as_str()) == secret)
+        }
+        _ => false,
+    })
+}

@@ -1,0 +1,83 @@
+//! Tells the user which edits `disco restart` has delivered, and which ones need `disco up`.
+//!
+//! Only a node can compare an upload with its volume. It does so each time a task starts, so every
+//! restart repeats the warnings until `disco up` has applied the changes.
+
+use crate::{
+    commands::{services::changed_uploads::ChangedUploads, session::ClusterSession},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        names::shown,
+        text::plain,
+    },
+};
+use disco_model::volumes::local_part::RestartLimit;
+use proto::v1;
+
+/// Prints the outcome for the restarted services with these `names`. `before` is the status from
+/// before the restart, and `edited` has the edits that the restart has sent.
+pub async fn print(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+    names: &[String],
+    mut edited: Vec<ChangedUploads>,
+) -> Result<(), Failure> {
+    if edited.is_empty() && before.services.iter().flat_map(unapplied).next().is_none() {
+        return Ok(());
+    }
+
+    let status = session.client.status(false).await.context("cannot list the services")?;
+    for service in status.services.iter().filter(|service| names.contains(&service.name)) {
+        let name = shown(&service.name).to_string();
+        if let Some(changed) = edited.iter_mut().find(|it| it.service == service.name) {
+            changed.uploads.retain(|upload| {
+                service.held_files.iter().all(|held| held.path != upload.deployed.written_path())
+            });
+            let paths = changed.paths();
+            if !paths.is_empty() {
+                session.out.say(plain(&format!("{name} gets your edits of {paths}")));
+            }
+        }
+        for held in unapplied(service) {
+            session.out.say(plain(&warning(&name, held)));
+        }
+    }
+    Ok(())
+}
+
+fn unapplied(service: &v1::Service) -> impl Iterator<Item = &v1::HeldFiles> {
+    service.held_files.iter().chain(&service.left_files)
+}
+
+fn warning(service: &str, held: &v1::HeldFiles) -> String {
+    let v1::HeldFiles { path, files, restart_limit } = held;
+    let advice = match RestartLimit::from_code(restart_limit) {
+        Some(RestartLimit::LeavesFiles) => {
+            return format!(
+                "warning: a restart deletes nothing, so {service} still has {files}; `disco up` \
+                 applies your deletions"
+            );
+        }
+        Some(RestartLimit::AddsFiles) => {
+            format!(
+                "a service has written there, and you add {files}; `disco up` sends them, or asks if they conflict"
+            )
+        }
+        Some(RestartLimit::NeedsDeletion) => {
+            format!("a restart cannot delete {files}; `disco up` sends them")
+        }
+        Some(RestartLimit::OldRunner) => {
+            "the node's runner is too old to protect the service's data; run `disco upgrade` and \
+             restart again, or send them without that protection with `disco up`"
+                .into()
+        }
+        Some(RestartLimit::Conflict) | None => {
+            format!(
+                "they would replace the service's own {files}; `disco up` asks before it does that"
+            )
+        }
+    };
+    format!(
+        "warning: the files that {service} mounts from {path} differ from those in this folder: {advice}"
+    )
+}
