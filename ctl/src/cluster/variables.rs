@@ -114,12 +114,16 @@ pub fn remember(
     modules: &Modules,
 ) -> Result<(), Failure> {
     let memory = modules.known.next_memory(&modules.variables);
-    match memory_file(context, project) {
-        Some(file) if memory != modules.known.memory && !modules.known.folder.is_empty() => {
-            context.write_secret_json(&file, &memory)
-        }
-        _ => Ok(()),
+    let Some(file) = memory_file(context, project) else { return Ok(()) };
+
+    // The salt in the file identifies this folder as the sender of a secret. So a folder with
+    // secrets needs the file even if it has no variables.
+    let needs_salt =
+        !modules.secrets.is_empty() && !matches!(context.json::<Memory>(&file), Ok(Some(_)));
+    if (memory != modules.known.memory || needs_salt) && !modules.known.folder.is_empty() {
+        context.write_secret_json(&file, &memory)?;
     }
+    Ok(())
 }
 
 /// `None`: the command has no folder that lasts.
