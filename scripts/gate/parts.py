@@ -447,7 +447,7 @@ LONG = [
     replace(longer("projects/ship:previews", "--nodes 1", only="twenty_sleeping", after=["release:build"]), env=RELEASE),
     replace(longer("faults/trouble:year", only="year", after=["static"]), patient=True),
     replace(fetch("django", "scripts/tools django"), name="long:django-image"),
-    replace(longer("faults/updates:real", only="real", after=["tools:images", "long:django-image"]), patient=True),
+    replace(longer("faults/updates:real", only="real", after=["tools:images", "tools:node", "long:django-image"]), patient=True),
     replace(longer("faults/random-user", f"--histories {os.environ.get('SEEDS', '60')}", like="faults/updates"), patient=True),
     replace(longer("faults/random-user:servers", "--form servers --histories 24", like="faults/updates"), patient=True),
     replace(longer("docker/docker-user", like="docker/from-docker"), patient=True),

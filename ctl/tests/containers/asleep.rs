@@ -213,15 +213,16 @@ fn no_request_is_lost_while_a_program_wakes_answers_or_falls_asleep() {
         wait_until(SOON, "clock falls asleep", || stops() > before, || project.tell());
     };
     ["start", "answer", "end"].into_iter().for_each(|file| project.write(file, ""));
+    assert_eq!(times("at answer"), 1, "the deploy sends one request");
 
     let first = send(ingress, "slow", "/");
     let_time_pass();
     allow("start");
-    wait_until(SOON, "slow has the request", || times("at answer") > 0, || project.tell());
+    wait_until(SOON, "slow has the request", || times("at answer") > 1, || project.tell());
     let_time_pass();
     assert_eq!(
         (times("at answer"), times("at end"), &*project.tasks("needed")[0].state),
-        (1, 1, "running")
+        (2, 1, "running")
     );
     allow("answer");
     assert!(page(first).starts_with("first from slow."));

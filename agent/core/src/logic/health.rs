@@ -23,7 +23,7 @@ const SHOWN_AGAIN_MS: u64 = 30_000;
 pub(crate) struct TaskHealth {
     limits: Option<HealthLimits>,
     /// True if the task has no health check, and the ports of its routes do not accept connections
-    /// yet.
+    /// yet, or the runner still waits for its first response.
     awaits_ports: bool,
     /// How many checks have failed in a row, and the error of the last one.
     failures: u32,
@@ -67,10 +67,11 @@ impl TaskHealth {
         };
         self.failures = self.failures.saturating_add(1);
         self.last = bounded(why, EVENT_TEXT_BYTES_MAX);
-        let is_due = self
-            .starting
-            .as_ref()
-            .is_none_or(|(shown, at)| shown.why != self.last && now >= at + SHOWN_AGAIN_MS);
+        let is_due = self.starting.as_ref().is_none_or(|(shown, at)| {
+            // Early in a start, "nothing listens" must not stay for long once the port is open.
+            let pause_ms = if self.awaits_ports { at.saturating_sub(since) } else { u64::MAX };
+            shown.why != self.last && now >= at + pause_ms.min(SHOWN_AGAIN_MS)
+        });
         if now >= since + SHOWN_AFTER_MS && is_due {
             self.starting = Some((DetailedNote::new(TaskNote::NotHealthyYet, &self.last), now));
         }

@@ -237,7 +237,7 @@ impl TaskSupervisor {
             TaskEvent::Ended(exit) => entry.handle_end(
                 Some(exit),
                 DetailedNote::new(TaskNote::of_exit(exit), ""),
-                exit != ProcessExit::Code(0),
+                exit != ProcessExit::Code(0) || entry.awaits_first_response(),
                 now,
             ),
             TaskEvent::Failed { why, .. } | TaskEvent::NotStarted { why } if why == LAPSED => {

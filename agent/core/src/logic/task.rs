@@ -264,6 +264,13 @@ impl SupervisedTask {
         }
     }
 
+    /// Whether this is a new task of an update that has not answered a request yet. If it exits now,
+    /// it has failed even with exit code 0. Otherwise it would count as a finished job, and replace
+    /// the old version.
+    pub(super) fn awaits_first_response(&self) -> bool {
+        self.order.response_watch.is_some() && self.health.awaits_ports()
+    }
+
     /// The time at which the task is stopped unless it has become healthy by then.
     pub(crate) fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {

@@ -1,7 +1,10 @@
 //! Health checks: how a node finds out whether a task works, and what a service waits for before it
 //! starts.
 
-use crate::base::{units, units::option};
+use crate::{
+    base::{units, units::option},
+    network::route_options::TaskProtocol,
+};
 use alloc::{
     borrow::ToOwned,
     collections::BTreeMap,
@@ -152,6 +155,46 @@ impl HealthSpec {
                 .map(|(name, value)| option(&format!("health.headers.{name}"), [value.clone()])),
         );
         options
+    }
+}
+
+/// How long a new task is watched for its first response. After an exit, the watch is twice as
+/// long. Both times are well below the 60 s for which the ingress holds requests during an update.
+const RESPONSE_WATCH_MS: u64 = 15_000;
+
+/// Tells the runner to watch a new task without a health check until its first response. The watch
+/// begins when the task's port is open.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ResponseWatch {
+    /// One request for each port that has a route. Any response ends the watch.
+    #[n(0)]
+    pub routes: Vec<RouteProbe>,
+    /// This task's part of `update.deadline`, which all replicas of the service share.
+    #[n(1)]
+    pub deadline_ms: u64,
+}
+
+/// A request like the one that the ingress would send to the task for a route.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RouteProbe {
+    #[n(0)]
+    pub port: u16,
+    #[n(1)]
+    pub protocol: TaskProtocol,
+    /// Empty if the route has no host name.
+    #[n(2)]
+    pub host: String,
+    #[n(3)]
+    pub path: String,
+}
+
+impl ResponseWatch {
+    /// Returns how long to watch a task that needed `startup_ms` to open its port. The first watch
+    /// takes at most half of the time that is left, so that an app that is slow to answer does not
+    /// miss the update's deadline.
+    pub fn timeout_ms(&self, startup_ms: u64, has_exited_before: bool) -> u64 {
+        let first = RESPONSE_WATCH_MS.min(self.deadline_ms.saturating_sub(startup_ms) / 2);
+        if has_exited_before { 2 * first } else { first }
     }
 }
 

@@ -1,6 +1,10 @@
 //! Tasks: a task is one replica of a service, on one node.
 
-use super::{container::Image, health::HealthLimits, service::ServiceSpec};
+use super::{
+    container::Image,
+    health::{HealthLimits, ResponseWatch},
+    service::ServiceSpec,
+};
 use crate::{
     base::{
         ids::NodeId,
@@ -303,6 +307,10 @@ pub struct TaskOrder {
     /// since 1970. This is the next scheduled time, or 0 once the run has ended.
     #[n(48)]
     pub retries_until_ms: Option<u64>,
+    /// Set for a new task of an update that has a route. An older runner ignores it, and waits only
+    /// for `awaited_ports`.
+    #[n(49)]
+    pub response_watch: Option<Box<ResponseWatch>>,
 }
 
 /// The declared TCP ports that a task must listen on: all of them, or any of them.

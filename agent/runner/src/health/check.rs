@@ -7,7 +7,7 @@
 //! A check's command in a container is not killed for a pause or a stop. Its children would fall to
 //! the container's first process, and PostgreSQL takes a killed child for a crash.
 
-use super::probe;
+use super::{first_response, probe};
 use crate::{
     message::Message,
     record::{TaskFile, TaskRecords},
@@ -19,7 +19,7 @@ use disco_model::{
     projects::secret::TaskSecrets,
     services::{
         container_options::LifecycleHook,
-        health::{HealthCheck, HealthLimits, HealthPlan},
+        health::{HealthCheck, HealthLimits, HealthPlan, ResponseWatch},
         runner::{ExecOrder, SEE_LOG},
         task::{AwaitedPorts, ProcessExit, TaskEvent, TaskNumber},
     },
@@ -51,8 +51,9 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 enum Plan {
     /// With the headers for an HTTP check.
     Health(HealthPlan, probe::Headers),
-    /// It ends with its first pass.
-    Ports(AwaitedPorts),
+    /// It ends with its first pass. A new task of an update must also answer a request; the instant
+    /// is when the task started.
+    Ports(AwaitedPorts, Option<(Box<ResponseWatch>, Instant)>),
 }
 
 /// The checks of one running task.
@@ -98,11 +99,13 @@ impl Checks {
                 || !hooks.is_empty();
         let needs_none = !runs_program || spec.secrets().next().is_none();
 
+        let watch = task.order.response_watch.clone().map(|watch| (watch, Instant::now()));
         let plan = health
             .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
-            .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))
+            .or_else(|| task.order.awaited_ports.clone().map(|ports| Plan::Ports(ports, watch)))
             .or_else(|| {
-                (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default())))
+                (!hooks.is_empty())
+                    .then(|| Plan::Ports(AwaitedPorts::All(Default::default()), None))
             })?;
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
 
@@ -188,7 +191,7 @@ async fn keep_checking(
 ) {
     let (every, ends) = match &plan {
         Plan::Health(plan, _) => (Duration::from_millis(plan.every_ms), false),
-        Plan::Ports(_) => (Duration::MAX, true),
+        Plan::Ports(..) => (Duration::MAX, true),
     };
     let mut pause = first_pause;
     let mut fails = !passed;
@@ -261,7 +264,13 @@ async fn check(
     }
     let (plan, headers) = match plan {
         Plan::Health(plan, headers) => (plan, headers),
-        Plan::Ports(awaited) => return accept(awaited, pid, beside).await,
+        Plan::Ports(awaited, watch) => {
+            let accepted = accept(awaited, pid, beside.clone()).await?;
+            if let (Ok(()), Some((watch, started))) = (&accepted, watch) {
+                first_response::wait(watch, *started, beside, messages, spawner).await?;
+            }
+            return Some(accepted);
+        }
     };
     let patience = Duration::from_millis(plan.timeout_ms);
     let result = match &plan.check {

@@ -1,5 +1,5 @@
-//! Connects to a task from inside its network, for TCP and HTTP health checks and for
-//! `disco forward`.
+//! Connects to a task from inside its network, for TCP and HTTP health checks, for the first
+//! request to a new task, and for `disco forward`.
 //!
 //! No helper process is needed. A socket stays in the network namespace in which it was created,
 //! even if a thread in another namespace uses it.
@@ -51,6 +51,29 @@ pub(crate) async fn connection(
     within(patience, beside, port, keep).await
 }
 
+/// Connects to a port of the task, without a timeout. Unlike a health check, it also reaches a
+/// program that listens only on its container's own address, as Next.js does by default.
+pub(super) async fn connect_to_listener(
+    target: ExecTarget,
+    port: u16,
+) -> io::Result<(Async<TcpStream>, SocketAddr)> {
+    let prepare = move || -> io::Result<(OwnedFd, SocketAddr)> {
+        let (socket, mut address) = open(&target, port)?;
+        if target.task.has_own_network() {
+            let listeners = container::listening(target.task.pid)?;
+            let own_address = listeners
+                .iter()
+                .filter(|listener| listener.port() == port)
+                .map(|listener| listener.ip().to_canonical())
+                .find(|ip| ip.is_ipv4() && !ip.is_unspecified() && !ip.is_loopback());
+            address.set_ip(own_address.unwrap_or(address.ip()));
+        }
+        Ok((socket, address))
+    };
+    let (socket, address) = helpers::unblock(prepare).await?;
+    Ok((connected(socket, address).await?, address))
+}
+
 /// The headers of an HTTP check besides the usual ones.
 #[derive(Clone, Default)]
 pub(crate) struct Headers {
@@ -69,6 +92,17 @@ impl Headers {
             spec.public_hosts().min_by_key(|host| is_wildcard(host))
         };
         Headers { public_name: name.map(|host| host.replace('*', "www")), declared }
+    }
+
+    /// The headers for a route's host name, which may be empty or have a wildcard.
+    pub(super) fn for_host(host: &str) -> Headers {
+        let public_name = (!host.is_empty()).then(|| host.replace('*', "www"));
+        Headers { public_name, declared: BTreeMap::new() }
+    }
+
+    /// Returns a GET request. Its `Host` is the public name if `is_public`, and otherwise `address`.
+    pub(super) fn request(&self, path: &str, address: SocketAddr, is_public: bool) -> String {
+        format!("GET {path} HTTP/1.1\r\n{}\r\n", self.lines(address, is_public))
     }
 
     fn lines(&self, address: SocketAddr, is_public: bool) -> String {
@@ -128,7 +162,7 @@ async fn get(
 ) -> Option<Result<(Option<u16>, String), String>> {
     let path = &request.path;
     let get = async |mut stream: Async<TcpStream>, address: SocketAddr| {
-        let request = format!("GET {path} HTTP/1.1\r\n{}\r\n", headers.lines(address, is_public));
+        let request = headers.request(path, address, is_public);
         let failed = |error: io::Error| format!("{address} does not answer: {error}");
         stream.write_all(request.as_bytes()).await.map_err(failed)?;
         let mut answer = [0; ANSWER_BYTES];

@@ -1,6 +1,7 @@
 """Updates a real Django again and again: once with a worker and PostgreSQL, and once with SQLite on a volume. Neither has a health check.
 
 Each version is a new image, and needs 15 s to open its port. Every other one is broken.
+Two more scenes test the wait for a new task's first response, with gunicorn and with Node.js.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 import tarfile
 import time
@@ -69,6 +71,35 @@ WITH_POSTGRES = """cluster.service("db", { image: "./db.tar", env: { POSTGRES_PA
     cluster.service("web", { ...web, links: ["db"], after: { db: "healthy" } });
     cluster.service("worker", { ...app, command: ["python3", "worker.py"], links: ["db"] });"""
 WITH_SQLITE = 'cluster.service("web", { ...web, volumes: ["data:/data"] });'
+
+# gunicorn opens its port, and only then does a worker import this module.
+WSGI = """import os, time
+if os.environ["VERSION"] == "broken":
+    time.sleep(2)
+    import no_such_module
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return [os.environ["VERSION"].encode()]
+"""
+NODE = """const { MODE, PORT, PEM } = process.env;
+const page = (delay, answer) => (request, response) => {
+    console.log("request", MODE, request.url, request.headers["user-agent"]);
+    setTimeout(answer, delay, response);
+};
+let connections = 0;
+const servers = {
+    slow: () => require("http").createServer(page(6000, response => response.end("page"))),
+    error: () => require("http").createServer(page(0, response => response.writeHead(500).end())),
+    crash: () => require("http").createServer(page(2000, () => require("no-such-module"))),
+    reset: () => require("http").createServer(page(0, response => ++connections < 3 ? response.destroy() : response.end())),
+    silent: () => require("http").createServer(page(0, () => {})),
+    h2c: () => require("http2").createServer(),
+    https: () => require("https").createServer({ key: PEM, cert: PEM }),
+};
+servers[MODE]().listen(PORT);
+"""
+# The reason that `disco apply` shows while a task has not answered.
+UNANSWERED = "it has not answered its first request"
 
 
 def write_image(lan: Lan, version: int, fault: str) -> None:
@@ -142,4 +173,53 @@ def a_real_app_with_sqlite_loses_no_request_in_a_sound_update(lan: Lan) -> None:
     same("failed requests", [failure for failure in visitors.failures if any(began <= failure[0] <= end for began, end in sound)], [])
 
 
-SCENES = [a_real_django_with_a_worker_loses_no_request, a_real_app_with_sqlite_loses_no_request_in_a_sound_update]
+def a_real_gunicorn_that_cannot_import_its_app_is_not_deployed(lan: Lan) -> None:
+    def apply(version: str, address: str = "") -> str:
+        command = ["sh", "-c", f"exec gunicorn -b {address}:8000 --access-logfile - --chdir /app shop:app"]
+        options = {"image": "./app.tar", "command": command, "files": {"/app/shop.py": WSGI}, "env": {"VERSION": version}}
+        return declare(lan, f'cluster.service("web", {{ ...{json.dumps(options)}, ports: [8000], public: true }});')
+
+    def first_requests() -> int:
+        return lan.disco("logs", "web").count('"disco"')
+
+    shutil.copy(TOOLS / "images/django.tar", lan.project / "app.tar")
+    lan.add(3000)
+    apply("1")
+    becomes("the requests that Disco has sent", first_requests, 1)
+    # This version does not listen on 127.0.0.1.
+    apply("2", "$(busybox hostname -i)")
+    becomes("the requests that Disco has sent", first_requests, 2)
+    with Visitors(lan) as visitors:
+        says(refusal_of(lambda: apply("broken")), "exit code 3")
+    same("the page, and failed requests", (page(lan), visitors.failures), ("2", []))
+
+
+def a_real_node_is_deployed_unless_it_exits_before_its_first_response(lan: Lan) -> None:
+    def apply(mode: str, **more: object) -> str:
+        public = {"names": "app.test/shop", "protocol": mode if mode in ("h2c", "https") else "http"}
+        env = {"MODE": mode, "PEM": pem, "OPENSSL_CONF": "/dev/null"}
+        options = {"command": ["/srv/node/bin/node", "-e", NODE], "env": env, "ports": [80], "public": public}
+        return declare(lan, f'cluster.service("web", {json.dumps(options | more)});')
+
+    def requests(mode: str) -> list[str]:
+        return re.findall(f"request {mode} (.*)", lan.disco("logs", "web"))
+
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", lan.project / "key.pem"]
+    pem = run("openssl", "req", "-x509", "-subj", "/CN=app.test", *key) + "\n" + (lan.project / "key.pem").read_text()
+    shutil.copytree(TOOLS / "node/conda", lan.add().home / "srv/node", symlinks=True, ignore=shutil.ignore_patterns("include", "share"))
+    for mode, count in [("error", 1), ("h2c", 0), ("https", 0), ("reset", 3)]:
+        same(f"a wait for `{mode}`, and its requests", (UNANSWERED in apply(mode), requests(mode)), (False, ["/shop disco"] * count))
+    says(apply("slow"), UNANSWERED)
+    same("the requests for a slow page", len(requests("slow")), 1)
+    says(refusal_of(lambda: apply("crash", restart="never")), "exit code 1")
+    # The watch must end in time for a deadline that is shorter than the usual watch.
+    apply("silent", update={"deadline": "14s"})
+    same("the requests to a silent server", len(requests("silent")), 1)
+
+
+SCENES = [
+    a_real_django_with_a_worker_loses_no_request,
+    a_real_app_with_sqlite_loses_no_request_in_a_sound_update,
+    a_real_gunicorn_that_cannot_import_its_app_is_not_deployed,
+    a_real_node_is_deployed_unless_it_exits_before_its_first_response,
+]

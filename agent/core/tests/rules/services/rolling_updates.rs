@@ -6,8 +6,12 @@ use crate::{
 };
 use disco_model::{
     base::ids::NodeId,
-    network::public::{PublicName, PublicSpec},
+    network::{
+        public::{PublicName, PublicRoute, PublicSpec},
+        route_options::TaskProtocol,
+    },
     services::{
+        health::{ResponseWatch, RouteProbe},
         service::{PortSpec, ServiceSpec},
         task::{AwaitedPorts, TaskState},
     },
@@ -94,4 +98,69 @@ fn a_service_drains_if_another_one_calls_it() {
         cluster.plan();
         assert_eq!(drains(&cluster), [is_called]);
     }
+}
+
+/// The watches in the orders of the first node.
+fn watches(cluster: &Cluster) -> Vec<ResponseWatch> {
+    let orders = cluster.state.orders_of(NodeId(1));
+    orders.into_iter().filter_map(|order| order.response_watch).map(|watch| *watch).collect()
+}
+
+#[test]
+fn only_new_tasks_of_an_update_with_a_route_are_watched_until_their_first_response() {
+    let mut cluster = Cluster::new(1);
+    cluster.run("db", listening(container("a", 1)));
+    cluster.report_change(cluster.newest("db").number, |seen| seen.listening = Some(vec![80]));
+    cluster.set("db", listening(container("b", 1)));
+    cluster.plan();
+    assert_eq!(watches(&cluster), [], "a port without a route gets no request");
+
+    for program in ["a", "b"] {
+        cluster.set("web", public(container(program, 1)));
+        cluster.plan();
+        assert_eq!(watches(&cluster).len(), 1);
+        cluster.settle();
+        assert_eq!(watches(&cluster), []);
+    }
+    let task = cluster.newest("web").number;
+    cluster.report(task, TaskState::Starting, 1, "");
+    assert_eq!(watches(&cluster), [], "a restart, as after a boot, is no update");
+    cluster.apply(disco_model::command::Command::TaskStop(task));
+    cluster.plan();
+    assert_ne!(cluster.newest("web").number, task);
+    assert_eq!(watches(&cluster), [], "a replacement is no update");
+}
+
+#[test]
+fn a_watch_follows_the_routes_and_leaves_time_for_all_replicas() {
+    let route = |name: &str, port| PublicRoute {
+        names: vec![PublicName::parse(name).expect("it is valid")],
+        port,
+        ..PublicRoute::default()
+    };
+    let mut grpc = route("a.org/rpc", Some(81));
+    (grpc.options.strip, grpc.options.protocol) = (true, TaskProtocol::H2c);
+    let redirect =
+        PublicRoute { redirect: Some(PublicName::of_nodes()), ..route("c.org", Some(82)) };
+    let routes = vec![route("a.org/shop", None), route("b.org", Some(80)), grpc, redirect];
+    let mut spec = listening(container("a", 20));
+    spec.public = Some(PublicSpec::of_routes(routes).into());
+    let mut cluster = Cluster::new(1);
+    cluster.set("web", spec);
+    cluster.plan();
+
+    let watch = watches(&cluster).remove(0);
+    let probe = |port, protocol, path: &str| RouteProbe {
+        port,
+        protocol,
+        host: "a.org".into(),
+        path: path.into(),
+    };
+    assert_eq!(
+        watch.routes,
+        [probe(80, TaskProtocol::Http, "/shop"), probe(81, TaskProtocol::H2c, "/")]
+    );
+    assert_eq!([0, 5_000, 20_000].map(|ms| watch.timeout_ms(ms, false)), [7_500, 5_000, 0]);
+    let single = ResponseWatch { deadline_ms: 300_000, ..watch };
+    assert_eq!([false, true].map(|exited| single.timeout_ms(1_000, exited)), [15_000, 30_000]);
 }

@@ -6,7 +6,7 @@ use disco_model::{
     base::limits::DRAIN_MS,
     services::{
         container::{ContainerSpec, Image},
-        health::{HealthLimits, WaitCondition},
+        health::{HealthLimits, ResponseWatch, WaitCondition},
         service::{RestartPolicy, RestartSpec, ServiceSpec},
         sleep::{ASLEEP, SleepState, WakeDemand},
         task::{
@@ -575,6 +575,32 @@ fn a_task_with_a_route_runs_once_its_port_accepts_and_its_grace_is_over() {
         assert_eq!(state(&supervisor, 1) == TaskState::Running, accepts_at > 1_000);
         calls(&mut supervisor, accepts_at + 1_000);
         assert_eq!(state(&supervisor, 1), TaskState::Running);
+    }
+}
+
+#[test]
+fn a_new_task_that_exits_before_its_first_response_has_failed_even_with_code_0() {
+    for (is_watched, has_answered, expected) in [
+        (true, false, TaskState::Failed),
+        (true, true, TaskState::Exited),
+        (false, false, TaskState::Exited),
+    ] {
+        let watch = ResponseWatch { routes: vec![], deadline_ms: 300_000 };
+        let response_watch = is_watched.then(|| Box::new(watch));
+        let order = TaskOrder { response_watch, ..restarting(RestartPolicy::Never, None) };
+        let mut supervisor = supervisor(vec![order]);
+        calls(&mut supervisor, 0);
+        let (ports, limits) = (BTreeMap::new(), Some(HealthLimits::OF_PORTS));
+        let up = TaskEvent::Up { attachment: None, pid: 9, ports, ready: false, limits };
+        supervisor.handle(FIRST, up, 0);
+        supervisor.handle(FIRST, fails("nothing listens"), 3_000);
+        supervisor.handle(FIRST, fails("no answer"), 6_000);
+        assert_eq!(supervisor.seen()[0].unhealthy.as_deref(), Some("not healthy yet: no answer"));
+        if has_answered {
+            supervisor.handle(FIRST, PASSES, 7_000);
+        }
+        supervisor.handle(FIRST, TaskEvent::Ended(ProcessExit::Code(0)), 8_000);
+        assert_eq!(state(&supervisor, 1), expected);
     }
 }
 

@@ -1,10 +1,11 @@
-//! Zero-downtime updates: a new task is not ready until its ports are open, the old task drains its
-//! connections, and the ingress holds requests meanwhile.
+//! Zero-downtime updates: a new task is not ready until its ports are open and it has answered, the
+//! old task drains its connections, and the ingress holds requests meanwhile.
 
 use crate::logic::state::State;
 use disco_model::{
     projects::project::ProjectName,
     services::{
+        health::{ResponseWatch, RouteProbe},
         service::ServiceSpec,
         service_record::{Rollout, ServiceRecord},
         task::{AwaitedPorts, TaskRecord},
@@ -54,6 +55,37 @@ impl State {
             true => Some(AwaitedPorts::Any(visited.into_iter().collect())),
             false => Some(AwaitedPorts::All(needed.into_iter().collect())),
         }
+    }
+
+    /// Returns `TaskOrder::response_watch`. Only a task of an unfinished update is watched, and only
+    /// until it has been ready once. So nothing waits for a response when a service wakes, a node
+    /// boots, or a task moves.
+    pub(super) fn response_watch(&self, task: &TaskRecord) -> Option<ResponseWatch> {
+        let service = self.services.get(&task.service)?;
+        let spec = service.spec();
+        let is_new = task.wanted && !task.started && task.version == service.version;
+        if !is_new || service.roll == Rollout::Done || spec.schedule.is_some() {
+            return None;
+        }
+
+        let mut routes: Vec<RouteProbe> = Vec::new();
+        for route in spec.public.as_ref()?.all_routes().iter() {
+            if route.redirect.is_none()
+                && let Some(name) = route.names.first()
+                && let Some(port) = route.port.or_else(|| self.first_port(spec))
+                && routes.iter().all(|known| known.port != port)
+            {
+                routes.push(RouteProbe {
+                    port,
+                    protocol: route.options.protocol,
+                    host: name.host.clone(),
+                    path: if route.options.strip { "/".into() } else { name.path.clone() },
+                });
+            }
+        }
+        let batches = self.desired(service).div_ceil(spec.update.parallel.max(1)).max(1);
+        let deadline_ms = spec.update_deadline_ms() / u64::from(batches);
+        (!routes.is_empty()).then_some(ResponseWatch { routes, deadline_ms })
     }
 
     /// Whether a task drains its connections before it stops (see `TaskOrder::drains`). Only the

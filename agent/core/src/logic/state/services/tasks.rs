@@ -77,6 +77,13 @@ impl State {
                 .and_then(|service| service.specs.get(&service.rollback_target()?));
             let deploy = self.services.get(&service).and_then(|service| service.deploy.as_ref());
 
+            let awaited_ports = self.awaited_ports(task, &spec, as_auth);
+            let response_watch = if awaited_ports.is_some() {
+                self.response_watch(task).map(Box::new)
+            } else {
+                None
+            };
+
             TaskOrder {
                 is_only_writer: !WrittenFolder::all_of(&service, &spec).is_empty()
                     && self.could_allow_other_writers(&service),
@@ -85,7 +92,8 @@ impl State {
                         record.awaits_poll || record.building.is_none() && record.next().is_some()
                     }),
                 retries_until_ms: self.retries_until_ms(task),
-                awaited_ports: self.awaited_ports(task, &spec, as_auth),
+                awaited_ports,
+                response_watch,
                 spec: self.permitted_spec(&service, spec),
                 number,
                 service,
