@@ -270,7 +270,8 @@ fn services_that_restart_with_a_caller_do_so_once_unless_they_are_jobs() {
 #[test]
 fn a_restarted_service_may_crash_until_its_deadline_while_the_database_recovers() {
     for (recovers, phase) in [(true, Phase::Ready), (false, Phase::Failed)] {
-        let mut cluster = deployed();
+        let mut cluster = stack(1024);
+        cluster.run("web", ServiceSpec { replicas: Replicas::Count(2), ..calling_db() });
         let before = versions(&cluster);
         fail_over_to_a_slow_database(&mut cluster);
         let_database_listen(&mut cluster, &[5432]);
@@ -284,14 +285,41 @@ fn a_restarted_service_may_crash_until_its_deadline_while_the_database_recovers(
 
         cluster.report(cluster.newest("web").number, TaskState::Starting, 5, "exit code 1");
         cluster.plan();
-        assert!(cluster.problems().concat().contains("did not stay up"));
+        assert!(cluster.problems().concat().contains("exit code 1"), "{:?}", cluster.problems());
         assert_eq!(cluster.condition("web").phase(), Phase::Progressing);
 
-        cluster.advance(cluster.service("web").spec().update_deadline_ms());
         if recovers {
             cluster.settle();
         }
+        cluster.advance(cluster.service("web").spec().update_deadline_ms() + 1);
+        cluster.plan();
         assert_eq!(cluster.condition("web").phase(), phase);
         assert_eq!(restarts_since(&cluster, &before), ["web"]);
     }
+}
+
+#[test]
+fn a_running_job_is_not_restarted() {
+    let mut cluster = deployed();
+    let mut job = calling_db();
+    job.restart.policy = RestartPolicy::OnFailure;
+    cluster.run("import", job);
+    let before = versions(&cluster);
+    fail_over_to_a_slow_database(&mut cluster);
+    let_database_listen(&mut cluster, &[5432]);
+    assert_eq!(restarts_since(&cluster, &before), ["web"]);
+}
+
+#[test]
+fn a_deploy_after_the_database_is_ready_replaces_the_restart() {
+    let mut cluster = deployed();
+    fail_over_to_a_slow_database(&mut cluster);
+    cluster.report_change(cluster.newest("db").number, |seen| {
+        (seen.state, seen.pid, seen.listening) = (TaskState::Running, 1, Some(vec![5432]));
+    });
+    cluster.set("web", ServiceSpec { command: vec!["b".into()], ..calling_db() });
+    let before = versions(&cluster);
+    recover(&mut cluster);
+    assert_eq!(restarts_since(&cluster, &before), [""; 0]);
+    assert_eq!(cluster.condition("web"), Condition::Ready);
 }

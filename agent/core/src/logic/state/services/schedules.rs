@@ -3,8 +3,9 @@
 //!
 //! The state stores the time of the next run. So if one or more scheduled times pass while there is
 //! no leader, exactly one run starts once there is a leader again. The leader computes the time of
-//! each run and writes it to the log. Members must not compute these times themselves, because two
-//! releases may interpret a schedule differently.
+//! each run and writes it to the log. Members must not store times that they compute themselves,
+//! because two releases may interpret a schedule differently. A node computes only the end of its
+//! own task's retries, which is not part of the replicated state.
 
 use super::declarations::no_service;
 use crate::logic::state::{ClockSetBack, State, apply::CommandOutcome};

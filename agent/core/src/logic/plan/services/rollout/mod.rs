@@ -954,7 +954,10 @@ impl<'a> ServicePlan<'a> {
         let may_hurry = self.service.last_completed.is_some() && self.service.spec().goes_back();
         // A job or a server may count as running for a while in each try, without ever doing its work.
         let has_work = self.assessor.is_job(self.service) || self.service.served_ports.is_some();
-        if let Some(task) = new().find(|t| {
+        // After a failover, a program may crash for as long as its database recovers.
+        let may_crash = self.service.failover_restart.as_ref().is_some_and(|it| it.has_begun);
+        let is_retried = |task: &TaskRecord| may_crash && !task.seen.state.ended();
+        if let Some(task) = new().filter(|task| !is_retried(task)).find(|t| {
             has_failed(t)
                 || (has_work && is_out_of_tries(t))
                 || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms))))

@@ -110,17 +110,23 @@ impl State {
     }
 
     /// Whether the service has a task that a restart would start again without repeating finished
-    /// work. A service with `restart: never` may be a job that is still at work, and a sleeping
+    /// work. A service that is allowed to exit may be a job that is still at work, and a sleeping
     /// service starts anew when it wakes.
     pub(crate) fn is_running_server(&self, service: &ServiceRecord) -> bool {
         let spec = service.spec();
         let runs = |task: &TaskRecord| !task.seen.state.ended() && !task.seen.is_asleep(spec);
         let mut wanted = self.tasks_of(&service.name).filter(|task| task.wanted).peekable();
 
+        // A Compose service without `restart` gets `on-failure`, and is usually a server.
+        let is_of_compose = spec.container.as_ref().is_some_and(|it| it.is_of_compose());
+        let is_server = match spec.restart.policy {
+            RestartPolicy::Always => true,
+            RestartPolicy::OnFailure => is_of_compose,
+            RestartPolicy::Never => false,
+        };
+
         // A service has no task for a moment while it moves or restarts.
-        spec.restart.policy != RestartPolicy::Never
-            && (wanted.peek().is_none() || wanted.any(runs))
-            && self.is_meant_to_run(service)
+        is_server && (wanted.peek().is_none() || wanted.any(runs)) && self.is_meant_to_run(service)
     }
 
     /// Whether a failover may restart this service. It never tries a user's failed update again.
@@ -188,15 +194,18 @@ impl State {
         }
     }
 
-    /// Records that the pending restart has begun, if the service's new version is a restart and its
-    /// databases are ready. So a restart by a user or through `restart.with` is not repeated.
+    /// Records that the pending restart has begun, if the service's new version starts its program
+    /// again and its databases are ready. So a user's restart or deploy, or a restart through
+    /// `restart.with`, is not followed by a second restart.
     pub(in crate::logic::state) fn note_restart(&mut self, name: &str, cause: VersionCause) {
         let pending = self.services.get(name).and_then(ServiceRecord::pending_restart);
         let is_ready = |restart: &FailoverRestart| match cause {
             // The plan has already waited for the databases to listen, as long as it may.
             VersionCause::Failover => self.database_down(restart).is_none(),
             VersionCause::Restart | VersionCause::Secret => self.databases_listen(restart),
-            VersionCause::Change => false,
+            VersionCause::Change => {
+                self.databases_listen(restart) && self.has_new_program(&self.services[name])
+            }
         };
         if pending.is_some_and(is_ready)
             && let Some(restart) =
