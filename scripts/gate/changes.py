@@ -52,7 +52,7 @@ SUBJECTS = {
     "volumes": Subject(
         "volume copies backup restore restoring drill bucket storage disk files archive",
         "restic containers:copied:: containers:stored:: compose/kept data/files data/restoring faults/trouble data/total-loss "
-        "memprof:copies data/years",
+        "memprof:copies data/years data/first-import",
     ),
     "memory": Subject("memory cgroups hungry", "faults/small-server machine memprof:containers"),
     "losses": Subject("loss failover", "data/three-servers data/reboots data/reboots:short sim:losses"),
@@ -66,7 +66,7 @@ SUBJECTS = {
 
 # The tests of files that are not the product's source. The first pattern that matches the beginning of the path counts.
 OTHER_FILES = {
-    r"README\.md|scripts/images/(wordpress|mariadb)/": "compose/wordpress",
+    r"README\.md|scripts/images/(wordpress|mariadb)/": "compose/wordpress data/first-import",
     r"docs/guides/servers\.md": "manual/examples:guides data/three-servers",
     r"docs/guides/": "manual/examples:guides",
     r"docs/start/server\.md": "manual/two-commands",

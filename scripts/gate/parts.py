@@ -266,6 +266,8 @@ FULL = [
     scenes("network/visitors", after=["tools:visitors"], needs=["chromium", "haproxy", "nghttp2-client", "nginx-light"]),
     # Follows the README's example: WordPress must keep its posts and pictures through crashes, an update and killed nodes.
     scenes("compose/wordpress", after=["tools:wordpress"]),
+    # PostgreSQL and MariaDB import a slow dump through a rollback, the deadline, failing checks and a restart of the daemon.
+    scenes("data/first-import", after=["tools:images", "tools:wordpress"]),
     # Builds on nodes, deploys from real git servers, and migrates, while a visitor counts failed requests.
     scenes("projects/ship", after=SHIP_TOOLS, needs=SHIP),
     # One of these scenes on a single node: a push, a build, a migration and the new page.

@@ -795,6 +795,7 @@ impl Command {
             | ServiceRollback(_)
             | ServiceRemove(_)
             | NodeDrain { .. } => 2,
+            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.first_start.is_some()) => 13,
             TaskSeen { tasks, .. }
                 if tasks
                     .iter()

@@ -393,12 +393,17 @@ coded! {
         UpdateStopped = "update_stopped" { service: String, version: u64, why: String } =>
             "service {service}: the update stopped: {why}",
 
+        FirstStartLate = "first_start_late" { service: String, why: String } =>
+            "service {service} is still in its first start: {why}. It may be importing data into a \
+             new volume, so it keeps starting: watch it with `disco logs -f {service}`, or interrupt \
+             it with `disco stop {service}`",
+
         UpdateWentBack = "update_went_back" { service: String, why: String } =>
             "service {service} was rolled back: {why}; fix the cause, or accept the rollback with \
              `disco service restart {service}`",
 
         /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has
-        /// stayed on its new image.
+        /// stayed on its new image, or is in its first start.
         VersionFailed = "version_failed" {
             project: String, version: u32, in_force: u32, why: String, is_whole: bool
         } => {
@@ -817,6 +822,7 @@ impl Problem {
             VersionFailed { project, version, .. } => {
                 format!("version {version}{}", of_project(project))
             }
+            FirstStartLate { service, .. } => format!("service {service} first start"),
             RollbackWaits { service, .. } => format!("service {service} rollback"),
             UpdateWaits { service, .. } | RunWaits { service, .. } => {
                 format!("service {service} waits")

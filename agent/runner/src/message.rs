@@ -95,6 +95,8 @@ pub(crate) enum Message {
     Over(TaskNumber, TaskEvent),
     /// The TCP ports on which this task listens in its own network.
     Listening(TaskNumber, Vec<u16>),
+    /// This task has written to a new volume.
+    VolumeWritten(TaskNumber),
     ShutDown(Shutdown),
     /// Like `Over`, for an end that is in doubt (`shutdown.rs`).
     OverInDoubt(TaskNumber, TaskEvent),

@@ -5,6 +5,7 @@ use super::{
     health::check::Checks,
     record::{StopRequest, TaskFile},
     setup::ports::ReservedPorts,
+    tasks::first_start::NewVolumeWatch,
 };
 use async_channel::Sender;
 use disco_model::{
@@ -29,6 +30,8 @@ pub(super) struct RunningTask {
     pub linked: Sender<()>,
     /// `None`: the task has no health check.
     pub checks: Option<Checks>,
+    /// Set while the task is in its first start on a new volume.
+    pub first_start: Option<NewVolumeWatch>,
     /// Forget the task as soon as it has ended.
     pub forget: bool,
     pub is_stopping: bool,
@@ -87,6 +90,7 @@ impl RunningTask {
             stop,
             linked,
             checks: None,
+            first_start: None,
             forget: false,
             is_stopping: task.stopping.is_some(),
             volumes: task.order.volumes.clone(),

@@ -28,6 +28,7 @@ use super::{
     tasks::{
         call_queue::{CallQueue, PERMIT_DURATION, QueuedCall},
         exec::ExecTarget,
+        first_start::NewVolumeWatch,
         open_ports,
         pending::PendingTask,
         start,
@@ -45,6 +46,7 @@ use disco_model::{
         runner::{NodeInfo, Reply},
         task::{ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
     },
+    volumes::first_start::FirstStart,
 };
 use disco_os::{helpers, syscall::ProcessHandle, user::Users};
 use futures_lite::FutureExt;
@@ -240,6 +242,9 @@ impl Supervisor {
                         .held_files(number)
                         .into_iter()
                         .for_each(|event| self.tell(number, event));
+                    if built.is_ok() {
+                        self.watch_first_start(number).await;
+                    }
                     match (built, self.running.get_mut(&number)) {
                         (Ok(()), Some(running)) => {
                             running.has_begun = true;
@@ -269,6 +274,13 @@ impl Supervisor {
                         self.tell(number, TaskEvent::Listening(ports));
                     }
                 }
+                Message::VolumeWritten(number) => {
+                    let running = self.running.get_mut(&number);
+                    if let Some(watch) = running.and_then(|running| running.first_start.as_mut()) {
+                        watch.stage = FirstStart::Written;
+                    }
+                    self.tell_first_start(number);
+                }
                 Message::Linked(number) => {
                     self.running.get(&number).iter().for_each(|running| running.let_run())
                 }
@@ -290,10 +302,15 @@ impl Supervisor {
                 }
                 Message::SwitchLeft => {}
                 Message::Checked(number, failure) => {
-                    if let Some(checks) =
-                        self.running.get_mut(&number).and_then(|running| running.checks.as_mut())
+                    if let Some(running) = self.running.get_mut(&number)
+                        && let Some(checks) = &mut running.checks
                     {
                         checks.note(number, failure.is_none(), &self.context.tasks).await;
+                        // An earlier pass must not end a first start after a restart of the daemon.
+                        let stage = running.first_start.as_ref().map(|watch| watch.stage);
+                        if failure.is_some() && stage == Some(FirstStart::Written) {
+                            checks.revoke_pass(&self.context.tasks).await;
+                        }
                         self.tell(number, TaskEvent::Checked { failure });
                     }
                 }
@@ -452,9 +469,28 @@ impl Supervisor {
                     running.go_on_checking();
                 }
             }
+            if !is_dead {
+                self.watch_first_start(number).await;
+            }
         }
 
         self.when_idle();
+    }
+
+    /// Watches the task's new volumes and tells the daemon, if the task is in a first start.
+    async fn watch_first_start(&mut self, number: TaskNumber) {
+        let folder = self.context.tasks.folder(number);
+        if let Some(running) = self.running.get_mut(&number) {
+            running.first_start =
+                NewVolumeWatch::open(number, &folder, &self.messages, &self.spawner).await;
+            self.tell_first_start(number);
+        }
+    }
+
+    fn tell_first_start(&self, number: TaskNumber) {
+        if let Some(watch) = self.running.get(&number).and_then(|it| it.first_start.as_ref()) {
+            self.tell(number, watch.event());
+        }
     }
 
     async fn recorded(&self) -> Vec<TaskFile> {
@@ -507,6 +543,8 @@ impl Supervisor {
         }
 
         for task in known {
+            // This comes first, so that the daemon never reports the task without its first start.
+            self.tell_first_start(task.number());
             let event = match self.running.get(&task.number()) {
                 Some(running) => running.up(true),
                 None => task.end(),
@@ -629,6 +667,12 @@ impl Supervisor {
                 {
                     checks.take_secrets(secrets);
                     checks.go_on();
+                }
+            }
+            TaskCall::EndFirstStart { number } => {
+                let running = self.running.get_mut(&number);
+                if let Some(watch) = running.and_then(|running| running.first_start.take()) {
+                    watch.end(&self.context.tasks.folder(number));
                 }
             }
             TaskCall::Forget { number } => self.forget(number).await,

@@ -38,6 +38,7 @@ use disco_model::{
         copies::{MoveStep, Repository},
         copy_progress::CopyProgress,
         disk::DiskRecord,
+        first_start::FirstStart,
         local_files::WantedFiles,
         volume::{OrphanedCopies, TrashedVolume, VolumeRecord, VolumeView},
     },
@@ -673,6 +674,7 @@ fn task(
 
     v1::Task {
         has_run: record.has_run() || record.seen.exit.is_some(),
+        may_be_importing: record.seen.first_start == Some(FirstStart::Written),
         health: health.into(),
         ports_at: shown.filter_map(|port| Some((port.port.into(), port.at.clone()?))).collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),

@@ -48,6 +48,11 @@ impl TaskHealth {
         self.limits.is_some()
     }
 
+    /// Whether the latest check has failed.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
     pub(super) fn awaits_ports(&self) -> bool {
         self.awaits_ports
     }

@@ -207,3 +207,5 @@ pub(crate) const FAILOVER_RESTARTS: u32 = 13;
 
 /// `disco restart` deletes nothing in a writable mount, and can send `configs` and `secrets`.
 pub const SAFE_RESTARTS: u32 = 13;
+/// The state records which volumes are new, and which tasks are in their first start on one.
+pub(crate) const FIRST_STARTS: u32 = 13;

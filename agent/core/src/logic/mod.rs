@@ -5,6 +5,7 @@
 
 pub mod clock;
 mod compat;
+mod first_start;
 pub mod formation;
 mod health;
 pub mod kinds;

@@ -271,6 +271,7 @@ impl TaskSupervisor {
             TaskEvent::HeldFiles(files) => {
                 entry.held_files = Some(files).filter(|files| !files.is_empty())
             }
+            TaskEvent::NewVolume(used) => entry.handle_new_volume(used, now),
             TaskEvent::Building => entry.phase = TaskPhase::Starting,
             TaskEvent::Exiting => entry.is_exiting = true,
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
@@ -338,6 +339,9 @@ impl TaskSupervisor {
             self.hold(now, &mut calls);
         }
         self.pass_grace(now);
+        for entry in self.entries.values_mut() {
+            entry.poll_first_start(now, &mut calls);
+        }
 
         // Without trusted orders, an ended task could not be restarted, so do not end unhealthy
         // tasks.
@@ -630,6 +634,7 @@ impl TaskSupervisor {
             .values()
             .filter_map(due)
             .chain(lapses)
+            .chain(self.entries.values().filter_map(SupervisedTask::first_start_ends_at))
             .chain(self.next_images.deadline(|task| serves(&self.entries, task)))
             .min()
     }

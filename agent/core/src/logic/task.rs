@@ -1,6 +1,9 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
-use super::{health::TaskHealth, run_retries::RunAttempts, task_note::DetailedNote};
+use super::{
+    first_start::FirstStartClock, health::TaskHealth, run_retries::RunAttempts,
+    task_note::DetailedNote,
+};
 use disco_model::{
     network::table::NetworkAttachment,
     services::{
@@ -40,6 +43,8 @@ pub(super) struct SupervisedTask {
     pub exit: Option<ProcessExit>,
     pub error: Option<DetailedNote>,
     pub health: TaskHealth,
+    /// Set while the process is in its first start on a new volume.
+    pub first_start: Option<FirstStartClock>,
     /// True if the runtime has asked for the task's secrets, which it needs to run the task's
     /// health check.
     pub lacks_secrets: bool,
@@ -104,6 +109,7 @@ impl SupervisedTask {
             exit: None,
             error: None,
             health: TaskHealth::default(),
+            first_start: None,
             lacks_secrets: false,
             drained_at: None,
             held_files: None,
@@ -180,6 +186,7 @@ impl SupervisedTask {
             held_files,
             note,
             attachment: self.attachment,
+            first_start: self.first_start_stage(),
         }
     }
 
@@ -216,6 +223,7 @@ impl SupervisedTask {
             (TaskPhase::Asleep { has_image: self.runs() }, true, Some(false));
         (self.exit, self.error, self.pid, self.recent_restarts, self.listening) =
             (None, None, 0, 0, None);
+        self.first_start = None;
         self.ports.clear();
     }
 
@@ -283,9 +291,10 @@ impl SupervisedTask {
 
     /// Whether failed health checks may stop this task. Paused tasks are exempt. So is a stateful
     /// Compose task that is still starting: Compose would never stop it, and it may be migrating
-    /// its data.
+    /// its data. So is any task that may be importing data into a new volume.
     pub(super) fn may_be_unhealthy(&self, ready: bool) -> bool {
         self.paused != Some(true)
+            && !self.may_be_importing()
             && (ready || !self.spec().is_of_compose() || self.spec().data().next().is_none())
     }
 
@@ -365,6 +374,7 @@ impl SupervisedTask {
         failed: bool,
         now: u64,
     ) {
+        self.first_start = None;
         if self.phase == TaskPhase::FallingAsleep {
             return self.handle_asleep();
         }

@@ -238,6 +238,8 @@ mutants! {
     OldVersionAfterStop "old-version-after-stop" everyday,
     // The writes of a command take effect up to the one that is refused.
     RefusedHalfway "refused-halfway" everyday,
+    // The runner does not report that a task has written to a new volume.
+    FirstStartNotReported "first-start-not-reported" everyday,
     // The leader takes what the script declares now, and not what the version has stored.
     ScriptDecidesAgain "script-decides-again" team,
     // A write does not name what it was planned against.

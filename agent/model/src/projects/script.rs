@@ -115,6 +115,14 @@ impl ModuleSet {
             _ => VersionScope::default(),
         }
     }
+
+    /// Returns one entry of `VersionScope::descriptions`, without parsing the rest of the scope.
+    pub fn description_of(&self, service: &str) -> Option<&str> {
+        let mut lines = self.files.get(scope::MODULE)?.lines();
+        lines.find_map(|line| {
+            line.strip_prefix("describe ")?.strip_prefix(service)?.strip_prefix(' ')
+        })
+    }
 }
 
 /// The replicated record of one project's script.

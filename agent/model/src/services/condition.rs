@@ -47,6 +47,7 @@ worded! {
         Ending = "ending",
         Queued = "queued",
         JobRuns = "job_runs",
+        FirstStart = "first_start",
         Migrating = "migrating",
         VolumeBusy = "volume_busy",
         Unplaced = "unplaced",

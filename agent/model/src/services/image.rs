@@ -120,4 +120,7 @@ pub struct ImageConfig {
     /// The lowest TCP port of `EXPOSE`. Earlier releases have not kept it.
     #[n(9)]
     pub port: Option<u16>,
+    /// The start period of its health check. Earlier releases have not kept it.
+    #[n(10)]
+    pub start_period_ms: Option<u64>,
 }

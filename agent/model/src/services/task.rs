@@ -16,7 +16,7 @@ use crate::{
         link::LinkTable,
         table::{Ipv4Address, NetworkAttachment},
     },
-    volumes::local_volumes::VolumeMerge,
+    volumes::{first_start::NewVolumeUse, local_volumes::VolumeMerge},
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -311,6 +311,14 @@ pub struct TaskOrder {
     /// for `awaited_ports`.
     #[n(49)]
     pub response_watch: Option<Box<ResponseWatch>>,
+    /// The numbers of the writable volumes on which no task has finished a first start. The runner
+    /// reports `TaskEvent::NewVolume` if one of them has no data when the program starts.
+    #[n(60)]
+    #[cbor(default)]
+    pub new_volumes: Vec<u64>,
+    /// The `start_period` of the service's Compose file. Set only together with `new_volumes`.
+    #[n(61)]
+    pub start_period_ms: Option<u64>,
 }
 
 /// The declared TCP ports that a task must listen on: all of them, or any of them.
@@ -523,10 +531,15 @@ pub enum TaskEvent {
     /// Only the connection that has started the task gets this event.
     #[n(23)]
     Exiting,
+    /// The process has started on a new volume. The runtime reports this before `Up`, also to each
+    /// new daemon, and again when the process has written to the volume. `TaskCall::EndFirstStart`
+    /// ends these reports.
+    #[n(30)]
+    NewVolume(#[n(0)] NewVolumeUse),
 }
 
-/// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver
-/// answers each request with at least one `TaskEvent`.
+/// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets`, `Lease` and
+/// `EndFirstStart`, the driver answers each request with at least one `TaskEvent`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskCall {
     /// Start the task. Any earlier process has ended. Answered by `NotStarted`, or by `Up` and
@@ -616,5 +629,12 @@ pub enum TaskCall {
         /// runner.
         #[n(0)]
         since_ms: u64,
+    },
+    /// The task's first start is over. Only a runtime that has reported `TaskEvent::NewVolume` gets
+    /// this call.
+    #[n(30)]
+    EndFirstStart {
+        #[n(0)]
+        number: TaskNumber,
     },
 }

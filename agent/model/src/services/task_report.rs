@@ -4,6 +4,7 @@ use super::task_note::TaskNote;
 use crate::{
     base::{exit::ProcessExit, ids::TaskNumber},
     network::table::NetworkAttachment,
+    volumes::first_start::FirstStart,
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -52,6 +53,9 @@ pub struct TaskReport {
     /// How the container was connected at its last start (kind 8).
     #[n(13)]
     pub attachment: Option<NetworkAttachment>,
+    /// Set while the task is in its first start on a new volume (kind 13).
+    #[n(20)]
+    pub first_start: Option<FirstStart>,
 }
 
 /// Changes of a file or folder beside cluster.js that the node has not brought into its volume,
@@ -114,6 +118,7 @@ impl TaskReport {
             held_files: None,
             note: None,
             attachment: None,
+            first_start: None,
         }
     }
 }

@@ -8,6 +8,7 @@ pub mod daily_backups;
 pub mod defaults;
 pub mod disk;
 pub mod files;
+pub mod first_start;
 pub mod host_paths;
 pub mod image_volumes;
 pub mod lease;

@@ -54,6 +54,10 @@ pub struct VolumeRecord {
     /// Set once a backup has lacked most of the data of the previous backup (kind 12).
     #[n(8)]
     pub shrinkage: Option<super::shrinkage::Shrinkage>,
+    /// `Some(true)` from the volume's creation until a task has finished its first start on it (kind
+    /// 13). A restored, imported or moved volume is never new.
+    #[n(9)]
+    pub is_new: Option<bool>,
 }
 
 /// The writes that a volume lacks, because the volume was restored from a backup.
@@ -79,6 +83,7 @@ impl VolumeRecord {
             dropped: None,
             writers: None,
             shrinkage: None,
+            is_new: None,
         }
     }
 

@@ -27,6 +27,7 @@ use crate::{
         ports,
     },
     storage,
+    tasks::first_start,
 };
 use async_channel::Receiver;
 use disco_model::{
@@ -238,6 +239,7 @@ async fn let_run(
     channel::built(&control).or(stopped).await?;
     let _ = std::fs::remove_file(folder.join(TAKES_OVER));
     until_open(task, opened).await;
+    first_start::begin(task, folder).await;
     // If the child has failed already, its answer says why.
     let _ = (&control).write_all(&[1]).await;
     channel::answer(control.into_inner().map_err(cannot("wait for its program"))?).await

@@ -136,6 +136,18 @@ impl Checks {
         }
     }
 
+    /// Forgets that a check has passed, so that a new daemon or runner waits for the next pass.
+    pub(crate) async fn revoke_pass(&mut self, tasks: &TaskRecords) {
+        if std::mem::take(&mut self.passed) {
+            // The hooks have succeeded before that pass.
+            self.hooks.clear();
+            let (tasks, number) = (tasks.clone(), self.task);
+            if let Err(error) = helpers::unblock(move || tasks.set_passed(number, false)).await {
+                log::warn!("cannot record that task {} is not healthy: {error}", number.0);
+            }
+        }
+    }
+
     pub(crate) fn limits(&self) -> HealthLimits {
         if let Plan::Health(plan, _) = &self.plan { plan.limits } else { HealthLimits::OF_PORTS }
     }

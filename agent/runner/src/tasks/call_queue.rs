@@ -40,6 +40,7 @@ impl QueuedCall {
             TaskCall::Stop { number, .. }
             | TaskCall::Pause { number, .. }
             | TaskCall::Forget { number }
+            | TaskCall::EndFirstStart { number }
             | TaskCall::Fetch { number, .. }
             | TaskCall::Secrets { number, .. } => Some(*number),
             TaskCall::FetchNext { .. } | TaskCall::Lease { .. } => None,

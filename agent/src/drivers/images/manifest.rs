@@ -321,6 +321,7 @@ pub(crate) fn parse_config(
             .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
             .filter(|port| *port != 0)
             .min(),
+        start_period_ms: settings.healthcheck.as_ref().map(|check| check.start_period_ms()),
         health: settings
             .healthcheck
             .and_then(|check| check.read(&settings.shell.unwrap_or_default())),

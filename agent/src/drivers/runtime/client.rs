@@ -451,7 +451,7 @@ impl Client {
             | TaskEvent::LacksSecrets
             | TaskEvent::Exiting
             | TaskEvent::Listening(_) => {}
-            TaskEvent::HeldFiles(_) => {}
+            TaskEvent::HeldFiles(_) | TaskEvent::NewVolume(_) => {}
             TaskEvent::Building => {
                 self.known.insert(number, false);
                 self.building.insert(number);

@@ -1,8 +1,12 @@
 //! Implements `--wait-timeout`. Time spent in a build or at a prompt does not count.
 
-use crate::terminal::message::Failure;
-use proto::with_timeout;
+use super::{Wait, first_start};
+use crate::{cluster::client::Client, terminal::message::Failure};
+use proto::{v1, with_timeout};
 use std::time::{Duration, Instant};
+
+/// How long the status may take that explains a timeout.
+const LAST_STATUS_WITHIN: Duration = Duration::from_secs(2);
 
 /// The time that is left.
 #[derive(Default)]
@@ -21,5 +25,23 @@ impl Deadline {
             Failure::negative("the services were not ready within --wait-timeout")
                 .hint("the cluster keeps trying; `disco ps` shows them")
         })?
+    }
+
+    /// [`super::until_settled`] within the time that is left.
+    pub async fn until_settled(
+        &mut self,
+        client: &mut Client,
+        wait: &Wait<'_>,
+        tell: impl FnMut(&str),
+    ) -> Result<v1::Status, Failure> {
+        let settled = async { Ok(super::until_settled(client, wait, tell).await) };
+        let timeout = match self.limit(settled).await {
+            Ok(outcome) => return outcome,
+            Err(timeout) => timeout,
+        };
+        Err(match with_timeout(LAST_STATUS_WITHIN, Box::pin(client.status(false))).await {
+            Some(Ok(status)) => first_start::explain(timeout, &status, wait),
+            _ => timeout,
+        })
     }
 }

@@ -2,6 +2,7 @@
 //! the deadlines (`disco_model::services::condition`). This code only watches.
 
 mod deadline;
+mod first_start;
 mod report;
 pub mod restored;
 pub mod scope;
@@ -189,7 +190,7 @@ pub async fn until_settled(
             .map(|loaded| status = loaded);
     }
 
-    // Wait for the services that are rolling back.
+    // Wait for the services that are rolling back. One in its first start is not among them.
     let is_ours = |name: &String| {
         undone.map_or(wait.names().any(|own| own == name), |project| project.owns(name))
             && single_of(name).is_none()
@@ -198,6 +199,7 @@ pub async fn until_settled(
         .services
         .iter()
         .filter(|service| is_ours(&service.name) && service.roll() == Roll::Going)
+        .filter(|service| !first_start::may_be_importing(service))
         .collect();
     if returned.is_ok()
         && (undone.is_some() || going.iter().any(|service| !service.roll_problem.is_empty()))
@@ -219,13 +221,14 @@ pub async fn until_settled(
         .fold(failure, |failure, problem| failure.because(shown(&problem.to_string())));
     let line =
         undone.and_then(|project| restored::last_line(&status, project, !waiting.is_empty()));
-    Err(match (returned, line) {
+    failure = match (returned, line) {
         (Err(other), _) => {
             failure.because(format!("the rollback has failed too: {}", other.in_one_line()))
         }
         (Ok(()), Some(line)) => failure.hint(shown(&line)),
         (Ok(()), None) => failure,
-    })
+    };
+    Err(first_start::explain(failure, &status, wait))
 }
 
 /// Returns the failure record if the cluster has rolled this version back.

@@ -117,7 +117,7 @@ samples! {
     TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
     TaskStop: [Command::TaskStop(TaskNumber(1))],
     TaskForget: [Command::TaskForget(TaskNumber(1))],
-    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), holding_files(Some(RestartLimit::LeavesFiles))],
+    TaskSeen: [task_seen(TaskState::Running, ProcessExit::Code(1), None), task_seen(TaskState::Starting, ProcessExit::Code(1), Some(40)), holding_files(None), in_first_start()],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
     MinNodes: [Command::MinNodes { below: true, live: 1 }],
@@ -838,8 +838,17 @@ fn task_seen(state: TaskState, exit: ProcessExit, fetched: Option<u8>) -> Comman
         held_files: None,
         note: None,
         attachment: None,
+        first_start: None,
     };
     Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
+}
+
+fn in_first_start() -> Command {
+    let mut command = holding_files(Some(RestartLimit::LeavesFiles));
+    if let Command::TaskSeen { tasks, .. } = &mut command {
+        tasks[0].first_start = Some(disco_model::volumes::first_start::FirstStart::Written);
+    }
+    command
 }
 
 fn holding_files(restart_limit: Option<RestartLimit>) -> Command {

@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 pub struct Site {
     pub cluster: Cluster,
     versions: Vec<Declaration>,
-    backups: Option<Box<BackupOptions>>,
+    pub backups: Option<Box<BackupOptions>>,
 }
 
 impl Site {
@@ -54,7 +54,7 @@ impl Site {
         self.settle();
     }
 
-    fn begin_in(&mut self, scope: String, services: &[(&str, &ServiceSpec)]) {
+    pub fn begin_in(&mut self, scope: String, services: &[(&str, &ServiceSpec)]) {
         let services =
             services.iter().map(|(name, spec)| ((*name).to_owned(), (*spec).clone())).collect();
         let backups = self.backups.clone();
@@ -125,7 +125,7 @@ impl Site {
         }
     }
 
-    fn set_secret(&mut self, value: u8) {
+    pub fn set_secret(&mut self, value: u8) {
         self.change(ProjectChange::SecretSet { name: "key".into(), sealed: vec![value] });
     }
 
@@ -139,11 +139,11 @@ impl Site {
         tasks.map(|task| task[2..].to_owned()).collect::<Vec<_>>().join(" ")
     }
 
-    fn problem(&self, words: &str) -> Option<String> {
+    pub fn problem(&self, words: &str) -> Option<String> {
         self.cluster.problems().into_iter().find(|problem| problem.contains(words))
     }
 
-    fn restore(&mut self, volume: &str, snapshot_of: &str) {
+    pub fn restore(&mut self, volume: &str, snapshot_of: &str) {
         let state = &self.cluster.state;
         let listed = state
             .repositories()

@@ -66,6 +66,7 @@ fn calls(supervisor: &mut TaskSupervisor, now: u64) -> Vec<String> {
         TaskCall::Pause { number, on } => {
             format!("{} {}", if on { "pause" } else { "resume" }, number.0)
         }
+        TaskCall::EndFirstStart { number } => format!("end first start {}", number.0),
         TaskCall::Forget { number } => format!("forget {}", number.0),
         TaskCall::Fetch { number, image, .. } => format!("fetch {} for {}", image.name, number.0),
         TaskCall::FetchNext { next, .. } => {

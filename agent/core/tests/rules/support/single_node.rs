@@ -345,7 +345,10 @@ impl World {
                 assert!(self.running.remove(&number).is_some(), "stopped a task that does not run");
                 (number, TaskEvent::Ended(ProcessExit::Signal(15)))
             }
-            TaskCall::Pause { .. } | TaskCall::Secrets { .. } | TaskCall::Lease { .. } => return,
+            TaskCall::Pause { .. }
+            | TaskCall::Secrets { .. }
+            | TaskCall::Lease { .. }
+            | TaskCall::EndFirstStart { .. } => return,
             TaskCall::Fetch { number, image, login, .. } => {
                 self.logins.push((image.name, login));
                 (number, TaskEvent::Fetched)

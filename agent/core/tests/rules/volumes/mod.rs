@@ -8,6 +8,8 @@ pub mod copy_places;
 mod disks;
 mod failover;
 mod failover_restarts;
+mod first_starts;
+mod first_starts_on_a_node;
 pub mod folders;
 mod mirrors;
 pub mod moves;

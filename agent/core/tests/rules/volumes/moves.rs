@@ -19,11 +19,11 @@ use disco_model::{
     },
 };
 
-fn move_to(cluster: &mut Cluster, node: u64) -> CommandOutcome {
+pub fn move_to(cluster: &mut Cluster, node: u64) -> CommandOutcome {
     cluster.apply(Command::Volume(Move { name: "data".into(), node: NodeId(node) }))
 }
 
-fn done(cluster: &mut Cluster, step: MoveStep) {
+pub fn done(cluster: &mut Cluster, step: MoveStep) {
     let [PlannedCall::CopyVolume { repository, .. }] = cluster.calls()[..] else {
         panic!("{step:?}: {:?}", cluster.calls())
     };

@@ -7,11 +7,13 @@
 //! - After a stop only the declared version starts. No return leads to a program that has failed.
 //! - A refused command has changed nothing.
 //! - `after` holds after a power cut.
+//! - Nothing interrupts the import of a new database (`volumes/imports.rs`).
 
 use crate::{
     mutants::Mutant,
     projects::start_quiet_cluster,
     services::tasks::{BROKEN, TaskStep},
+    volumes::imports::{IMPORT_MS, Import},
     world::{Event, World},
 };
 use disco_core::logic::state::{CommandOutcome, State};
@@ -54,6 +56,7 @@ pub struct StackFacts {
     starts: Vec<(String, String)>,
     /// The power was cut while `db` ran.
     awaits_db: bool,
+    pub import: Import,
 }
 
 /// One service, as the cluster and the machines have it.
@@ -101,9 +104,41 @@ pub fn play_in(world: &mut World) {
     }
     user.file.values_mut().for_each(|image| *image = "last".into());
     user.up(None);
+    user.import_into_new_database();
 }
 
 impl User<'_> {
+    /// Brings up a new `db` in a version that fails at `web`, and restarts the daemon of its node.
+    fn import_into_new_database(&mut self) {
+        for name in ["web", JOB, "db"] {
+            self.change("down", Some(name), ProjectChange::ServicesRemove);
+        }
+        self.typed.push("volume rm data".into());
+        let remove = VolumeChange::Remove { name: "data".into(), used: true };
+        let is_removed = self.send(WriteOp::Command(Command::Volume(remove)));
+        self.check(is_removed, "the volume is not removed");
+
+        self.world.stack.import = Import::Due;
+        self.file.extend([("web", BROKEN.to_owned()), ("mailer", "next".to_owned())]);
+        self.apply(None);
+        self.world.run_until(self.world.now + 10_000);
+        let later = self.world.now + self.world.rng.below(40_000);
+        self.world.run_until(later);
+        if let Import::Begun(import) = self.world.stack.import
+            && self.world.is_up(import.host)
+        {
+            self.world.stop_process(import.host);
+            self.world.boot_later(import.host);
+        }
+        self.world.run_until(self.world.now + IMPORT_MS.1 + 10_000);
+        self.wait(&SERVICES);
+        let is_over = matches!(self.world.stack.import, Import::Begun(it) if !it.is_first_start);
+        self.check(is_over, "the first start has not begun, or never ends");
+
+        self.file.insert("web", "mended".into());
+        self.up(None);
+    }
+
     fn edit(&mut self, name: &'static str) {
         let is_broken = ["web", "mailer"].contains(&name) && self.world.rng.chance(450);
         let image = format!("{}{}", if is_broken { BROKEN } else { "v" }, self.typed.len());
@@ -111,7 +146,8 @@ impl User<'_> {
         self.file.insert(name, image);
     }
 
-    fn up(&mut self, name: Option<&'static str>) {
+    /// Sends the version of an `up`, and returns the services that it names.
+    fn apply(&mut self, name: Option<&'static str>) -> Vec<&'static str> {
         self.typed.push(format!("up {}", name.unwrap_or("all")));
         let named = with_dependencies(name);
         let mut scope = VersionScope::default();
@@ -123,6 +159,11 @@ impl User<'_> {
         let draft = Box::new(VersionDraft { files, ..VersionDraft::default() });
         let is_stored = self.send(WriteOp::Apply { project: ProjectName::FIRST, draft });
         self.check(is_stored, "the version is refused");
+        named
+    }
+
+    fn up(&mut self, name: Option<&'static str>) {
+        let named = self.apply(name);
         let before = self.wait(&named);
         let is_sound = named.iter().all(|name| !self.file[name].starts_with(BROKEN));
         for name in named {

@@ -254,6 +254,7 @@ impl World {
         let hiccup = !patient_world && self.rng.chance(trouble);
         // No health checks run while the daemon is down or the task is paused.
         let rests = !self.is_up(host) || self.machines[host].runtime.paused.contains(&number);
+        let imports = self.import_fails_check(number);
         let Some(patient) = self.machines[host]
             .runtime
             .patients
@@ -266,11 +267,12 @@ impl World {
         if !rests {
             patient.is_stuck |= gets_stuck && patient.passed;
             let works = now >= patient.works_from && !patient.is_stuck;
-            let passes = works && !hiccup;
+            let passes = works && !hiccup && !imports;
             if patient.fails || !passes {
                 result = Some(if passes { None } else { Some("no answer".to_owned()) });
             }
-            (patient.passed, patient.fails) = (patient.passed || passes, !passes);
+            // During a first start, the runner forgets a pass when a later check fails.
+            (patient.passed, patient.fails) = (patient.passed && !imports || passes, !passes);
             if works {
                 let service = self.machines[host]
                     .runtime

@@ -115,6 +115,8 @@ impl World {
         for number in runtime.records.keys().filter(|_| !blind) {
             let event = match runtime.running.get(number) {
                 Some(pid) => {
+                    let new_volume = self.new_volume_event(*number);
+                    inputs.extend(new_volume.map(|event| Input::Task { number: *number, event }));
                     let (limits, ready) = self.found_checks(host, *number);
                     if limits.is_some() && ready {
                         passed.push(*number);
@@ -257,6 +259,7 @@ impl World {
                 self.later((1, slow), Event::Task { host, step: TaskStep::Execs(life, order) });
             }
             TaskCall::Stop { number, signal, timeout_ms, failure, .. } => {
+                self.check_import_is_over(number, "stops");
                 assert!(
                     !self.machines[host].runtime.paused.contains(&number),
                     "violation: task {} gets a stop signal while it is paused",
@@ -317,6 +320,7 @@ impl World {
                 self.fetch(host, life, next.task, next.image, Some(next.version))
             }
             TaskCall::Lease { since_ms } => self.lease_renewed(host, since_ms),
+            TaskCall::EndFirstStart { number } => self.end_first_start(number),
             // The simulated checks need no secrets.
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
@@ -405,6 +409,10 @@ impl World {
                     );
                 }
                 self.enforce_lease(host, order.number, pid);
+                self.begin_import(host, &order);
+                if let Some(event) = self.new_volume_event(order.number) {
+                    self.input(host, Input::Task { number: order.number, event });
+                }
                 let limits = self.begins_to_check(host, order.number, pid, &order.spec);
                 (
                     order.number,

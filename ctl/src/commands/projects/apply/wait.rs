@@ -104,8 +104,7 @@ impl Sent {
         // Without a new version, there is nothing to load.
         let Some(mut index) = self.index else {
             let wait = self.awaited(options, &self.planner().before);
-            let settled = rollout::until_settled(&mut session.client, &wait, tell);
-            return options.deadline.limit(settled).await;
+            return options.deadline.until_settled(&mut session.client, &wait, tell).await;
         };
 
         let is_rollback = self.planner().intent.command == Command::Rollback;
@@ -127,7 +126,7 @@ impl Sent {
 
         let wait = Wait { version: Some((project, index)), ..self.awaited(options, &status) };
         let deadline = &mut options.deadline;
-        let rolled = deadline.limit(rollout::until_settled(&mut session.client, &wait, tell)).await;
+        let rolled = deadline.until_settled(&mut session.client, &wait, tell).await;
 
         // Repair the provider's resources after the rollout, even if that has failed.
         provider::repair_or_warning(&session.context, session.out);

@@ -4,6 +4,7 @@
 //! No service is progressing for ever, so a client that waits needs no timer.
 
 use super::{
+    first_starts,
     progress_clocks::{goal, step, with_ingress},
     reruns,
     rollout::UnplacedReplicas,
@@ -76,6 +77,10 @@ pub fn conditions(input: &PlanInput, unplaced: &UnplacedReplicas) -> BTreeMap<St
         } else {
             Condition::Progressing(cause)
         }
+    };
+
+    let refine = |service: &ServiceRecord, own| {
+        first_starts::refine(input, service, assessor.deadline_ms(service), refine(service, own))
     };
 
     let mut all = BTreeMap::new();

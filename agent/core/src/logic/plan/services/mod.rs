@@ -3,6 +3,7 @@
 pub(super) mod conditions;
 pub(super) mod crash_loops;
 pub(super) mod failed_starts;
+mod first_starts;
 pub(super) mod gauges;
 pub(super) mod images;
 pub(super) mod measured_room;

@@ -48,6 +48,14 @@ pub(in crate::logic::plan) fn problems(
                 why: why.clone(),
             });
         }
+        if let Condition::Failed(cause) = &conditions[name]
+            && cause.reason == Reason::FirstStart
+        {
+            problems.push(Problem::FirstStartLate {
+                service: name.clone(),
+                why: cause.message.clone(),
+            });
+        }
         if let Some((reason, why)) = input.state.restore_obstacle(name, service.spec()) {
             // The list of what is missing names the service in all other cases.
             if reason == Reason::Drill && !is_stopped {
@@ -168,7 +176,10 @@ fn not_ready(service: &ServiceRecord, condition: &Condition) -> Option<Problem> 
     let is_problem = match cause.reason {
         Reason::NotListening => true,
         // These have problems of their own.
-        Reason::UpdateStopped | Reason::TooFewNodes | Reason::IngressClosed => false,
+        Reason::UpdateStopped
+        | Reason::FirstStart
+        | Reason::TooFewNodes
+        | Reason::IngressClosed => false,
         _ => condition.trouble().is_some() || service.is_catching_up(),
     };
     is_problem.then(|| Problem::ServiceNotReady {

@@ -41,6 +41,7 @@ impl State {
             | ScriptFailed { project, .. }
             | VersionFailed { project, .. } => self.is_of_preview(&format!("{project}/")),
             FilesHeldBack { service, .. }
+            | FirstStartLate { service, .. }
             | RollbackWaits { service, .. }
             | RunFailed { service, .. }
             | RunWaits { service, .. }

@@ -361,7 +361,7 @@ impl State {
 
     /// Restarts the services that ask for it with `restart.with`, if tasks of this service are
     /// being replaced. A service whose own tasks are being replaced needs no restart, so a circle
-    /// ends.
+    /// ends. A service in its first start on a new volume is not interrupted.
     fn restart_dependents(&mut self, name: &str, cause: VersionCause) {
         let has = |service: &ServiceRecord, is_newest: bool| {
             self.tasks_of(&service.name)
@@ -383,6 +383,7 @@ impl State {
             .filter(is_permanent)
             .filter(asks)
             .filter(|other| cause != VersionCause::Failover || self.is_running_server(other))
+            .filter(|other| !self.carries_first_start(&other.name))
             .map(|other| other.name.clone())
             .collect();
         for other in others {

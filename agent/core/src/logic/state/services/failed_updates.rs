@@ -2,7 +2,8 @@
 //! secret, or a change to one service.
 //!
 //! A service whose new image has run on a volume stays as it is (`volumes/image_history.rs`), until
-//! a person chooses how it goes back.
+//! a person chooses how it goes back. So does a service in its first start on a new volume
+//! (`volumes/first_starts.rs`).
 
 use crate::logic::{
     kinds,
@@ -102,6 +103,7 @@ impl State {
         let is_same = service.completed_spec() == Some(spec);
         let can_return = !is_same
             && changed.is_empty()
+            && !self.carries_first_start(name)
             && service.rollback_target().is_some_and(|version| service.may_start(version));
         self.keep_new_image(name, changed);
 
@@ -161,7 +163,10 @@ impl State {
                 }
             }
             Some(UpdateOrigin::Secrets(names) | UpdateOrigin::DeploySecrets(names))
-                if takes_secret_back && is_same && self.undo_secrets(&owner, &names) =>
+                if takes_secret_back
+                    && is_same
+                    && !self.first_start_uses(&owner, &names)
+                    && self.undo_secrets(&owner, &names) =>
             {
                 return self.note_return(
                     name,
@@ -342,13 +347,22 @@ impl State {
             }
         }
 
+        // A first start on a new volume goes on too, also one that an earlier rollback has left out.
+        let starting: Vec<String> = self
+            .services_of(project)
+            .map(|service| service.name.clone())
+            .filter(|name| self.carries_first_start(name))
+            .collect();
+        for name in &starting {
+            self.keep_volume_options(name, declaration);
+        }
+
         // Keep those services, their secrets, and the dependencies that the restored version lacks.
-        let needed = changed
-            .keys()
+        let kept = || changed.keys().chain(&starting);
+        let needed = kept()
             .flat_map(|name| self.needed_services(name))
             .filter(|name| !declaration.services.contains_key(*name));
-        let stay: BTreeSet<String> =
-            needed.map(str::to_owned).chain(changed.keys().cloned()).collect();
+        let stay: BTreeSet<String> = needed.map(str::to_owned).chain(kept().cloned()).collect();
         declaration.services.retain(|name, _| !stay.contains(name) && !left_out.contains(name));
         for service in stay.iter().filter_map(|name| self.services.get(name)) {
             service.spec().secrets().for_each(|name| drop(secrets.set.remove(name)));
@@ -363,6 +377,9 @@ impl State {
             self.script_mut(project).and_then(|script| script.return_scope.as_mut())
         {
             scope.retain(|name, _| stay.contains(name) || left_out.contains(name));
+            for name in starting {
+                scope.entry(name).or_default();
+            }
         }
         changed.into_iter().for_each(|(name, volumes)| self.keep_new_image(&name, volumes));
         stay
@@ -536,7 +553,9 @@ impl State {
             let (failed, in_force) =
                 return_of(project).filter(|(failed, _)| !failed.is_of_commit)?;
             let why = format!("service {}: {}", failed.service, failed.why);
-            let is_whole = self.services_of(project).all(|service| service.changed_data.is_none());
+            let is_whole = self.services_of(project).all(|service| {
+                service.changed_data.is_none() && self.importing_task(&service.name).is_none()
+            });
             Some(Problem::VersionFailed {
                 project: project.to_string(),
                 version: failed.number,

@@ -65,6 +65,9 @@ impl State {
         if service.went_back.is_some() {
             return Some("it has already been rolled back");
         }
+        if self.carries_first_start(&service.name) {
+            return Some("that would interrupt a first start on a new volume");
+        }
         let target: &ServiceSpec = service.specs.get(&service.rollback_target()?)?;
         let was_rejected = service.rejection.is_some_and(|it| it.spec == fingerprint_of(target));
         let versions = self.versions_with(project, &service.name, target);

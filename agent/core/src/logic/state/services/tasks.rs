@@ -67,6 +67,9 @@ impl State {
             let merges = self.filled_merges_of(task);
             let filled = self.filled_volumes(&spec);
             let had_data = self.volumes_with_data(&spec);
+            let new_volumes = self.new_volumes(&service, &spec);
+            let start_period_ms =
+                if new_volumes.is_empty() { None } else { self.compose_start_period_ms(&service) };
             let has_renamed_volume = spec
                 .data()
                 .filter_map(|name| self.volume(name))
@@ -115,6 +118,8 @@ impl State {
                 merges,
                 filled,
                 had_data,
+                new_volumes,
+                start_period_ms,
                 has_renamed_volume,
                 port_in_use: self.port_in_use(task).cloned().map(Box::new),
                 earlier_image: earlier.and_then(|spec| spec.container.as_ref()?.image.digest),
@@ -243,6 +248,9 @@ impl State {
             .map(|why| crate::logic::state::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
         if !self.takes_reports_of(kinds::CODES) {
             seen.note = None;
+        }
+        if seen.first_start.is_some() && !self.takes_reports_of(kinds::FIRST_STARTS) {
+            seen.first_start = None;
         }
         // A daemon that has just started does not know how an ended process was connected.
         let is_told = (seen.attachment.is_some() || seen.pid != 0)
@@ -435,6 +443,7 @@ impl State {
             }
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);
+            self.note_finished_first_start(now.number);
             self.note_writer(now.number, &before);
 
             // Add the events. The starts and normal exits of jobs are routine.

@@ -10,6 +10,7 @@ pub(super) mod disk_space;
 pub(super) mod disks;
 pub(super) mod docker_moves;
 pub(super) mod failover;
+pub(super) mod first_starts;
 pub(super) mod image_history;
 pub(super) mod local_volumes;
 pub(super) mod mirrors;

@@ -143,7 +143,14 @@ impl State {
             volumes.last = repository;
             let arriving = TrashedVolume::new(
                 name.clone(),
-                VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old },
+                VolumeRecord {
+                    node: to,
+                    number: new,
+                    is_filled,
+                    restored_ms: None,
+                    is_new: None,
+                    ..old
+                },
                 now,
             );
             volumes.trashed.insert(new, TrashedVolume { import: Some(new), ..arriving });

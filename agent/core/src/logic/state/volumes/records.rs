@@ -282,10 +282,12 @@ impl State {
         if self.volume(name).is_some() {
             return;
         }
+        let is_new = self.new_mark();
         let volumes = self.volumes.get_or_insert_default();
         volumes.last += 1;
         let number = volumes.last;
-        volumes.by_name.insert(name.to_owned(), VolumeRecord::new(node, self.stamp_ms, number));
+        let record = VolumeRecord { is_new, ..VolumeRecord::new(node, self.stamp_ms, number) };
+        volumes.by_name.insert(name.to_owned(), record);
         self.gather_backups(name, None);
         self.add_disk(name, number, node);
         let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Like the official image: gives the data to the user mysql, becomes that user, and at the first start makes the database and the users
-# that the variables MARIADB_* name. A server without a network does that, so port 3306 opens only when all is ready.
+# that the variables MARIADB_* name, and imports the dumps in /docker-entrypoint-initdb.d. A server without a network does that, so port
+# 3306 opens only when all is ready.
 set -eu
 data=/var/lib/mysql
 case ${1:--} in -*) set -- mariadbd "$@" ;; esac
@@ -41,6 +42,10 @@ done
         printf "CREATE USER '%s'@'%%' IDENTIFIED BY '%s';\n" "$user" "$password"
         [ -z "$database" ] || echo "GRANT ALL ON \`$database\`.* TO '$user'@'%';"
     fi
+    [ -z "$database" ] || echo "USE \`$database\`;"
+    for dump in /docker-entrypoint-initdb.d/*.sql; do
+        [ ! -e "$dump" ] || cat "$dump"
+    done
 } | mariadb -u root
 kill "$server"
 wait "$server"

@@ -21,7 +21,7 @@
 mod memory;
 
 use super::{
-    migrations, one_off_tasks,
+    first_starts, migrations, one_off_tasks,
     placement::FreeCapacity,
     rebalance, schedules,
     task_status::{bound, fails_slowly, has_failed, is_over, keeps_ending, rival},
@@ -396,7 +396,8 @@ impl<'a> ServicePlan<'a> {
             let failed_update = stopped
                 && target != service.version
                 && task.version == service.version
-                && has_failed(task);
+                && has_failed(task)
+                && state.importing_task(&service.name).is_none();
             // Stop the task now. It is not up, so its replacement does not have to start first.
             let keeps_files = task.started && rebalance::has_data(state, look.spec());
             let is_stuck = may_leave
@@ -720,7 +721,13 @@ impl<'a> ServicePlan<'a> {
             coming += awaited;
         }
 
-        if stays > self.desired && !self.newcomer().is_some_and(|task| self.is_coming(task)) {
+        // After a failed update, the old task and the new one both stay. The new one would go first.
+        let keeps_first_start = matches!(self.service.roll, Rollout::Stopped(_))
+            && self.input.state.importing_task(&self.service.name).is_some();
+        if stays > self.desired
+            && !keeps_first_start
+            && !self.newcomer().is_some_and(|task| self.is_coming(task))
+        {
             self.drop_surplus();
         }
 
@@ -912,6 +919,7 @@ impl<'a> ServicePlan<'a> {
                     .broken_promise()
                     .or_else(|| migrations::failure(self.input, service))
                     .or_else(|| self.failure())
+                    && !first_starts::postpones_failure(self.input, service)
                 {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| {

@@ -1,0 +1,74 @@
+//! Decides, on a task's node, how long the task's first start on a new volume lasts
+//! (`model::volumes::first_start`).
+//!
+//! With a health check, it lasts until the start period has passed and the latest check has passed.
+//! A database may pass checks on a temporary server, and fail them again during its import. Without
+//! a check, it lasts until the task listens on TCP, and at most until the update's deadline.
+
+use super::task::{SupervisedTask, TaskPhase};
+use disco_model::{
+    services::task::TaskCall,
+    volumes::first_start::{FirstStart, NewVolumeUse},
+};
+
+/// The first start of a task's current process.
+#[derive(Clone, Copy)]
+pub(super) struct FirstStartClock {
+    stage: FirstStart,
+    start_period_ends_at: u64,
+    deadline_at: u64,
+}
+
+impl SupervisedTask {
+    /// Handles the runner's report that the process has started on a new volume. The report has the
+    /// age of the process, so a restarted daemon computes the same times as the daemon before it.
+    pub(super) fn handle_new_volume(&mut self, used: NewVolumeUse, now: u64) {
+        let at_age = |age_ms: u64| now.saturating_add(age_ms.saturating_sub(used.age_ms));
+        self.first_start = Some(FirstStartClock {
+            stage: if self.may_be_importing() { FirstStart::Written } else { used.stage },
+            start_period_ends_at: at_age(used.start_period_ms),
+            deadline_at: at_age(self.spec().update_deadline_ms()),
+        });
+    }
+
+    /// Returns the value of `TaskReport::first_start`.
+    pub(super) fn first_start_stage(&self) -> Option<FirstStart> {
+        match self.phase {
+            TaskPhase::Up { .. } => Some(self.first_start?.stage),
+            _ => None,
+        }
+    }
+
+    /// Whether the task is in its first start, and has written to a new volume.
+    pub(super) fn may_be_importing(&self) -> bool {
+        self.first_start.is_some_and(|clock| clock.stage == FirstStart::Written)
+    }
+
+    /// Returns when the first start ends if nothing else happens. Returns `None` if the task is not
+    /// in its first start, or still needs a passed check.
+    pub(super) fn first_start_ends_at(&self) -> Option<u64> {
+        let clock = self.first_start?;
+        let TaskPhase::Up { ready, .. } = self.phase else { return None };
+        if self.health.is_checked() {
+            (ready && !self.health.is_failing()).then_some(clock.start_period_ends_at)
+        } else if self.listening.as_ref().is_some_and(|ports| !ports.is_empty()) {
+            Some(0)
+        } else {
+            Some(clock.deadline_at)
+        }
+    }
+
+    /// Ends the first start when it is due. Until then, a task that would be restarted for its
+    /// failed checks counts as starting again, so that the status does not call it healthy.
+    pub(super) fn poll_first_start(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
+        if self.first_start_ends_at().is_some_and(|at| at <= now) {
+            self.first_start = None;
+            calls.push(TaskCall::EndFirstStart { number: self.order.number });
+        } else if let TaskPhase::Up { since, ready: true } = self.phase
+            && self.may_be_importing()
+            && self.health.verdict(since, true, now).is_some()
+        {
+            self.phase = TaskPhase::Up { since, ready: false };
+        }
+    }
+}

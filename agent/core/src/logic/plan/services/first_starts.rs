@@ -1,0 +1,67 @@
+//! Judges updates and conditions while a task is in its first start on a new volume
+//! (`model::volumes::first_start`).
+//!
+//! The update of such a task stays in progress after its deadline. If the task gets ready, the
+//! update completes and its dependents start. If the task exits, the update fails as usual.
+
+use crate::logic::plan::PlanInput;
+use disco_model::{
+    projects::project::ProjectName,
+    services::{
+        condition::{Cause, Condition, Reason},
+        service_record::ServiceRecord,
+        task::TaskRecord,
+    },
+    volumes::first_start::FirstStart,
+};
+
+/// How long a task on a new volume gets for its first write before a failed update may roll it
+/// back. An app can fail within milliseconds of its database's start.
+const FIRST_WRITE_MS: u64 = 3_000;
+/// A first start counts as late this long after the deadline. One without a health check ends at
+/// the deadline, and its node needs a moment to report that.
+const LATE_AFTER_MS: u64 = 2_000;
+
+/// Whether the service's update must not fail yet: its own task may be importing data, or a task of
+/// its project has only just started on a new volume.
+pub(super) fn postpones_failure(input: &PlanInput, service: &ServiceRecord) -> bool {
+    let is_about_to_write = |task: &TaskRecord| {
+        task.seen.first_start == Some(FirstStart::Unwritten)
+            && task.wanted
+            && task.seen.restarts == 0
+            && ProjectName::of(&service.name).owns(&task.service)
+            && age_ms(input, task) < FIRST_WRITE_MS
+    };
+    input.state.importing_task(&service.name).is_some()
+        || input.state.tasks.values().any(is_about_to_write)
+}
+
+/// Corrects the condition of a service that may be importing data. The service has failed once its
+/// first start has outlasted `deadline_ms`, so that commands stop waiting. Each failure gets the
+/// reason `FirstStart`, for which no release of `disco` restarts a service.
+pub(super) fn refine(
+    input: &PlanInput,
+    service: &ServiceRecord,
+    deadline_ms: u64,
+    own: Condition,
+) -> Condition {
+    let Some(task) = input.state.importing_task(&service.name) else { return own };
+    match own {
+        Condition::Failed(cause) => {
+            Condition::Failed(Cause { reason: Reason::FirstStart, ..cause })
+        }
+        Condition::Progressing(cause) if age_ms(input, task) > deadline_ms + LATE_AFTER_MS => {
+            let mut message =
+                format!("it has taken more than {} s (`update.deadline`)", deadline_ms / 1000);
+            if !cause.message.is_empty() {
+                message = format!("{message}: {}", cause.message);
+            }
+            Condition::Failed(Cause { reason: Reason::FirstStart, message, ..cause })
+        }
+        other => other,
+    }
+}
+
+fn age_ms(input: &PlanInput, task: &TaskRecord) -> u64 {
+    input.waited_ms(task.started_ms.unwrap_or(task.placed_ms))
+}

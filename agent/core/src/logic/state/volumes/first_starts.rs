@@ -1,0 +1,134 @@
+//! Records which volumes are new, and finds the services that an automatic action must leave alone
+//! because they are in their first start on one (`model::volumes::first_start`).
+//!
+//! A rollback that has left such a service out does not catch up later. The service has finished
+//! its import by then, and the next apply usually declares it again.
+
+use crate::logic::{kinds, state::State};
+use disco_model::{
+    projects::{project::ProjectName, script::Declaration},
+    services::{
+        service::{ServiceSpec, single_of},
+        service_record::UpdateOrigin,
+        task::{TaskNumber, TaskRecord, TaskState},
+    },
+    volumes::first_start::FirstStart,
+};
+
+impl State {
+    /// The value of `VolumeRecord::is_new` for a volume that is created without data.
+    pub(super) fn new_mark(&self) -> Option<bool> {
+        self.allows(kinds::FIRST_STARTS).then_some(true)
+    }
+
+    /// Returns the value of `TaskOrder::new_volumes`. One-off and scheduled tasks get none, because
+    /// they are never rolled out.
+    pub(in crate::logic::state) fn new_volumes(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+    ) -> Vec<u64> {
+        if single_of(service).is_some() || spec.schedule.is_some() {
+            return Vec::new();
+        }
+        let written = spec.written().into_iter().filter_map(|name| self.volume(name));
+        written.filter(|volume| volume.is_new.is_some()).map(|volume| volume.number).collect()
+    }
+
+    /// Returns the `start_period` that the service's Compose file has. It comes from the version's
+    /// description of the service, because a further field in the spec would replace running tasks.
+    pub(in crate::logic::state) fn compose_start_period_ms(&self, service: &str) -> Option<u64> {
+        #[derive(serde::Deserialize)]
+        struct Description {
+            start_period_ms: Option<u64>,
+        }
+        let project = ProjectName::of(service);
+        let version = self.script_of(&project)?.in_force()?;
+        let json = version.description_of(&project.short_name(service))?;
+        serde_json::from_str::<Description>(json).ok()?.start_period_ms
+    }
+
+    /// Marks a task's volumes as no longer new, if the task runs and is not in a first start. A
+    /// program that exits before that, for example for lack of a password, leaves them new.
+    pub(in crate::logic::state) fn note_finished_first_start(&mut self, number: TaskNumber) {
+        let Some(task) = self.tasks.get(&number) else { return };
+        if !task.wanted || task.seen.state != TaskState::Running || task.seen.first_start.is_some()
+        {
+            return;
+        }
+        let Some(spec) = self.spec_of(task) else { return };
+        let used = self.new_volumes(&task.service, spec);
+        if let Some(volumes) = self.volumes.as_mut().filter(|_| !used.is_empty()) {
+            for volume in volumes.by_name.values_mut().filter(|it| used.contains(&it.number)) {
+                volume.is_new = None;
+            }
+        }
+    }
+
+    /// Returns a task of the service's newest version that is in its first start, and has written
+    /// to a new volume.
+    pub(crate) fn importing_task<'a>(&'a self, service: &'a str) -> Option<&'a TaskRecord> {
+        self.tasks_of(service).find(|task| self.may_be_importing(task))
+    }
+
+    /// Whether replacing the service's tasks would interrupt a first start: its own, or that of a
+    /// task which shares its network.
+    pub(in crate::logic::state) fn carries_first_start(&self, service: &str) -> bool {
+        let is_of_service =
+            |number| self.tasks.get(&number).is_some_and(|task| task.service == service);
+        self.tasks
+            .values()
+            .filter(|task| self.may_be_importing(task))
+            .any(|task| task.service == service || task.joins.is_some_and(is_of_service))
+    }
+
+    /// Whether restoring the previous values of these secrets would interrupt a first start.
+    pub(in crate::logic::state) fn first_start_uses(
+        &self,
+        owner: &ProjectName,
+        secrets: &[String],
+    ) -> bool {
+        let importing = self.tasks.values().filter(|task| self.may_be_importing(task));
+        importing.filter_map(|task| self.services.get(&task.service)).any(|service| {
+            // A service may also use a secret through a composed one, or through `cluster.deploy`.
+            let was_updated_for_them = matches!(
+                &service.origin,
+                Some(UpdateOrigin::Secrets(names) | UpdateOrigin::DeploySecrets(names))
+                    if names.iter().any(|name| secrets.contains(name))
+            );
+            was_updated_for_them
+                || owner.owns(&service.name)
+                    && service.spec().secrets().any(|used| secrets.iter().any(|name| name == used))
+        })
+    }
+
+    /// Copies the current options of a service's volumes into the declaration that a rollback
+    /// restores. Another size, or the end of a mirror, would restart the service.
+    pub(in crate::logic::state) fn keep_volume_options(
+        &self,
+        service: &str,
+        declaration: &mut Declaration,
+    ) {
+        let script = self.script_of(&ProjectName::of(service));
+        let Some(current) = script.and_then(|script| script.backups.as_ref()) else { return };
+        for volume in self.services.get(service).into_iter().flat_map(|it| it.spec().data()) {
+            if let Some(size) = current.sizes.get(volume) {
+                declaration.backups.get_or_insert_default().sizes.insert(volume.into(), *size);
+            }
+            if let Some(gib) = current.disks.get(volume) {
+                declaration.backups.get_or_insert_default().disks.insert(volume.into(), *gib);
+            }
+            if let Some(options) = current.volumes.get(volume) {
+                let restored = declaration.backups.get_or_insert_default();
+                restored.volumes.insert(volume.into(), options.clone());
+            }
+        }
+    }
+
+    fn may_be_importing(&self, task: &TaskRecord) -> bool {
+        task.seen.first_start == Some(FirstStart::Written)
+            && task.wanted
+            && self.is_alive(task)
+            && self.services.get(&task.service).is_some_and(|it| it.version == task.version)
+    }
+}

@@ -1,0 +1,87 @@
+//! Tells the user of a failed command which services keep starting, because they are in their first
+//! start on a new volume (`disco_model::volumes::first_start`).
+
+use super::{Wait, scope::find, script_of};
+use crate::terminal::{message::Failure, names::shown};
+use disco_model::projects::project::ProjectName;
+use proto::v1;
+
+/// Whether the service's newest version is in its first start, and has written to a new volume.
+pub(super) fn may_be_importing(service: &v1::Service) -> bool {
+    let mut current =
+        service.tasks.iter().filter(|task| task.wanted && task.version == service.version);
+    current.any(|task| task.may_be_importing)
+}
+
+/// Adds to a failure which of the awaited services keep starting, and the commands to watch them
+/// and to roll back. A ready service is named only if a rollback has left it out.
+pub(super) fn explain(mut failure: Failure, status: &v1::Status, wait: &Wait) -> Failure {
+    let project_of = |name: &str| script_of(status, &ProjectName::of(name));
+    let keeps_starting = |service: &&v1::Service| {
+        let is_left_out = project_of(&service.name).not_restored.contains(&service.name);
+        may_be_importing(service) && (is_left_out || !service.condition().is_well())
+    };
+    let services = wait.names().filter_map(|name| find(status, name)).filter(keeps_starting);
+    let names: Vec<&str> = services.map(|service| service.name.as_str()).collect();
+    let Some(first) = names.first() else { return failure };
+
+    for name in &names {
+        failure = failure.because(shown(&format!(
+            "{name} keeps starting, because it may be importing data into a new volume"
+        )));
+    }
+    let project = project_of(first);
+    let rollback = if project.failed.is_some() || project.number > Some(1) {
+        "`disco apply --rollback`".to_owned()
+    } else {
+        format!("`disco down {}`", names.join(" "))
+    };
+    let commands = shown(&format!(
+        "watch it with `disco logs -f {first}`, or roll back with {rollback}, which leaves an \
+         import unfinished"
+    ));
+    let hint = match failure.remedy() {
+        Some(earlier) => format!("{earlier}\n{commands}"),
+        None => commands,
+    };
+    failure.hint(hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::render::samples;
+    use disco_model::services::condition::{Cause, Condition, Reason};
+
+    #[test]
+    fn a_failure_names_only_the_services_that_keep_starting() {
+        let late = Condition::Failed(Cause {
+            service: "db".into(),
+            reason: Reason::FirstStart,
+            message: String::new(),
+        });
+        for (is_importing, condition, number, is_left_out, rollback) in [
+            (true, &late, 1, false, Some("`disco down db`")),
+            (true, &late, 2, false, Some("`disco apply --rollback`")),
+            (true, &Condition::Ready, 2, true, Some("`disco apply --rollback`")),
+            (true, &Condition::Ready, 2, false, None),
+            (false, &late, 2, true, None),
+        ] {
+            let mut db = samples::service("db", 1, "going", &[("starting", 2, true)]);
+            db.condition = Some(condition.clone().into());
+            db.tasks[0].may_be_importing = is_importing;
+            assert!(!super::super::is_worth_a_retry(&db));
+            let not_restored = Vec::from_iter(is_left_out.then(|| "db".to_owned()));
+            let project = v1::Project { number: Some(number), not_restored, ..Default::default() };
+            let status =
+                v1::Status { projects: vec![project], services: vec![db], ..samples::status() };
+            let wait = Wait { unchanged: vec!["db".into()], ..Wait::default() };
+
+            let failure = explain(Failure::negative("it has failed"), &status, &wait);
+            assert_eq!(failure.in_one_line().contains("db keeps starting"), rollback.is_some());
+            let hint = failure.remedy().unwrap_or_default();
+            assert_eq!(hint.contains("`disco logs -f db`"), rollback.is_some());
+            assert!(hint.contains(rollback.unwrap_or_default()), "{hint}");
+        }
+    }
+}
