@@ -157,7 +157,13 @@ fn parse_words(arguments: &[OsString], redactor: &mut Redactor) -> Result<Invoca
                     Some(found) => {
                         let operand = found.operands.get(words.operands.len());
                         if let Some(operand) = operand {
-                            redactor.note(&word, expected_for(operand.name));
+                            // After `secret set $UNSET "$VALUE"`, the value is in the name's place.
+                            let expected = if sets_secret(spec) {
+                                Expected::Unknown
+                            } else {
+                                expected_for(operand.name)
+                            };
+                            redactor.note(&word, expected);
                         }
                         words.operands.push(word);
                         let next = found.operands.get(words.operands.len());

@@ -105,7 +105,8 @@ fn no_usage_error_prints_a_secret() {
     let key = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2Vw/hunter2=\n-----END PRIVATE KEY-----";
     let token = "k7Qm2Xv9LpR4thunter2Zc8Wn3Y";
     let hexadecimal = "0a1b2c3d4e5f6a7b8c9dhunter2";
-    let table: [&[&str]; 16] = [
+    let table: [&[&str]; 17] = [
+        &["secret", "registry/ghcr.io=ann:hunter2"],
         &["secret", "set", "KEY", key],
         &["secret", "set", "KEY", "--hunter2"],
         &["secret", "set", "KEY", "--hunter-two"],
@@ -142,5 +143,16 @@ fn a_typing_error_is_still_quoted() {
     for (arguments, quoted) in table {
         let printed = printed_error(arguments);
         assert!(printed.contains(quoted), "{printed}");
+    }
+}
+
+#[test]
+fn a_token_in_place_of_the_name_of_a_secret_is_hidden() {
+    for (name, shown) in [("0a1b2c3d4e5f6a7b8c9d0e1f", "[hidden]"), ("s3-key-2027", "s3-key-2027")]
+    {
+        let mut redactor = Redactor::new();
+        parse_noting_secrets(["secret", "set", name].map(OsString::from), &mut redactor)
+            .expect("the command line is valid");
+        assert_eq!(redactor.error(name), shown);
     }
 }

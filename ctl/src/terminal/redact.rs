@@ -83,9 +83,12 @@ impl Redactor {
             let value = value.trim();
             // A password like `postgres` is also the name of a service, which messages must show.
             let is_word = value.chars().all(|c| c.is_ascii_lowercase() || "-_".contains(c));
-            let is_password = value.len() >= PASSWORD_BYTES_MIN && !is_word && !is_path(value);
+            // GitLab sets `GITLAB_USER_LOGIN` to a user's name, and `PROXY_PASS` is an address.
+            let is_user_name = ends_with_any(&name, &["LOGIN"]) && !value.contains(':');
+            let is_address = value.contains("://") && !value.contains('@');
+            let is_public = is_word || is_user_name || is_address || is_path(value);
             let is_secret = ends_with_any(&name, &SECRET_NAMES);
-            if is_secret && is_password {
+            if is_secret && !is_public {
                 self.add(value);
             }
             let is_for_path = is_secret || ends_with_any(&name, &PATH_NAMES);
@@ -115,6 +118,15 @@ impl Redactor {
             let parts = tokens.iter().flat_map(|token| token.split("//"));
             parts.filter(|part| part.len() >= PASSWORD_BYTES_MIN).for_each(|part| self.add(part));
         }
+
+        // Git hosts accept a token in place of the user, as in `https://TOKEN@host/app.git`.
+        let user = value.split_once("://").and_then(|(_, rest)| rest.split_once('@'));
+        if let Some((user, _)) = user
+            && !user.contains(['/', ':'])
+            && (is_token(user, value) || is_lowercase_token(user))
+        {
+            self.add(user);
+        }
     }
 
     fn add(&mut self, secret: &str) {
@@ -138,15 +150,32 @@ impl Redactor {
     pub fn error(&self, text: &str) -> String {
         let hide = |text: String, assignment: &String| {
             let shown = without_value(assignment);
-            text.replace(assignment, &shown).replace(&plain(assignment), &shown)
+            replace_word(&replace_word(&text, assignment, &shown), &plain(assignment), &shown)
         };
         self.message(&self.assignments.iter().fold(text.to_owned(), hide))
     }
 }
 
-/// Shortens `NAME=VALUE` to `NAME=…`, and returns any other word as it is.
+/// Shortens `NAME=VALUE` to `NAME=…`, and returns any other word as it is. NAME may also be the
+/// name of a secret, like `registry/ghcr.io`.
 pub fn without_value(word: &str) -> String {
-    assignment(word).map_or_else(|| word.to_owned(), |(name, _)| format!("{name}=…"))
+    let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || "_-./:".contains(c));
+    match word.split_once('=') {
+        Some((name, value)) if is_name(name) && value.contains(|c| c != '=') => format!("{name}=…"),
+        _ => word.to_owned(),
+    }
+}
+
+/// Replaces `word` in `text`, except where it is the end of a longer name, like `A=1` in `DATA=1`.
+fn replace_word(text: &str, word: &str, replacement: &str) -> String {
+    let mut parts = text.split(word);
+    let mut replaced = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_inside_name = replaced.ends_with(|c: char| c.is_ascii_uppercase() || c == '_');
+        replaced += if is_inside_name { word } else { replacement };
+        replaced += part;
+    }
+    replaced
 }
 
 /// Splits `NAME=VALUE`. The padding at the end of base64 is no assignment.
@@ -215,11 +244,12 @@ fn is_unbroken(run: &str) -> bool {
     })
 }
 
-/// Whether `value` has the form `USER:PASSWORD`.
+/// Whether `value` has the form `USER:PASSWORD`. A file name that ends with a time of day does not.
 fn is_login(value: &str) -> bool {
-    value
-        .split_once(':')
-        .is_some_and(|(user, password)| !user.contains('/') && !password.starts_with(['/', '\\']))
+    let Some((user, password)) = value.split_once(':') else { return false };
+    let is_time = user.ends_with(|c: char| c.is_ascii_digit())
+        && password.chars().all(|c| c.is_ascii_digit() || ":+-Z".contains(c));
+    !is_time && !user.contains('/') && !password.starts_with(['/', '\\'])
 }
 
 /// Whether `value` ends like the name of a file.
@@ -258,15 +288,17 @@ fn without_private_keys(text: &str) -> String {
     shown + rest
 }
 
-/// Hides the password in `SCHEME://USER:PASSWORD@HOST`, unless it is a placeholder in capitals.
+/// Hides the password in `SCHEME://USER:PASSWORD@HOST`, unless it is a placeholder.
 fn without_url_passwords(text: &str) -> String {
     let hide = |after_scheme: &str| {
         let url = after_scheme.split(|c: char| c.is_whitespace() || "`\"".contains(c)).next()?;
+        let url = url.split_once("@sha256:").map_or(url, |(image, _)| image);
         let (login, _) = url.rsplit_once('@')?;
         let (user, password) = login.split_once(':')?;
-        // In `HOST:5000/image@DIGEST`, the colon precedes a port.
+        // In `HOST:5000/app@BRANCH`, the colon precedes a port.
         let is_port = password.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok());
-        let is_placeholder = password.chars().all(|c| c.is_ascii_uppercase());
+        let is_placeholder = password.chars().all(|c| c.is_ascii_uppercase())
+            || password.starts_with("${") && password.ends_with('}');
         (!user.contains(['/', '@', '[']) && !is_port && !is_placeholder)
             .then(|| format!("{user}:{HIDDEN}{}", &after_scheme[login.len()..]))
     };
@@ -309,6 +341,11 @@ mod tests {
             (COMMIT, Expected::Unknown, HIDDEN),
             ("550e8400-e29b-41d4-a716-446655440000", Expected::Path, HIDDEN),
             ("ann:hunter2", Expected::Path, HIDDEN),
+            (
+                "https://ghp_16C7e42F292c6912E771@example.org/app.git",
+                Expected::Path,
+                "https://[hidden]@example.org/app.git",
+            ),
         ];
         for (value, expected, shown) in table {
             assert_eq!(quoted(value, expected), shown, "{value}");
@@ -326,6 +363,7 @@ mod tests {
             "/nowhere/feature%2Fcart/My Keys/key",
             "MyCompanyShopBackup2027",
             "backup-2027-01-04T10:30:00Z.age",
+            "lab-2027-01-04T10:30:00",
             "releases/3f2a9c1b7e4d4a6f8b0c5d1e2f3a4b5c6d7e8f90",
             "s3://backups-0a1b2c3d4e5f6a7b/shop",
         ];
@@ -336,6 +374,8 @@ mod tests {
             "SHA256:uNiVztksCsDhcc0u9e8BujQXVUpKZIDTMczCvj3tD2s",
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl",
             "https://USER:TOKEN@example.org",
+            "https://user:${password}@example.org",
+            "docker-image://alpine:3.20@sha256:3f2a",
             "https://example.org:5000/shop@sha256:3f2a",
             "ssh://git@example.org:22/shop",
         ];
@@ -343,6 +383,13 @@ mod tests {
         for (value, expected) in paths.into_iter().chain(names.map(|name| (name, Expected::Name))) {
             assert_eq!(quoted(value, expected), value);
         }
+    }
+
+    #[test]
+    fn an_assignment_does_not_hide_the_end_of_a_longer_name() {
+        let mut redactor = Redactor::new();
+        redactor.note("A=1", Expected::Name);
+        assert_eq!(redactor.error("`A=1` and DATA=10"), "`A=…` and DATA=10");
     }
 
     #[test]
@@ -366,6 +413,9 @@ mod tests {
             ("POSTGRES_PASSWORD", "postgres", false),
             ("SSH_KEY", "keys/id_ed25519", false),
             ("GITHUB_SHA", COMMIT, false),
+            ("REGISTRY_LOGIN", "ann:hunter2", true),
+            ("GITLAB_USER_LOGIN", "ann.smith", false),
+            ("PROXY_PASS", "http://web:8080", false),
         ];
         let mut redactor = Redactor::new();
         redactor.note_variables(variables.iter().map(|it| (it.0.into(), it.1.into())));
