@@ -9,7 +9,7 @@
 //! Nodes keep the logs of a removed service for a while. So the command can still print them, and
 //! `-f` prints their rest and ends.
 
-use super::service;
+use super::{log_tail::ReplicaTail, service};
 use crate::{
     args::table::LogsArgs,
     commands::session::ClusterSession,
@@ -48,6 +48,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
 /// How long after `--until` earlier lines may still arrive.
 const LAST_LINES: Duration = Duration::from_secs(1);
+/// How long `-f` waits for the lines from which `--tail` chooses. If a node is slower, more lines are
+/// printed.
+const TAIL_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Lines that arrive together are written together, up to this many bytes.
 const UNWRITTEN_MAX: usize = 32 * 1024;
 
@@ -102,6 +105,7 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
     }
     request.follow &= until_ms > now_ms();
 
+    let tail = if is_script { None } else { ReplicaTail::of(&status, &request) };
     let mut printer = Printer {
         until_ms,
         has_prefix: !wanted.no_prefix,
@@ -112,12 +116,26 @@ pub async fn run(mut session: ClusterSession, wanted: LogsArgs) -> Result<Exit, 
         has_gap: false,
         width: 0,
         unwritten: Vec::new(),
+        held: None,
     };
+
+    // `--tail` can choose its lines only when all have arrived. A followed stream never ends, so
+    // with `-f` the lines are chosen from a separate request.
+    match &tail {
+        Some(tail) if request.follow => {
+            printer.seen.skip(tail.omitted(&written_so_far(&mut session, &request).await));
+        }
+        Some(_) => printer.held = Some(Vec::new()),
+        None => {}
+    }
 
     // Each round reads one stream. With `-f`, a broken stream is reopened.
     let mut next_request = request.clone();
     loop {
         let printed = print_all(&mut session, &next_request, &mut printer).await;
+        if let Some(tail) = &tail {
+            printer.print_held(&session, tail).await?;
+        }
         request.follow &= until_ms > now_ms();
         printer.write(session.out).await?;
         if let Some(unknown) = &unknown
@@ -252,6 +270,26 @@ fn nothing_left(request: &v1::LogsRequest) -> Failure {
     .because(why)
 }
 
+/// Returns the lines that a followed request begins with. Errors only shorten the result, because
+/// the followed request reports them.
+async fn written_so_far(
+    session: &mut ClusterSession,
+    request: &v1::LogsRequest,
+) -> Vec<v1::LogLine> {
+    let once = v1::LogsRequest { follow: false, ..request.clone() };
+    let mut lines = Vec::new();
+    let read = async {
+        let Ok(mut stream) = session.client.logs(&once).await else { return };
+        while let Ok(Some(line)) = stream.message().await {
+            if !line.task.is_empty() {
+                lines.push(v1::LogLine { text: Vec::new(), ..line });
+            }
+        }
+    };
+    proto::with_timeout(TAIL_WAIT_MAX, read).await;
+    lines
+}
+
 /// Why a stream of log lines ended too early.
 enum StreamError {
     /// The connection to the node that sends the stream was lost.
@@ -311,6 +349,8 @@ async fn print_all(
                     if request.follow {
                         return Err(StreamError::NodeUnreadable);
                     }
+                } else if let Some(held) = &mut printer.held {
+                    held.push(line);
                 } else if printer.seen.is_new(&line) {
                     printer.missing.remove(&line.node);
                     printer.print(session, &line).await.map_err(StreamError::Failed)?;
@@ -336,9 +376,27 @@ struct Printer {
     width: usize,
     /// Lines that wait for `write`.
     unwritten: Vec<u8>,
+    /// If set, arriving lines wait here for `print_held`.
+    held: Option<Vec<v1::LogLine>>,
 }
 
 impl Printer {
+    /// Prints those of the held lines that are within the limit of `--tail`.
+    async fn print_held(
+        &mut self,
+        session: &ClusterSession,
+        tail: &ReplicaTail,
+    ) -> Result<(), Failure> {
+        let Some(lines) = self.held.take() else { return Ok(()) };
+        self.seen.skip(tail.omitted(&lines));
+        for line in &lines {
+            if self.seen.is_new(line) {
+                self.print(session, line).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Warns that a node's log cannot be read, unless this warning was already printed for that
     /// node.
     fn warn_missing(&mut self, session: &ClusterSession, line: &v1::LogLine) {
@@ -458,6 +516,12 @@ struct PrintedOffsets {
 }
 
 impl PrintedOffsets {
+    /// Treats each task's log as printed up to the given position. Call this before the first line.
+    fn skip(&mut self, ends: BTreeMap<String, u64>) {
+        self.printed_to.clone_from(&ends);
+        self.skip_to = ends;
+    }
+
     fn is_new(&mut self, line: &v1::LogLine) -> bool {
         let is_of_node = line.request.is_some() || is_script_log(&line.task);
         let log = if is_of_node { &line.node } else { &line.task };

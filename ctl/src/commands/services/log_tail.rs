@@ -1,0 +1,92 @@
+//! Applies `disco logs --tail N` to each replica's whole history.
+//!
+//! A node sends the last N lines of every task, including all the tasks that deploys have replaced.
+//! Only the reader sees the lines of all nodes, so it chooses the ones to print.
+
+use proto::v1;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// The limit of `--tail`, and the replicas to which it applies.
+pub(super) struct ReplicaTail {
+    lines_max: usize,
+    replicas: usize,
+    /// The ids of the tasks that have not been replaced.
+    current_tasks: BTreeSet<String>,
+}
+
+impl ReplicaTail {
+    /// Returns `None` if the request has no limit, or is not for the output of a whole service.
+    pub(super) fn of(status: &v1::Status, request: &v1::LogsRequest) -> Option<ReplicaTail> {
+        if request.tail == 0 || request.requests || !request.task.is_empty() {
+            return None;
+        }
+        // The runs of a scheduled service are one history, and so are the logs of a removed one.
+        let service = status.services.iter().find(|service| service.name == request.service);
+        let service = service.filter(|service| service.schedule.is_empty());
+        let wanted = service.iter().flat_map(|service| &service.tasks).filter(|task| task.wanted);
+        let current_tasks: BTreeSet<String> = wanted.map(|task| task.id.clone()).collect();
+        let replicas = service.map_or(1, |service| service.desired.max(1) as usize);
+        Some(ReplicaTail { lines_max: request.tail as usize, replicas, current_tasks })
+    }
+
+    /// Chooses the lines to leave out of `lines`, which are in chronological order. Returns, for
+    /// each task with such lines, the position in its log at which the last of them ends.
+    pub(super) fn omitted(&self, lines: &[v1::LogLine]) -> BTreeMap<String, u64> {
+        // The cluster does not record which replica a replaced task was. An update replaces one
+        // task of each replica, so deal the tasks out in turn, beginning with the newest.
+        let with_lines = lines.iter().map(|line| &line.task);
+        let mut tasks = Vec::from_iter(BTreeSet::from_iter(with_lines.chain(&self.current_tasks)));
+        tasks.sort_by_key(|task| Reverse((self.current_tasks.contains(*task), number(task))));
+        let replica_of: BTreeMap<_, _> =
+            tasks.into_iter().zip((0..self.replicas).cycle()).collect();
+
+        let mut counts = vec![0; self.replicas];
+        let mut omitted = BTreeMap::new();
+        for line in lines.iter().rev() {
+            let count = &mut counts[replica_of[&line.task]];
+            *count += 1;
+            if *count > self.lines_max {
+                omitted.entry(line.task.clone()).or_insert(line.end);
+            }
+        }
+        omitted
+    }
+}
+
+/// Returns the number in a task's id, such as 3 for `web.3`.
+fn number(task: &str) -> Option<u64> {
+    task.rsplit_once('.')?.1.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns what `--tail 2` prints of `log`, in which each word is the number of a line's task.
+    fn printed(replicas: usize, current: &[u64], log: &str) -> String {
+        let id = |task: &dyn std::fmt::Display| format!("web.{task}");
+        let current_tasks = current.iter().map(|task| id(task)).collect();
+        let line = |(task, end)| v1::LogLine { task: id(&task), end, ..Default::default() };
+        let lines: Vec<_> = log.split(' ').zip(1_u64..).map(line).collect();
+        let omitted = ReplicaTail { lines_max: 2, replicas, current_tasks }.omitted(&lines);
+        let kept = lines.iter().filter(|line| omitted.get(&line.task) < Some(&line.end));
+        kept.map(|line| line.task.replace("web.", "")).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn the_limit_holds_for_each_replica_across_its_tasks() {
+        for (case, replicas, current, log, expected) in [
+            ("three deploys", 1, &[10][..], "1 1 2 2 9 9 10 10", "10 10"),
+            ("a short log", 1, &[3], "1 1 2 2 3", "2 3"),
+            ("a failed update", 1, &[1], "1 1 2 2", "2 2"),
+            ("a stopped service", 2, &[], "1 2 1 2 3 3 4 4", "3 3 4 4"),
+            ("a quiet replica", 2, &[3, 4], "1 2 1 2 3 3 4 4", "3 3 4 4"),
+            ("a silent replica", 2, &[3, 4], "1 2 1 2 3 3", "2 2 3 3"),
+        ] {
+            assert_eq!(printed(replicas, current, log), expected, "{case}");
+        }
+    }
+}
