@@ -421,6 +421,8 @@ pub struct ApplyPlan {
     pub same_as_version: Option<u64>,
     /// Why the script has failed, or why the cluster would refuse what it declares.
     pub error: String,
+    /// Whether `error` is the cluster's refusal, after the script has run without an error.
+    pub is_refused: bool,
     pub warnings: Vec<String>,
     /// What the script has printed.
     pub output: String,

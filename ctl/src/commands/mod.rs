@@ -73,13 +73,13 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             projects::everyday::all_logs::run(session()?, spawner, &services, wanted).await
         }
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
-        Command::InitHost(args) => projects::init_host::run(&global, out, args).await,
+        Command::InitHost(args) => projects::init_host::run(&global, out, spawner, args).await,
         Command::InitImage(args) => machines::node_image::run(&global, out, &args).await,
         Command::Init { compose: Some(files), provider, eject, .. } => {
             projects::add::init(&global, out, &provider, &files, eject)
         }
         Command::Init { provider, .. } => {
-            projects::init_host::without_file(&global, out, provider).await
+            projects::init_host::without_file(&global, out, spawner, provider).await
         }
         Command::Add { docker_run, .. } if !docker_run.is_empty() => {
             projects::add::docker_run::run(&global, out, &docker_run)

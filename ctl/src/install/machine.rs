@@ -146,7 +146,11 @@ impl Machine {
     }
 
     async fn greet(target: SshTarget) -> Result<Machine, SshError> {
-        let session = Session::connect(target).await?;
+        Machine::through(Session::connect(target).await?).await
+    }
+
+    /// Like [`Machine::connect`], for a connection that is open already.
+    pub async fn through(session: Session) -> Result<Machine, SshError> {
         let output = session
             .run(
                 "find out the machine's type",

@@ -8,8 +8,9 @@
 use crate::{
     cluster::client::CONNECT_HINT,
     folder::{
-        context::{ClusterFile, JOURNAL},
+        context::{ClusterFile, Context, JOURNAL},
         journal::{Journal, JournalEntryKind},
+        modules::folder_name,
     },
     project::Project,
     terminal::{
@@ -19,7 +20,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::base::ids::ClusterId;
+use disco_model::{base::ids::ClusterId, services::service::is_name};
 use std::io::{self, IsTerminal as _};
 
 /// The step's name in the journal.
@@ -57,6 +58,29 @@ fn decide(consent: &ConsentFlags, id: ClusterId, has_terminal: bool) -> Decision
         _ if consent.yes || !has_terminal => Decision::Refused,
         _ => Decision::Ask,
     }
+}
+
+/// Returns the commands that add the folder to a running cluster as a project of its own.
+fn way_to_add_site(context: &Context) -> String {
+    let name = Some(folder_name(context)).filter(|name| is_name(name));
+    let name = name.as_deref().unwrap_or("NAME");
+    format!(
+        "to add this folder to that cluster as another site, delete client.js and cluster.js \
+         (first copy any `public` name to `x-disco` in the Compose file), and run:\n  \
+         disco --dir FOLDER_OF_FIRST_SITE ca issue - --name {name} | disco connect -\n  \
+         disco up -d --project {name}"
+    )
+}
+
+/// Returns the ways forward for a folder whose machines belong to the cluster `id`: first the
+/// commands that add a site, and then the command that replaces a lost folder.
+pub fn ways_to_join(context: &Context, id: ClusterId) -> String {
+    format!(
+        "{}\n\
+         if the folder that made the cluster is lost, take the cluster over without downtime:\n  \
+         disco bootstrap --yes --take-over {id}",
+        way_to_add_site(context)
+    )
 }
 
 impl Project {
@@ -98,10 +122,11 @@ impl Project {
         if name != own.name {
             return Err(found
                 .because(format!("client.js describes the cluster `{}`", own.name))
-                .hint(
-                    "list other machines; if the found cluster is yours and its project folder is \
-                     lost, write its name in client.js to take it over",
-                ));
+                .hint(format!(
+                    "{}\nif the found cluster is yours and its project folder is lost, write its \
+                     name in client.js to take it over; otherwise list other machines",
+                    way_to_add_site(&self.context)
+                )));
         }
 
         let question = format!(
@@ -112,7 +137,8 @@ impl Project {
             Decision::Agreed => ask(self.out, true, &question).await?,
             Decision::Ask => {
                 self.out.say(format!(
-                    "take over only if the cluster's project folder is lost; {CONNECT_HINT}"
+                    "{}\ntake over only if the cluster's project folder is lost; {CONNECT_HINT}",
+                    way_to_add_site(&self.context)
                 ));
                 ask(self.out, false, &question).await?
             }
@@ -129,10 +155,8 @@ impl Project {
                 }
                 _ => found,
             };
-            return Err(found.hint(format!(
-                "{CONNECT_HINT}. If the folder that made it is lost, `disco bootstrap --yes \
-                 --take-over {id}` takes the cluster over without downtime"
-            )));
+            let ways = ways_to_join(&self.context, id);
+            return Err(found.hint(format!("{ways}\n{CONNECT_HINT}")));
         }
         Ok(ClusterFile { id: id.to_string(), name, provider: own.provider })
     }

@@ -14,6 +14,10 @@ use disco_model::projects::plan_line::PlannedChange;
 use proto::wire::to_proto::planned;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The end of the warning for a folder that is probably not a version of the deployed project.
+const AS_ANOTHER_SITE: &str = ". It removes all services of that version: to run this folder beside \
+    them as another site, move its cluster.js away, and run `disco up -d --project NAME`";
+
 /// Runs the guards on a plan, and returns the notes, questions and refusals that they raise.
 pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     let mut concerns = Vec::from_iter(failed_script(plan, draft, intent));
@@ -96,7 +100,8 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         add(Guard::VariableCleared, Message::Warning(text));
     }
     if let Some(unseen) = &plan.unseen {
-        add(Guard::UnseenVersion, Message::Warning(unseen.clone()));
+        let way_out = if plan.replaces_all_services { AS_ANOTHER_SITE } else { "" };
+        add(Guard::UnseenVersion, Message::Warning(format!("{unseen}{way_out}")));
     }
     add(Guard::Rollback, Message::Implied("an earlier version is deployed"));
     concerns
@@ -108,6 +113,7 @@ pub fn failed_script(plan: &Plan, draft: &Draft, intent: &Intent) -> Option<Conc
     }
     let what = match intent.command {
         Command::Rollback => "cannot find out what would change",
+        _ if plan.reply.is_refused => "the cluster refuses this configuration",
         _ => "the script failed",
     };
     // An earlier release does not know the options into which Compose files are turned.

@@ -2,7 +2,7 @@
 
 use super::concern::{Caller, Command, Guard};
 use crate::{render::plan::service, terminal::message::Failure};
-use disco_model::projects::plan_line::PlannedChange;
+use disco_model::projects::{plan_line::PlannedChange, project::ProjectName};
 use proto::v1;
 
 #[derive(Clone, Copy, Default)]
@@ -63,6 +63,8 @@ pub struct Plan {
     pub opened_ports: Vec<String>,
     /// A warning that the deployed version is new to this folder. See `version::unseen`.
     pub unseen: Option<String>,
+    /// Whether the plan removes every service of the project, and adds others.
+    pub replaces_all_services: bool,
     /// The plan is incomplete until a node builds an image, and the user has not yet allowed that
     /// build.
     pub awaits_build: bool,
@@ -96,6 +98,19 @@ impl Plan {
 
     pub fn changes(&self) -> impl Iterator<Item = &PlannedChange> {
         self.lines.iter().flat_map(|line| &line.change)
+    }
+
+    /// Whether the plan removes each of `services`, given by their full names, and adds others.
+    pub fn replaces<'a>(&self, services: impl IntoIterator<Item = &'a str>) -> bool {
+        let is_removed = |name: &str| {
+            let short = ProjectName::of(name).short_name(name);
+            self.changes().any(|change| {
+                matches!(change, PlannedChange::ServiceRemoved { service, .. } if *service == short)
+            })
+        };
+        let adds = self.changes().any(|it| matches!(it, PlannedChange::ServiceAdded { .. }));
+        let mut services = services.into_iter().peekable();
+        adds && services.peek().is_some() && services.all(is_removed)
     }
 
     pub fn shown(&self) -> Vec<v1::PlannedChange> {

@@ -204,6 +204,16 @@ fn a_yes_settles_neither_a_refusal_nor_what_needs_its_own_flag() {
 }
 
 #[test]
+fn only_a_plan_that_swaps_all_services_looks_like_another_site() {
+    let plan = |lines| Plan { lines, ..Plan::default() };
+    assert!(plan(vec![added(), removed()]).replaces(["old"]));
+    assert!(plan(vec![added(), removed()]).replaces(["blog/old"]));
+    assert!(!plan(vec![added(), removed()]).replaces(["old", "db"]));
+    assert!(!plan(vec![removed()]).replaces(["old"]));
+    assert!(!plan(vec![added()]).replaces([]));
+}
+
+#[test]
 fn the_question_names_the_risk_and_the_changes() {
     let plan = Plan { lines: vec![changed(Some("/data")), added()], ..Plan::default() };
     assert_eq!(

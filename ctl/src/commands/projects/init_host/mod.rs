@@ -2,8 +2,10 @@
 //! `disco up`. For a cloud it does the same, without the login.
 //!
 //! `server` checks the login, `site` finds what serves the public name, and `script` makes the text
-//! of cluster.js. Nothing is written before all of them have succeeded.
+//! of cluster.js. Nothing is written before all of them have succeeded. If the server has a node,
+//! `existing_node` offers to add the folder as another site.
 
+mod existing_node;
 mod script;
 mod server;
 mod site;
@@ -20,6 +22,7 @@ use crate::{
         files::replace_file,
         modules::{self, ENTRY, Modules},
     },
+    project::take_over::ways_to_join,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         out::Out,
@@ -27,11 +30,18 @@ use crate::{
     },
 };
 use disco_compose::{OVERRIDES, Stack, is_compose, is_dockerfile, read_options::ReadOptions};
+use existing_node::ExistingNode;
+use proto::Spawner;
 use server::Server;
 use site::Site;
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, io::IsTerminal as _, path::Path};
 
-pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit, Failure> {
+pub async fn run(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    args: HostArgs,
+) -> Result<Exit, Failure> {
     if global.compose.choose_files() {
         return Err(Failure::error("`disco init` does not accept Compose flags before `init`")
             .hint("write -f and --env-file after `init`; `name:` in the file names the stack"));
@@ -55,7 +65,14 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
         None => None,
     };
 
+    let node = match &session {
+        Some(session) => ExistingNode::find(session).await,
+        None => None,
+    };
+
     let mut notes = Vec::new();
+    let mut first_stack = None;
+    let mut is_in_docker = false;
     let mut next = "`disco restore PLACE` brings a cluster back from its backups, and `disco \
                     bootstrap` makes an empty one";
     if let Some(text) = &mut text {
@@ -88,7 +105,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             *text = script::with_reading(text, &before, &reading)?;
         }
 
-        let is_in_docker = stacks.iter().any(|stack| in_docker.contains_key(&stack.name));
+        is_in_docker = stacks.iter().any(|stack| in_docker.contains_key(&stack.name));
         let mut others = Vec::from_iter(in_docker.keys().map(String::as_str));
         others.retain(|name| !name.is_empty() && stacks.iter().all(|stack| stack.name != *name));
         if !others.is_empty() {
@@ -106,9 +123,31 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
             notes.push(publish(out, site, &stacks, text).await?);
         }
         notes.extend(stacks.iter().flat_map(site::open_port_warnings));
-        if let Some(stack) = stacks.first() {
-            *text = script::as_first_project(text, &stack.name, &example);
+        first_stack = stacks.first().map(|stack| stack.name.clone());
+    }
+
+    // If the server has a node, offer to add the folder to its cluster. Without a terminal, the
+    // folder becomes a first project as usual, because a script may be replacing a lost folder.
+    let mut is_added = false;
+    if let Some(node) = &node {
+        out.say(node.description());
+        if let (Some(text), Some(stack)) = (&text, &first_stack)
+            && script::is_project_of_stack(text, stack)
+            && std::io::stdin().is_terminal()
+        {
+            is_added = node.offer_to_add_site(&context, out, spawner, stack).await?;
         }
+        if !is_added {
+            notes.push(ways_to_join(&context, node.cluster));
+            next = "add a site or take the cluster over, as shown above";
+        } else if !is_in_docker {
+            next = "`disco up` starts the services beside the other sites";
+        }
+    }
+    if is_added {
+        files.retain(|(name, _)| *name != "client.js");
+    } else if let (Some(text), Some(stack)) = (&mut text, &first_stack) {
+        *text = script::as_first_project(text, stack, &example);
     }
 
     if context.node.is_some() {
@@ -118,7 +157,7 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
                 .into(),
         );
     }
-    notes.iter().for_each(|note| out.say(plain(note)));
+    notes.iter().flat_map(|note| note.lines()).for_each(|line| out.say(plain(line)));
 
     if let Some(server) = server {
         files.retain(|(name, _)| *name != "hosts.js");
@@ -142,12 +181,13 @@ pub async fn run(global: &GlobalFlags, out: Out, args: HostArgs) -> Result<Exit,
 pub async fn without_file(
     global: &GlobalFlags,
     out: Out,
+    spawner: &Spawner,
     provider: String,
 ) -> Result<Exit, Failure> {
     let found = Context::new(global).ok().and_then(|context| default_file(&context.folder));
     let is_cloud = !["local", "hosts"].contains(&provider.as_str());
     if found.is_some() && is_cloud && global.project.is_none() {
-        return run(global, out, HostArgs { provider, ..HostArgs::default() }).await;
+        return run(global, out, spawner, HostArgs { provider, ..HostArgs::default() }).await;
     }
     let done = add::init_plain(global, out, &provider)?;
     if let Some(file) = found.filter(|file| !is_dockerfile(file)) {
@@ -256,7 +296,8 @@ mod tests {
             let compose = "name: shop\nservices: { web: { image: nginx } }";
             fs::write(folder.path().join("compose.yaml"), compose).unwrap();
             let global = GlobalFlags { dir: Some(folder.path().into()), ..GlobalFlags::default() };
-            smol::block_on(without_file(&global, out, provider.into())).unwrap();
+            let spawner = Spawner(std::sync::Arc::new(smol::Executor::new()));
+            smol::block_on(without_file(&global, out, &spawner, provider.into())).unwrap();
             let modules = Modules::collect(&Context::new(&global).unwrap()).unwrap();
             let script = &modules.texts[ENTRY];
             assert!(script.contains(class) && !script.contains("beat"), "{script}");

@@ -69,11 +69,16 @@ pub fn with_options(text: &str, service: &str, options: Value) -> Result<String,
     })
 }
 
+/// Whether the script declares a project that is named after its stack, and sets no cluster options.
+pub fn is_project_of_stack(text: &str, stack: &str) -> bool {
+    text.contains(&export(stack)) && !text.contains("new Cluster")
+}
+
 /// Turns the script into that of a cluster's first project, which alone can set cluster options.
 /// `example` is the provider's cluster.js. A project that is not named after its stack stays
 /// unchanged, so that its local run keeps its name and volumes.
 pub fn as_first_project(text: &str, stack: &str, example: &str) -> String {
-    if !text.contains(&export(stack)) || text.contains("new Cluster") {
+    if !is_project_of_stack(text, stack) {
         return text.to_owned();
     }
     if let Some(rest) = text.strip_prefix(TYPES_HEADER) {

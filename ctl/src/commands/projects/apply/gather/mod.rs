@@ -196,6 +196,8 @@ impl Planner {
                 plan.unseen = None;
             }
         }
+        let deployed = rollout::scope::declared(before, project).map(|it| it.name.as_str());
+        plan.replaces_all_services = plan.replaces(deployed);
         plan.price = reply.nodes_max.map(|nodes| provider::highest_price(context, nodes));
 
         // A bootstrap has its own rules for the provider.

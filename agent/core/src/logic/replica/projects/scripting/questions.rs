@@ -392,6 +392,7 @@ impl Replica {
             users: self
                 .with_plan_input(|input| plan::user_changes(input, project, &declared))
                 .unwrap_or_default(),
+            is_refused: is_early || checked.is_err(),
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
             warnings: [
                 report.warnings,

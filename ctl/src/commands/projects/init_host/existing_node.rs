@@ -1,0 +1,136 @@
+//! Handles a server that has a node already. The folder is then either another site for that
+//! cluster, or the replacement of a lost folder.
+
+use crate::{
+    cluster::{
+        access::Access,
+        client::Client,
+        identity::{CANNOT_ISSUE, issued},
+    },
+    folder::context::{ClusterFile, Context},
+    install::{machine::Machine, session::Session},
+    terminal::{
+        message::{Failure, FailureContext as _},
+        out::Out,
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::{
+    base::ids::ClusterId, cluster::admin::AdminScope, projects::project::ProjectName,
+};
+use disco_pki::PkiError;
+use proto::{Spawner, v1};
+use std::time::Duration;
+
+const PROBE_MAX: Duration = Duration::from_secs(15);
+
+/// The node that runs on the server.
+pub struct ExistingNode {
+    pub cluster: ClusterId,
+    cluster_name: Option<String>,
+    machine: Machine,
+}
+
+impl ExistingNode {
+    /// Looks for a node on the server. Returns `None` if there is none, or if that cannot be found
+    /// out; `disco up` looks again.
+    pub async fn find(session: &Session) -> Option<ExistingNode> {
+        // Becoming root may need a password, so do that only if there is a sign of a node.
+        let sign = session.run("look for a node", "test -d /etc/disco", Vec::new(), PROBE_MAX);
+        if sign.await.ok()?.code != Some(0) {
+            return None;
+        }
+        let machine = Machine::through(session.clone()).await.ok()?;
+        let found = machine.look().await.ok()?;
+        let cluster = found.cluster?.parse().ok()?;
+        Some(ExistingNode { cluster, cluster_name: found.cluster_name, machine })
+    }
+
+    /// Returns a sentence that names the node's cluster.
+    pub fn description(&self) -> String {
+        let name = self.cluster_name.as_ref().map(|name| format!("`{}` ", plain(name)));
+        let name = name.unwrap_or_default();
+        format!("the server is already a node of the cluster {name}({})", self.cluster)
+    }
+
+    /// Asks whether to add the folder to the node's cluster as `project`. If the user agrees, gives
+    /// the folder a certificate of its own, and returns `true`.
+    ///
+    /// # Errors
+    /// The terminal cannot be read, the node issues no certificate, or a file cannot be written.
+    pub async fn offer_to_add_site(
+        &self,
+        context: &Context,
+        out: Out,
+        spawner: &Spawner,
+        project: &str,
+    ) -> Result<bool, Failure> {
+        let forward = self.machine.forward_socket().await?;
+        let mut client = Client::through_socket(forward.socket().to_owned(), spawner);
+        let Ok(status) = client.status(false).await else {
+            out.say("the cluster does not answer, so no site can be added now");
+            return Ok(false);
+        };
+        // A new project would replace those services, or run beside them without their data.
+        if has_site(&status, project) {
+            out.say(format!(
+                "the cluster has a site `{project}` already; a different site needs another \
+                 `name:` in its Compose file"
+            ));
+            return Ok(false);
+        }
+
+        let question = format!("Add this folder to that cluster as another site, `{project}`?");
+        if !ask(out, false, &question).await? {
+            return Ok(false);
+        }
+
+        // A folder that has run on this machine uses the `.disco/` of the local node so far.
+        let mut own = context.clone();
+        (own.node, own.is_local_run) = (None, false);
+        issue_access(&mut client, project).await?.write(&own)?;
+        out.say(format!("this folder has a login now; `disco ca revoke {project}` revokes it"));
+        Ok(true)
+    }
+}
+
+/// Whether the cluster has a project of this name, or a Compose stack in its first project.
+fn has_site(status: &v1::Status, name: &str) -> bool {
+    let prefix = format!("{name}-");
+    let is_in_stack = |service: &v1::Service| {
+        ProjectName::FIRST.owns(&service.name) && service.name.starts_with(&prefix)
+    };
+    status.projects.iter().any(|project| project.name == name)
+        || status.services.iter().any(is_in_stack)
+}
+
+/// Gets an administrator's certificate with this name for a new key, as `disco ca issue` does.
+async fn issue_access(client: &mut Client, name: &str) -> Result<Access, Failure> {
+    let broken = |error: PkiError| Failure::error(CANNOT_ISSUE).caused_by(&error);
+    let key = disco_pki::new_key();
+    let csr = disco_pki::new_csr(&key).map_err(broken)?;
+    let reply = client.issue_admin(csr, name, &AdminScope::Admin).await.context(CANNOT_ISSUE)?;
+
+    let identity = issued(&reply, &key);
+    let cluster =
+        ClusterFile { id: reply.cluster_id, name: reply.cluster, provider: "hosts".into() };
+    Ok(Access::new(cluster, reply.addresses, identity))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_is_a_project_or_a_stack_of_the_first_project() {
+        let service = |name: &str| v1::Service { name: name.into(), ..Default::default() };
+        let status = v1::Status {
+            projects: vec![v1::Project { name: "wiki-en".into(), ..Default::default() }],
+            services: vec![service("shop-web"), service("wiki-en/blog-web")],
+            ..Default::default()
+        };
+        let found = ["shop", "wiki-en", "wiki", "blog", "sho"].map(|name| has_site(&status, name));
+        assert_eq!(found, [true, true, false, false, false]);
+    }
+}
