@@ -820,6 +820,8 @@ interface RouteOptions {
   down?: string | null;
   /** a request with a larger body gets 413 */
   max_upload?: Size | null;
+  /** the route's failed requests do not become a problem in `disco status` */
+  ignore_errors?: boolean | null;
   /** a secret with lines of the form `user:password` */
   password?: Secret | null;
   /** how long the task may take to begin its response (default 1m) */

@@ -19,7 +19,7 @@ use super::{
     network::{
         certificate::{CertificateCall, CertificateResult},
         dns::DnsCall,
-        ingress::{IngressTable, VisitorProblem},
+        ingress::{FailingSite, IngressTable, VisitorProblem},
         link::LinkTable,
         table::NetworkLimit,
     },
@@ -284,6 +284,8 @@ pub enum Input {
     ShareTrouble(crate::cluster::share::ShareProblem),
     /// Why `discod ingress` loses visitors now. Sent after each change.
     VisitorTroubles(Vec<VisitorProblem>),
+    /// The services that fail nearly all their requests at this node. Sent after each change.
+    FailingSites(Vec<FailingSite>),
     /// Why the logs of this service are not delivered. Replaces the earlier list for this service.
     DrainTroubles {
         service: String,

@@ -289,6 +289,12 @@ coded! {
             "node {node} refuses further connections from {address}: if that is your proxy, add it \
              to `trusted_proxies`",
 
+        /// `percent`: the share of failures among the requests that have failed or succeeded.
+        RequestsFail = "requests_fail" { service: String, percent: u64 } =>
+            "service {service} fails {percent} % of its requests with status 500, 502 or 504: \
+             `disco logs {service}` shows its output, and `disco logs --requests {service}` the \
+             requests",
+
         NodeInNetworkRange = "node_in_network_range" {
             node: String, address: String, range: String
         } =>
@@ -793,6 +799,7 @@ impl Problem {
             VisitorFilesFull { node } => format!("files for visitors of {node}"),
             VisitorShareFull { node, service } => format!("visitors of {service} on {node}"),
             VisitorAddressFull { node, .. } => format!("visitors from one address on {node}"),
+            RequestsFail { service, .. } => format!("service {service} requests"),
             NodeInNetworkRange { node, .. } => format!("address of {node}"),
             NetworkRangeFull { .. } => "network range".into(),
             PortAddressMissing { service, port, address } => {

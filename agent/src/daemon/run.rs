@@ -559,14 +559,12 @@ fn begin(
         )
         .detach();
     let replica_handle = handle.clone();
-    spawner
-        .0
-        .spawn(
-            ingress
-                .clone()
-                .watch_troubles(move |list| replica_handle.report(Input::VisitorTroubles(list))),
-        )
-        .detach();
+    let sites_handle = handle.clone();
+    let troubles = ingress.clone().watch_troubles(
+        move |list| replica_handle.report(Input::VisitorTroubles(list)),
+        move |list| sites_handle.report(Input::FailingSites(list)),
+    );
+    spawner.0.spawn(troubles).detach();
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
     let background = [
         spawner.0.spawn(address::follow(

@@ -27,7 +27,7 @@ use disco_model::{
     machines::instance::InstanceDesired,
     network::{
         certificate::CertificateAuthority,
-        ingress::{VisitorLimit, VisitorProblem},
+        ingress::{FailingSite, VisitorLimit, VisitorProblem},
         table::NetworkLimit,
     },
     projects::{builds::BuildOrder, permissions::Permissions},
@@ -364,6 +364,9 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
         }
         NetworkLimit::Drain(service, dropped @ DrainProblem::Dropped { .. }) => {
             NetworkLimit::Drain(cut(service), dropped)
+        }
+        NetworkLimit::FailingSite(site) => {
+            NetworkLimit::FailingSite(FailingSite { service: cut(site.service), ..site })
         }
         NetworkLimit::NoSwitch { why } => NetworkLimit::NoSwitch { why: cut(why) },
         NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },

@@ -351,6 +351,17 @@ pub const REQUESTS_PER_VISITOR_MAX: u32 = 128;
 pub const REQUESTS_KEPT: usize = 1_000;
 /// How many characters of a request's path the node remembers.
 pub const REQUEST_PATH_CHARS_MAX: usize = 200;
+/// A site is a problem if at least this percentage of its requests fails.
+pub const FAILING_SITE_PERCENT: u64 = 80;
+/// How many requests must have failed for that. Repeated failures of one path count once, except on
+/// the front page.
+pub const FAILING_SITE_REQUESTS: u64 = 4;
+/// How long the failures must have lasted.
+pub const FAILING_SITE_AFTER_MS: u64 = 60_000;
+/// The problem ends after this time without a further failure, even if no request has succeeded.
+pub const FAILING_SITE_FORGOTTEN_MS: u64 = 1_800_000;
+/// How many failing sites one node reports at a time.
+pub const FAILING_SITES_MAX: usize = 16;
 /// Maximum number of client addresses for which a node counts failed logins.
 pub const WRONG_LOGINS_KEPT: usize = 1024;
 

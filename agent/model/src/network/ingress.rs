@@ -5,7 +5,7 @@
 //! process needs only this table to answer requests, so public services also work while the cluster
 //! has no leader.
 
-pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorProblem};
+pub use super::visitor_load::{FailingSite, VisitorLimit, VisitorLoad, VisitorProblem};
 use super::{public::PublicName, route_options::RouteOptions};
 use crate::{
     base::{
@@ -96,6 +96,11 @@ pub struct IngressRoute {
     /// The version of each task in `tasks`. Set only while the tasks have different versions.
     #[n(10)]
     pub versions: Option<BTreeMap<TaskNumber, u64>>,
+    /// Identifies the deployed versions of the service's project. The node counts the route's
+    /// failed requests towards a [`FailingSite`], and starts afresh when this number changes.
+    /// `None`: they do not count, for example during an update.
+    #[n(11)]
+    pub revision: Option<u64>,
 }
 
 impl IngressRoute {

@@ -43,6 +43,10 @@ pub struct RouteOptions {
     /// A request with a larger body gets status 413 (kind 9).
     #[n(10)]
     pub upload_bytes_max: Option<u64>,
+    /// `Some(true)` if the route's requests do not count towards the problem `requests_fail` (kind
+    /// 13).
+    #[n(11)]
+    pub ignores_errors: Option<bool>,
 }
 
 impl RouteOptions {
@@ -55,7 +59,7 @@ impl RouteOptions {
     }
 
     /// See `ServiceSpec::options`.
-    pub(crate) fn listed(&self) -> [(String, Vec<String>); 12] {
+    pub(crate) fn listed(&self) -> [(String, Vec<String>); 13] {
         let RouteOptions {
             strip,
             protocol,
@@ -68,6 +72,7 @@ impl RouteOptions {
             auth,
             down_page,
             upload_bytes_max,
+            ignores_errors,
         } = self;
         let header = |(name, value): &(String, String)| format!("{name}={value}");
         let protocol = match protocol {
@@ -92,6 +97,7 @@ impl RouteOptions {
             option("auth.headers", auth.iter().flat_map(|auth| auth.headers.clone())),
             option("down", down_page.clone()),
             option("max_upload", upload_bytes_max.map(units::size)),
+            option("ignore_errors", ignores_errors.map(|is_on| is_on.to_string())),
         ]
     }
 }

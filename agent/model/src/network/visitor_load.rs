@@ -46,6 +46,20 @@ pub enum VisitorProblem {
     Restart,
 }
 
+/// A service that fails nearly all the requests that reach it through one node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FailingSite {
+    /// The full name of the service.
+    #[n(0)]
+    pub service: String,
+    /// The `IngressRoute::revision` that has served the requests.
+    #[n(1)]
+    pub revision: u64,
+    /// The share of failures among the recent requests that have either failed or succeeded.
+    #[n(2)]
+    pub percent: u8,
+}
+
 /// How busy a node is with visitors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct VisitorLoad {
@@ -63,4 +77,8 @@ pub struct VisitorLoad {
     /// The limits that have refused a visitor within the last minute; at most 8.
     #[n(4)]
     pub reached: Vec<VisitorLimit>,
+    /// Empty if the process is of release 0.2.0 or earlier.
+    #[n(5)]
+    #[cbor(default)]
+    pub failing_sites: Vec<FailingSite>,
 }

@@ -268,7 +268,10 @@ impl ServiceSpec {
 
     /// Like `kind`, for the fields that are not in `ADDED_OPTIONS`.
     fn kind_of_other_fields(&self) -> u32 {
-        if self.container.iter().flat_map(|it| &it.mounts).any(|mount| mount.is_from_restart()) {
+        let routes = || self.public.iter().flat_map(|public| public.routes.iter().flatten());
+        if self.container.iter().flat_map(|it| &it.mounts).any(|mount| mount.is_from_restart())
+            || routes().any(|route| route.options.ignores_errors.is_some())
+        {
             return 13;
         }
 
@@ -292,7 +295,6 @@ impl ServiceSpec {
             return 10;
         }
 
-        let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
             || self.deploy.as_ref().is_some_and(|source| source.is_of_kind_9())
             || self.surroundings().is_some_and(ContainerOptions::is_of_kind_9)
@@ -308,7 +310,7 @@ impl ServiceSpec {
             || self.ports.iter().any(|port| port.scope.is_some())
             || self.log_bytes_max.is_some()
             || self.logs.as_ref().is_some_and(|logs| logs.requests.is_some())
-            || routes.any(|route| route.options.upload_bytes_max.is_some())
+            || routes().any(|route| route.options.upload_bytes_max.is_some())
         {
             return 9;
         }

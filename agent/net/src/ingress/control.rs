@@ -163,6 +163,7 @@ impl Control {
     /// Installs a new routing table, and forgets the services that are no longer in it.
     fn set(&self, table: RoutingTable) {
         self.shared.requests.keep(|service| table.has_service(service));
+        self.shared.requests.keep_failures(|service, revision| table.watches(service, revision));
         self.shared.tasks.keep(|service| table.has_service(service));
         if table.is_empty() {
             // Close the sockets, so that other programs can use the ports.

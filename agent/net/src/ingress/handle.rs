@@ -18,7 +18,7 @@ use crate::{
     links::Links,
 };
 use disco_model::{
-    network::ingress::{IngressRoute, IngressTable, VisitorLoad, VisitorProblem},
+    network::ingress::{FailingSite, IngressRoute, IngressTable, VisitorLoad, VisitorProblem},
     projects::secret::SecretValue,
     services::runner::ResidentProcess,
 };
@@ -115,9 +115,13 @@ impl Ingress {
     }
 
     /// Watches for problems that affect visitors, and calls `report` with each new list of
-    /// problems. Never returns.
-    pub async fn watch_troubles(self, report: impl Fn(Vec<VisitorProblem>)) {
-        self.keeper.charge.watch.run(&self.keeper.place, report).await;
+    /// the node's problems, and `report_sites` with each new list of failing sites. Never returns.
+    pub async fn watch_troubles(
+        self,
+        report: impl Fn(Vec<VisitorProblem>),
+        report_sites: impl Fn(Vec<FailingSite>),
+    ) {
+        self.keeper.charge.watch.run(&self.keeper.place, report, report_sites).await;
     }
 
     /// Sends a query to the process on a new connection. Returns `None` on any failure.
@@ -298,6 +302,7 @@ mod tests {
             auth_tasks: None,
             has_default_timeout: false,
             versions: None,
+            revision: None,
         };
         let table = |logins| IngressTable {
             routes: vec![route(""), IngressRoute { logins, ..route("::1") }],

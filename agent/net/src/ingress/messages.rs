@@ -36,8 +36,8 @@ pub enum Message {
     /// and exits when its last visitor has disconnected.
     #[n(6)]
     Retire,
-    /// Asks for the `VisitorLoad`. With `follow`, the process sends it again whenever its list of
-    /// limits changes.
+    /// Asks for the `VisitorLoad`. With `follow`, the process sends it again whenever its limits
+    /// or its failing sites change.
     #[n(7)]
     Load {
         #[n(0)]

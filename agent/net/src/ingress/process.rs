@@ -62,7 +62,7 @@ async fn until_unneeded(
     watchdog: Option<Watchdog>,
     is_ours: impl Fn() -> bool,
 ) {
-    let mut reached = Vec::new();
+    let mut announced = (Vec::new(), Vec::new());
     let mut peak_bytes = 0;
     let mut was_quiet = false;
 
@@ -81,9 +81,11 @@ async fn until_unneeded(
             events::review_deadlines();
         }
 
+        shared.requests.age_failures(events::now_ms());
         let load = shared.load();
-        if load.reached != reached {
-            reached = load.reached;
+        let troubles = (load.reached, load.failing_sites);
+        if troubles != announced {
+            announced = troubles;
             control.announce_load();
         }
         was_quiet = load.connections == 0 && !has_tasks;

@@ -224,6 +224,8 @@ impl RoutedRequest<'_> {
             ));
         }
 
+        self.record.is_from_service = true;
+
         // Set the sticky cookie, unless it already names this task.
         if let (Some(name), Some(task)) =
             (&self.routed.options().sticky, first_task.filter(|task| remembered != Some(*task)))

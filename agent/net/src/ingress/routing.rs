@@ -370,6 +370,7 @@ mod tests {
                 auth_tasks: None,
                 has_default_timeout,
                 versions: None,
+                revision: None,
             };
             let mut fields = HeaderFields::default();
             fields.add("host", "a.org");

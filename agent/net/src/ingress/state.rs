@@ -100,6 +100,7 @@ impl IngressState {
     }
 
     pub(super) fn load(&self) -> VisitorLoad {
-        self.room().load(self.connections.get())
+        let load = self.room().load(self.connections.get());
+        VisitorLoad { failing_sites: self.requests.failing_sites(), ..load }
     }
 }

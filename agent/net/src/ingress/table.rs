@@ -117,6 +117,12 @@ impl RoutingTable {
         self.routes.values().flatten().any(|route| route.service == service)
     }
 
+    /// Returns whether a route of the service has this `IngressRoute::revision`.
+    pub(super) fn watches(&self, service: &str, revision: u64) -> bool {
+        let mut routes = self.routes.values().flatten();
+        routes.any(|route| route.service == service && route.revision == Some(revision))
+    }
+
     /// Returns whether the address belongs to a trusted proxy.
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
         self.trusted_proxies.iter().flatten().any(|range| range.means(address, self.network))
@@ -255,6 +261,7 @@ mod tests {
             auth_tasks: None,
             has_default_timeout: false,
             versions: None,
+            revision: None,
         };
         RoutingTable::new(IngressTable {
             routes: names.iter().map(route).collect(),

@@ -1,10 +1,11 @@
-//! Runs in the daemon, and notices when `discod ingress` refuses visitors or has crashed.
+//! Runs in the daemon, and notices when `discod ingress` refuses visitors, has crashed, or finds a
+//! failing site.
 
 use super::messages::Message;
 use crate::lifecycle::ProcessSetup;
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    network::ingress::{VisitorLimit, VisitorLoad, VisitorProblem},
+    network::ingress::{FailingSite, VisitorLoad, VisitorProblem},
     services::runner::ResidentProcess,
 };
 use disco_os::frame;
@@ -55,8 +56,13 @@ impl IngressWatch {
     }
 
     /// Calls `report` whenever the list of problems changes: a recent crash, and the limits that
-    /// refuse visitors. Never returns.
-    pub(super) async fn run(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorProblem>)) {
+    /// refuse visitors. Calls `report_sites` whenever the failing sites change. Never returns.
+    pub(super) async fn run(
+        &self,
+        place: &ProcessSetup,
+        report: impl Fn(Vec<VisitorProblem>),
+        report_sites: impl Fn(Vec<FailingSite>),
+    ) {
         // The first list has the restart, and the second the limits.
         let lists = Mutex::new([Vec::new(), Vec::new()]);
         let set = |at: usize, list: Vec<VisitorProblem>| {
@@ -76,24 +82,29 @@ impl IngressWatch {
             }
         };
 
-        restarts
-            .or(self.follow(place, |limits| {
-                set(1, limits.into_iter().map(VisitorProblem::Limit).collect())
-            }))
-            .await;
+        let mut reported_sites = Vec::new();
+        let loads = self.follow(place, |VisitorLoad { reached, failing_sites, .. }| {
+            set(1, reached.into_iter().map(VisitorProblem::Limit).collect());
+            if failing_sites != reported_sites {
+                reported_sites.clone_from(&failing_sites);
+                report_sites(failing_sites);
+            }
+        });
+        restarts.or(loads).await;
     }
 
-    /// Subscribes to the load of each new process, and reports the limits that it has reached.
-    async fn follow(&self, place: &ProcessSetup, report: impl Fn(Vec<VisitorLimit>)) {
+    /// Subscribes to the load of each new process, and reports each change. Reports an empty load
+    /// when the process is gone.
+    async fn follow(&self, place: &ProcessSetup, mut report: impl FnMut(VisitorLoad)) {
         while self.fed.1.recv().await.is_ok() {
             let Ok(stream) = place.connect(ResidentProcess::Ingress).await else { continue };
             // The process closes the connection when it exits or retires, or if it is too old to
             // know this message.
             let _ = frame::send(&mut &stream, &Message::Load { follow: true }).await;
-            while let Ok(Some(VisitorLoad { reached, .. })) = frame::receive(&mut &stream).await {
-                report(reached);
+            while let Ok(Some(load)) = frame::receive(&mut &stream).await {
+                report(load);
             }
-            report(Vec::new());
+            report(VisitorLoad::default());
         }
     }
 }

@@ -248,6 +248,12 @@ mod tests {
             ["[a.org].compress true", "[b.org].redirect a.org"]
         );
         assert_eq!(planned(json!({ "names": ["a.org", "b.org"], "timeout": 5 })), (7, vec![]));
+        assert_eq!(planned(json!({ "names": "a.org", "ignore_errors": false })), (7, vec![]));
+        let but_one = json!(["a.org", { "names": "b.org", "ignore_errors": false }]);
+        assert_eq!(
+            planned(json!({ "routes": but_one, "ignore_errors": true })),
+            (13, vec!["[a.org].ignore_errors true".into()])
+        );
         let alike = read_public(
             json!({ "routes": ["a.org", "*.a.org", true], "allow": ["private", "cloudflare"] }),
         )

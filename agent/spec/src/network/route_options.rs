@@ -29,6 +29,7 @@ pub(super) const OF_ANSWERS: &[&str] = &[
     "auth",
     "down",
     "max_upload",
+    "ignore_errors",
 ];
 /// The options for all routes, including redirects.
 pub(super) const OF_ALL: &[&str] = &["headers", "allow", "deny"];
@@ -97,6 +98,10 @@ pub(crate) fn read(
     set(fields, "deny", &mut options.deny, address_ranges::read)?;
     set(fields, "auth", &mut options.auth, auth)?;
     set(fields, "max_upload", &mut options.upload_bytes_max, size)?;
+    // Store `false` like the default, so that it needs no newer kind of command.
+    set(fields, "ignore_errors", &mut options.ignores_errors, |at, value| {
+        Ok(boolean(at, value)?.then_some(true))
+    })?;
     set(fields, "down", &mut options.down_page, page)?;
 
     // Headers are merged with the inherited headers. Null removes all of those.

@@ -199,6 +199,7 @@ impl Rig {
             auth_tasks: None,
             has_default_timeout: false,
             versions: None,
+            revision: None,
             name: name(text),
             service: "web".into(),
             port: 80,

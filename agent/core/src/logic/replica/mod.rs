@@ -369,6 +369,7 @@ impl Replica {
             Input::DrainTroubles { service, troubles } => {
                 self.handle_drain_troubles(&service, troubles)
             }
+            Input::FailingSites(list) => self.handle_failing_sites(list),
             Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),
             Input::Docker(seen) => {
                 if self.state.docker_change(self.config.node, Some(&seen)).is_some() {

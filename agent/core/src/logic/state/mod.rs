@@ -29,6 +29,7 @@ pub use disco_model::base::units::rough;
 pub(super) use events::bounded;
 pub(super) use machines::instances::HOUR_MS;
 pub use network::address_book::AddressBook;
+pub(super) use network::revisions::Revisions;
 pub use projects::compose_secrets::SecretChanges;
 pub use projects::{
     records::ProjectRecord,

@@ -205,6 +205,8 @@ pub fn spec_of_kind_13() -> ServiceSpec {
             files.part.iter_mut().for_each(|part| part.is_from_restart = Some(true));
         }
     }
+    let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
+    routes.for_each(|route| route.options.ignores_errors = Some(true));
     spec
 }
 
@@ -300,6 +302,7 @@ fn routed() -> PublicSpec {
     let options = RouteOptions {
         strip: true,
         upload_bytes_max: None,
+        ignores_errors: None,
         protocol: TaskProtocol::H2c,
         sticky: Some("task".into()),
         compress: true,

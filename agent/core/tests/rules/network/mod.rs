@@ -3,6 +3,7 @@
 pub mod addresses;
 pub mod certificates;
 pub mod dns;
+pub mod failing_sites;
 pub mod links;
 pub mod ports;
 pub mod public;

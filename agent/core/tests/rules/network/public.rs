@@ -22,7 +22,7 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
+pub fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
     let public =
         PublicSpec { names, password: password.map(str::to_owned), ..PublicSpec::default() };

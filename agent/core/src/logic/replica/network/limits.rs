@@ -5,24 +5,40 @@ use disco_model::{
     base::ids::NodeId,
     cluster::node::NodeState,
     command::Command,
-    network::{ingress::VisitorProblem, table::NetworkLimit},
+    network::{
+        ingress::{FailingSite, VisitorProblem},
+        table::NetworkLimit,
+    },
     problem::Problem,
     services::log_drain::DrainProblem,
 };
 use std::mem::discriminant;
 
+/// The part of a node that finds a limit. If a report has too many limits, the leader keeps those of
+/// the earlier sources.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Source<'a> {
+    Ingress,
+    Links,
+    /// The sender of this service's logs.
+    Drain(&'a str),
+    FailingSites,
+}
+
+impl Source<'_> {
+    fn of(limit: &NetworkLimit) -> Source<'_> {
+        match limit {
+            NetworkLimit::Visitors(_) => Source::Ingress,
+            NetworkLimit::Drain(service, _) => Source::Drain(service),
+            NetworkLimit::FailingSite(_) => Source::FailingSites,
+            _ => Source::Links,
+        }
+    }
+}
+
 impl Replica {
     pub(in crate::logic::replica) fn handle_network_limits(&mut self, limits: Vec<NetworkLimit>) {
-        let kept =
-            of_visitors(self.contact.network_limits.list()).cloned().map(NetworkLimit::Visitors);
-        let drains = self
-            .contact
-            .network_limits
-            .list()
-            .iter()
-            .filter(|limit| matches!(limit, NetworkLimit::Drain(..)))
-            .cloned();
-        self.set_own_limits(kept.chain(limits).chain(drains).collect());
+        self.replace_own_limits(&Source::Links, limits.into_iter());
     }
 
     pub(in crate::logic::replica) fn handle_drain_troubles(
@@ -30,29 +46,29 @@ impl Replica {
         service: &str,
         troubles: Vec<DrainProblem>,
     ) {
-        let mut limits = self.contact.network_limits.list().to_vec();
-        limits.retain(|limit| !matches!(limit, NetworkLimit::Drain(of, _) if of == service));
-        limits.extend(
-            troubles.into_iter().map(|trouble| NetworkLimit::Drain(service.to_owned(), trouble)),
-        );
-        self.set_own_limits(limits);
+        let limit = |trouble| NetworkLimit::Drain(service.to_owned(), trouble);
+        self.replace_own_limits(&Source::Drain(service), troubles.into_iter().map(limit));
     }
 
     pub(in crate::logic::replica) fn handle_visitor_troubles(
         &mut self,
         troubles: Vec<VisitorProblem>,
     ) {
-        let kept = self
-            .contact
-            .network_limits
-            .list()
-            .iter()
-            .filter(|limit| !matches!(limit, NetworkLimit::Visitors(_)))
-            .cloned();
-        self.set_own_limits(troubles.into_iter().map(NetworkLimit::Visitors).chain(kept).collect());
+        self.replace_own_limits(&Source::Ingress, troubles.into_iter().map(NetworkLimit::Visitors));
     }
 
-    fn set_own_limits(&mut self, limits: Vec<NetworkLimit>) {
+    pub(in crate::logic::replica) fn handle_failing_sites(&mut self, sites: Vec<FailingSite>) {
+        let limits = sites.into_iter().map(NetworkLimit::FailingSite);
+        self.replace_own_limits(&Source::FailingSites, limits);
+    }
+
+    /// Replaces this node's limits from one source, and keeps those from the other sources.
+    fn replace_own_limits(&mut self, source: &Source, new: impl Iterator<Item = NetworkLimit>) {
+        let mut limits = self.contact.network_limits.list().to_vec();
+        limits.retain(|limit| Source::of(limit) != *source);
+        let at = limits.partition_point(|limit| Source::of(limit) < *source);
+        limits.splice(at..at, new);
+
         self.record_network_limits(self.config.node, limits.clone());
         self.contact.network_limits.set(limits);
     }
@@ -121,7 +137,7 @@ impl Replica {
             .services
             .values()
             .flat_map(|service| service.spec().ports.iter().map(|port| (&service.name, port)));
-        of_nodes.chain(ports.filter_map(|(service, port)| {
+        of_nodes.chain(self.failing_site_problems()).chain(ports.filter_map(|(service, port)| {
             let address = port.at.clone()?;
             let port = port.public?.into();
             let lack = NetworkLimit::NoAddress { at: address.clone() };
@@ -135,7 +151,7 @@ impl Replica {
     }
 
     /// By the name of each node that is not lost.
-    fn network_limits(&self) -> impl Iterator<Item = (&String, &[NetworkLimit])> {
+    pub(super) fn network_limits(&self) -> impl Iterator<Item = (&String, &[NetworkLimit])> {
         self.state.nodes.values().filter(|node| node.state != NodeState::Lost).map(|node| {
             let limits = match node.id == self.config.node {
                 true => Some(self.contact.network_limits.list()),
@@ -176,6 +192,7 @@ fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
         NetworkLimit::NoSwitch { why } => Problem::NodeNetworkFails { node, why },
         NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => limit.problem(node),
         NetworkLimit::Visitors(VisitorProblem::Restart)
+        | NetworkLimit::FailingSite(_)
         | NetworkLimit::NoAddress { .. }
         | NetworkLimit::PortInUse(_) => return None,
     })

@@ -1,7 +1,7 @@
 //! Public names: which service has which name, and what a node must know to serve these names
 //! (`agent/model/src/network/ingress.rs`).
 
-use crate::logic::state::{SecretOrigin, State, apply::CommandOutcome};
+use crate::logic::state::{Revisions, SecretOrigin, State, apply::CommandOutcome};
 use disco_model::{
     base::{address_range::AddressRange, ids::NodeId},
     network::{
@@ -65,8 +65,11 @@ impl State {
             tasks
         };
 
-        for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
+        let revisions = Revisions::new(self);
+        for (service, record) in &self.services {
+            let spec = record.spec();
             let Some(public) = &spec.public else { continue };
+            let revision = revisions.of(record);
             if let Some(logs) = spec.logs.as_deref().filter(|logs| logs.requests == Some(true)) {
                 let secrets = logs.secrets().filter_map(|name| {
                     Some((name.clone(), open(&SecretName::new(ProjectName::of(service), name))?))
@@ -107,6 +110,7 @@ impl State {
                     auth_tasks: auth_tasks.clone(),
                     timeout_ms: route.timeout_ms.unwrap_or(ANSWER_TIMEOUT_MS),
                     has_default_timeout: route.timeout_ms.is_none(),
+                    revision: if route.options.ignores_errors.is_some() { None } else { revision },
                 }));
             }
         }

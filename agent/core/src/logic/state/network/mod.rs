@@ -6,6 +6,7 @@ pub(super) mod certificates;
 pub(super) mod ingress;
 pub(super) mod links;
 pub(super) mod ports;
+pub(super) mod revisions;
 pub(super) mod routes;
 pub(super) mod shared_networks;
 pub(super) mod table;

@@ -42,6 +42,7 @@ impl State {
             | VersionFailed { project, .. } => self.is_of_preview(&format!("{project}/")),
             FilesHeldBack { service, .. }
             | FirstStartLate { service, .. }
+            | RequestsFail { service, .. }
             | RollbackWaits { service, .. }
             | RunFailed { service, .. }
             | RunWaits { service, .. }

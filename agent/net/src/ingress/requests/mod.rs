@@ -1,16 +1,20 @@
-//! Counts visitors' requests, and remembers the newest ones for `disco logs --requests`.
+//! Counts visitors' requests, and remembers the newest ones for `disco logs --requests`. `failures`
+//! finds the services that fail nearly all their requests.
 //!
 //! The requests are kept only in memory, because this process cannot open files. The memory is
 //! allocated only when requests arrive.
 
+mod failures;
+
 use super::{protocol::head::RequestHead, wire::events::now_ms};
 use disco_model::{
-    base::limits::{REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
-    network::ingress::IngressRoute,
+    base::limits::{FAILING_SITES_MAX, REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
+    network::ingress::{FailingSite, IngressRoute},
     projects::deploy::WEBHOOKS,
     services::task::TaskNumber,
 };
 use disco_os::wall_clock::wall_ms;
+use failures::{FailureRun, Outcome};
 use minicbor::{Decode, Encode};
 use std::{
     cell::{RefCell, RefMut},
@@ -116,6 +120,7 @@ struct RequestsByService {
     spare: Vec<String>,
 }
 
+#[derive(Default)]
 struct OfService {
     /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that were
     /// used for this service before, whether in an earlier run of this process or during an earlier
@@ -124,6 +129,42 @@ struct OfService {
     requests: u64,
     errors: u64,
     newest: VecDeque<Record>,
+    /// Set from a failed request until enough requests succeed.
+    failure_run: Option<FailureRun>,
+}
+
+impl OfService {
+    /// Counts an answer of this route towards the problem `requests_fail`.
+    fn count_outcome(&mut self, route: &IngressRoute, record: &Record, is_from_service: bool) {
+        let Some(revision) = route.revision else { return };
+        match Outcome::of(record.status, is_from_service) {
+            Some(Outcome::Failure) => {
+                self.count_failure(revision, record.path(), &route.name.path, now_ms());
+            }
+            Some(outcome) if self.failure_run.is_some() => self.count_answer(outcome, now_ms()),
+            _ => {}
+        }
+    }
+
+    /// Counts a failed request for `path`. `front_page` is the path of the route's public name.
+    fn count_failure(&mut self, revision: u64, path: &str, front_page: &str, now_ms: u64) {
+        self.failure_run.take_if(|run| run.revision != revision);
+        let run = self.failure_run.get_or_insert_with(|| FailureRun::new(revision, now_ms));
+        let is_front_page = path.trim_end_matches('/') == front_page.trim_end_matches('/');
+        run.handle_failure(path, is_front_page, now_ms);
+    }
+
+    fn count_answer(&mut self, outcome: Outcome, now_ms: u64) {
+        let Some(run) = &mut self.failure_run else { return };
+        run.handle_answer(outcome);
+        self.failure_run.take_if(|run| run.is_over(now_ms));
+    }
+
+    fn age_failures(&mut self, now_ms: u64) {
+        let Some(run) = &mut self.failure_run else { return };
+        run.age(now_ms);
+        self.failure_run.take_if(|run| run.is_over(now_ms));
+    }
 }
 
 /// A [`RequestRecord`] in the form that is cheapest to create.
@@ -141,6 +182,10 @@ struct Record {
 }
 
 impl Record {
+    fn path(&self) -> &str {
+        self.text.splitn(3, ' ').nth(2).unwrap_or_default()
+    }
+
     fn answered(&self) -> RequestRecord {
         let &Record { number, at_ms, status, task, bytes, .. } = self;
         let (host, asked) = self.text.split_once(' ').unwrap_or_default();
@@ -166,6 +211,31 @@ impl RequestLog {
         let mut known = self.known();
         known.services.retain(|service, _| is_public(service));
         known.kept = known.services.values().map(|service| service.newest.len()).sum();
+    }
+
+    /// Forgets the failures of each service for which `is_current` does not hold. It gets the
+    /// service's name, and the revision that has failed.
+    pub(super) fn keep_failures(&self, is_current: impl Fn(&str, u64) -> bool) {
+        for (name, service) in &mut self.known().services {
+            service.failure_run.take_if(|run| !is_current(name, run.revision));
+        }
+    }
+
+    /// Lets earlier failures count less, and forgets old ones. Call this every few seconds.
+    pub(super) fn age_failures(&self, now_ms: u64) {
+        for service in self.known().services.values_mut() {
+            service.age_failures(now_ms);
+        }
+    }
+
+    /// Returns the services that fail nearly all their requests.
+    pub(super) fn failing_sites(&self) -> Vec<FailingSite> {
+        let site = |(name, service): (&String, &OfService)| {
+            let run = service.failure_run.as_ref()?;
+            let percent = run.reported_percent?;
+            Some(FailingSite { service: name.clone(), revision: run.revision, percent })
+        };
+        self.known().services.iter().filter_map(site).take(FAILING_SITES_MAX).collect()
     }
 
     pub(super) fn counts(&self) -> Vec<RequestCount> {
@@ -247,13 +317,15 @@ impl RequestLog {
             address,
             number: None,
             task: None,
+            is_from_service: false,
             bytes: 0,
         }
     }
 
-    /// Appends a record to a service's log, evicting an old record if the log is full. Returns the
-    /// new record's number.
-    fn note(&self, service: &str, record: Record) -> u64 {
+    /// Counts a request, and appends its record to the log of the route's service, evicting an old
+    /// record if the log is full. Returns the new record's number.
+    fn note(&self, route: &IngressRoute, record: Record, is_from_service: bool) -> u64 {
+        let service = route.service.as_str();
         let RequestsByService { services, kept, spare } = &mut *self.known();
         let at_ms = wall_ms();
         let average = *kept / services.len().max(1);
@@ -262,16 +334,14 @@ impl RequestLog {
         // because no service gets more than one request per microsecond.
         let own = match services.get_mut(service) {
             Some(own) => own,
-            None => services.entry(service.to_owned()).or_insert(OfService {
-                begin: at_ms * 1_000,
-                requests: 0,
-                errors: 0,
-                newest: [].into(),
-            }),
+            None => services
+                .entry(service.to_owned())
+                .or_insert(OfService { begin: at_ms * 1_000, ..OfService::default() }),
         };
 
         own.requests += 1;
         own.errors += u64::from(record.status >= 500);
+        own.count_outcome(route, &record, is_from_service);
         let number = own.begin + own.requests;
         own.newest.push_back(Record { number, at_ms, ..record });
         if *kept < REQUESTS_KEPT {
@@ -304,6 +374,8 @@ impl RequestLog {
 /// in when this value is dropped.
 pub(super) struct RunningRequest<'a> {
     pub task: Option<TaskNumber>,
+    /// Whether the route's service has answered, and not the ingress or an authentication service.
+    pub is_from_service: bool,
     pub bytes: u64,
     requests: &'a RequestLog,
     route: Arc<IngressRoute>,
@@ -326,7 +398,7 @@ impl RunningRequest<'_> {
             address: Some(self.address),
             ..Record::default()
         };
-        self.number = Some(self.requests.note(&self.route.service, record));
+        self.number = Some(self.requests.note(&self.route, record, self.is_from_service));
     }
 }
 
@@ -346,10 +418,50 @@ impl Drop for RunningRequest<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use disco_model::{base::limits::FAILING_SITE_AFTER_MS, network::public::PublicName};
+
+    fn route(service: &str, revision: Option<u64>) -> IngressRoute {
+        IngressRoute {
+            name: PublicName::parse("a.org/shop").expect("a public name"),
+            service: service.into(),
+            port: 80,
+            redirect: None,
+            logins: None,
+            timeout_ms: 1,
+            tasks: Vec::new(),
+            options: None,
+            auth_tasks: None,
+            has_default_timeout: false,
+            versions: None,
+            revision,
+        }
+    }
 
     fn note(requests: &RequestLog, service: &str, status: u16, task: u64) {
-        requests
-            .note(service, Record { status, task: Some(TaskNumber(task)), ..Record::default() });
+        let record = Record { status, task: Some(TaskNumber(task)), ..Record::default() };
+        requests.note(&route(service, None), record, true);
+    }
+
+    #[test]
+    fn only_the_current_revision_of_a_watched_route_is_a_failing_site() {
+        let requests = RequestLog::default();
+        for (service, revision) in [("ignored", None), ("web", Some(7))] {
+            for _ in 0..10 {
+                let text = "a.org GET /shop/".into();
+                let record = Record { status: 500, text, ..Record::default() };
+                requests.note(&route(service, revision), record, true);
+            }
+        }
+        assert!(requests.failing_sites().is_empty(), "the failures have only just begun");
+
+        for service in requests.known().services.values_mut() {
+            service.count_failure(7, "/shop", "/shop", now_ms() + FAILING_SITE_AFTER_MS);
+        }
+        requests.keep_failures(|_, revision| revision == 7);
+        let site = FailingSite { service: "web".into(), revision: 7, percent: 100 };
+        assert_eq!(requests.failing_sites(), [site]);
+        requests.keep_failures(|_, revision| revision == 8);
+        assert!(requests.failing_sites().is_empty());
     }
 
     fn begin(requests: &RequestLog, service: &str) -> u64 {

@@ -1,0 +1,58 @@
+//! Decides whose failed requests count towards the problem `requests_fail`, and when the count
+//! starts afresh.
+
+use crate::logic::state::State;
+use disco_model::{
+    base::codec::fingerprint,
+    cluster::node::NodeState,
+    projects::project::ProjectName,
+    services::{
+        service::single_of,
+        service_record::{Rollout, ServiceRecord},
+    },
+};
+use std::collections::BTreeMap;
+
+/// The revision of each project: a number that changes when any of its services gets a new version.
+/// `None` while one of them is being updated.
+///
+/// The whole project counts, because a site is often repaired or interrupted by a service behind
+/// it, such as the app behind nginx, or the app's database.
+///
+/// The number also changes when a node is lost or returns. Otherwise the failures during a reboot
+/// would delay whoever waits for a clean status before rebooting the next server.
+pub(in crate::logic) struct Revisions<'a> {
+    state: &'a State,
+    projects: BTreeMap<ProjectName, Option<u64>>,
+}
+
+impl<'a> Revisions<'a> {
+    pub(in crate::logic) fn new(state: &'a State) -> Revisions<'a> {
+        let lost = state.nodes.values().filter(|node| node.state == NodeState::Lost);
+        let of_nodes = lost.fold(0, |sum, node| sum ^ node.id.0);
+
+        let mut projects = BTreeMap::new();
+        // Builds, migrations and `disco run` come and go without changing what visitors get.
+        for service in state.services.values().filter(|it| single_of(&it.name).is_none()) {
+            let revision = projects.entry(ProjectName::of(&service.name)).or_insert(Some(of_nodes));
+            let part = (fingerprint(service.name.as_bytes()) | 1).wrapping_mul(service.version);
+            *revision = if state.is_being_replaced(service) {
+                None
+            } else {
+                revision.map(|sum| sum.wrapping_add(part))
+            };
+        }
+        Revisions { state, projects }
+    }
+
+    /// Returns the `IngressRoute::revision` of a service. Returns `None` if the service is not
+    /// expected to answer now, because it is stopped, starting or affected by an update.
+    pub(in crate::logic) fn of(&self, service: &ServiceRecord) -> Option<u64> {
+        let should_run = service.halt.is_none() && self.state.desired(service) > 0;
+        let is_started = should_run && service.roll != Rollout::InProgress;
+        if !is_started && !service.spec().is_external() {
+            return None;
+        }
+        *self.projects.get(&ProjectName::of(&service.name))?
+    }
+}

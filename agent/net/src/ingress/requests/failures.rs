@@ -1,0 +1,263 @@
+//! Decides when a site fails nearly all its requests, and when it works again.
+//!
+//! A fixed window would be too short for a quiet site, or too slow for a busy one. So a
+//! [`FailureRun`] begins with a failed request, and is dropped as soon as enough requests succeed.
+//! A working site has no run, and its requests cost no work here.
+//!
+//! A monitor that polls one broken URL must raise no alarm. So a failure is *evidence* against the
+//! whole site only if it is on the front page, or on another path than the previous failure.
+
+use disco_model::base::{
+    codec::fingerprint,
+    limits::{
+        FAILING_SITE_AFTER_MS, FAILING_SITE_FORGOTTEN_MS, FAILING_SITE_PERCENT,
+        FAILING_SITE_REQUESTS,
+    },
+};
+
+/// A site has recovered after this many good answers and `FAILING_SITE_AFTER_MS` without new
+/// evidence.
+const RECOVERY_ANSWERS: u64 = 5;
+/// A reported site has also recovered when its share of failures falls below this. The distance to
+/// `FAILING_SITE_PERCENT` keeps a site from alternating between the two states.
+const RECOVERY_PERCENT: u64 = 50;
+/// The counts are halved this often, so that recent requests outweigh a long outage.
+const HALF_LIFE_MS: u64 = 60_000;
+/// Fewer failures are not halved, because one request would then change the share too much.
+const HALVED_FROM: u64 = 16;
+
+/// What the answer to a request says about a site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Success,
+    /// Status 500, 502 or 504, from the service or from the ingress.
+    Failure,
+    /// The service has answered 4xx, as it does to most requests of a scanner.
+    ClientError,
+    /// The service has answered 503, as a maintenance page does.
+    Maintenance,
+}
+
+impl Outcome {
+    /// Classifies a status. Returns `None` if it says nothing about the site, like a redirect of
+    /// the ingress to HTTPS, or the status 0 of an abandoned request.
+    pub(super) fn of(status: u16, is_from_service: bool) -> Option<Outcome> {
+        match status {
+            500 | 502 | 504 => Some(Outcome::Failure),
+            _ if !is_from_service => None,
+            100..400 => Some(Outcome::Success),
+            400..500 => Some(Outcome::ClientError),
+            503 => Some(Outcome::Maintenance),
+            _ => None,
+        }
+    }
+}
+
+/// The requests of one service since a failure, for as long as most of them fail.
+#[derive(Debug, Default)]
+pub(super) struct FailureRun {
+    /// The `IngressRoute::revision` that has served these requests.
+    pub revision: u64,
+    /// The percentage of failures, once the site counts as failing. It changes at most once per
+    /// `HALF_LIFE_MS`, because each change is sent to the leader.
+    pub reported_percent: Option<u8>,
+    failures: u64,
+    successes: u64,
+    client_errors: u64,
+    front_page_failures: u64,
+    /// The fingerprint of the path that failed last.
+    last_path: Option<u64>,
+    evidence: u64,
+    last_evidence_ms: u64,
+    /// Successes and maintenance pages since `last_evidence_ms`.
+    good_answers: u64,
+    began_ms: u64,
+    halved_ms: u64,
+}
+
+impl FailureRun {
+    /// Begins a run. Pass its first failure to [`FailureRun::handle_failure`].
+    pub(super) fn new(revision: u64, now_ms: u64) -> FailureRun {
+        FailureRun { revision, began_ms: now_ms, halved_ms: now_ms, ..FailureRun::default() }
+    }
+
+    /// Counts a failed request for `path`, and decides whether the site is failing now.
+    pub(super) fn handle_failure(&mut self, path: &str, is_front_page: bool, now_ms: u64) {
+        self.failures += 1;
+        self.front_page_failures += u64::from(is_front_page);
+
+        let path = Some(fingerprint(path.as_bytes()));
+        let is_repeated = std::mem::replace(&mut self.last_path, path) == path;
+        if is_repeated && !is_front_page {
+            return;
+        }
+        self.evidence += 1;
+        self.last_evidence_ms = now_ms;
+        self.good_answers = 0;
+
+        // A scanner gets 4xx for most of its paths, and may provoke a few failures. But it must not
+        // hide an outage, so it is disregarded if the front page keeps failing too.
+        let is_only_a_scan = self.client_errors >= self.failures && self.front_page_failures < 2;
+        if self.evidence >= FAILING_SITE_REQUESTS
+            && now_ms >= self.began_ms + FAILING_SITE_AFTER_MS
+            && !is_only_a_scan
+        {
+            let percent = self.percent() as u8;
+            self.reported_percent.get_or_insert(percent);
+        }
+    }
+
+    /// Counts an answer other than a failure.
+    pub(super) fn handle_answer(&mut self, outcome: Outcome) {
+        self.successes += u64::from(outcome == Outcome::Success);
+        self.client_errors += u64::from(outcome == Outcome::ClientError);
+        self.good_answers += u64::from(outcome != Outcome::ClientError);
+    }
+
+    /// Lets older requests count less, and updates the reported share. Call this every few seconds.
+    pub(super) fn age(&mut self, now_ms: u64) {
+        if now_ms < self.halved_ms + HALF_LIFE_MS {
+            return;
+        }
+        self.halved_ms = now_ms;
+        self.reported_percent = self.reported_percent.and(Some(self.percent() as u8));
+        if self.failures >= HALVED_FROM {
+            self.failures /= 2;
+            self.successes /= 2;
+            self.client_errors /= 2;
+        }
+    }
+
+    /// Whether the site works again, or has shown no failure for so long that nothing is known.
+    pub(super) fn is_over(&self, now_ms: u64) -> bool {
+        let percent_min =
+            if self.reported_percent.is_some() { RECOVERY_PERCENT } else { FAILING_SITE_PERCENT };
+        let quiet_ms = now_ms.saturating_sub(self.last_evidence_ms);
+        self.percent() < percent_min
+            || (self.good_answers >= RECOVERY_ANSWERS && quiet_ms >= FAILING_SITE_AFTER_MS)
+            || quiet_ms >= FAILING_SITE_FORGOTTEN_MS
+    }
+
+    fn percent(&self) -> u64 {
+        self.failures * 100 / (self.failures + self.successes).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::OfService;
+    use super::*;
+
+    const BROKEN: &str = "/ 500, /cart 502, /login 504, /item/7 500";
+    const WORKING: &str = "/ 200, /cart 200, /app.css 304, /login 302";
+
+    /// A site and its clock.
+    #[derive(Default)]
+    struct Site {
+        service: OfService,
+        now_ms: u64,
+    }
+
+    impl Site {
+        /// Repeats the requests in `pattern` for `seconds`. Returns each second at which the site
+        /// has begun or ceased to count as failing.
+        fn visit(&mut self, pattern: &str, per_minute: u64, seconds: u64) -> Vec<u64> {
+            let mut requests = pattern.split(", ").filter_map(|it| it.split_once(' ')).cycle();
+            let mut changes = Vec::new();
+            for second in 1..=seconds {
+                let was_failing = self.percent().is_some();
+                self.now_ms += 1_000;
+                let count = second * per_minute / 60 - (second - 1) * per_minute / 60;
+                for (path, status) in requests.by_ref().take(count as usize) {
+                    let outcome = Outcome::of(status.parse().expect("a status"), true);
+                    match outcome.expect("the status counts") {
+                        Outcome::Failure => self.service.count_failure(1, path, "/", self.now_ms),
+                        other => self.service.count_answer(other, self.now_ms),
+                    }
+                }
+                self.service.age_failures(self.now_ms);
+                changes.extend((self.percent().is_some() != was_failing).then_some(second));
+            }
+            changes
+        }
+
+        fn percent(&self) -> Option<u8> {
+            self.service.failure_run.as_ref()?.reported_percent
+        }
+    }
+
+    #[test]
+    fn a_site_that_fails_nearly_all_requests_is_reported_once_within_three_minutes() {
+        let nine_of_ten = format!("{BROKEN}, {BROKEN}, /cart 500, /app.css 200");
+        let beside_a_scanner = format!("{BROKEN}{}", ", /.env 404".repeat(20));
+        for (pattern, per_minute, percents) in [
+            (BROKEN, 2, 100..=100),
+            (BROKEN, 6_000, 100..=100),
+            ("/ 500", 2, 100..=100),
+            ("/api/a 500, /api/b 500", 3, 100..=100),
+            (&nine_of_ten, 3, 85..=95),
+            (&nine_of_ten, 600, 89..=91),
+            (&beside_a_scanner, 600, 100..=100),
+        ] {
+            let mut site = Site::default();
+            site.visit(&format!("{WORKING}, /export 500"), 6_000, 100);
+            let changes = site.visit(pattern, per_minute, 3_600);
+            assert!(matches!(changes[..], [59..=180]), "{pattern} at {per_minute}: {changes:?}");
+            let percent = site.percent().expect("it still fails");
+            assert!(percents.contains(&percent), "{pattern} at {per_minute}: {percent}");
+        }
+    }
+
+    #[test]
+    fn ordinary_errors_are_not_reported() {
+        let provoking_scanner = format!("/%00 500, /%ff 500{}", ", /.env 404".repeat(5));
+        for pattern in [
+            "/export 500",
+            "/ 200, /export 500, /cart 200, /export 500",
+            &format!("/ 200{}", ", /export 500".repeat(30)),
+            "/a 500, /b 500, / 200",
+            "/.env 404, /wp-login.php 404, / 401",
+            &provoking_scanner,
+            "/ 503, /cart 503",
+        ] {
+            for per_minute in [3, 600] {
+                assert_eq!(Site::default().visit(pattern, per_minute, 3_600), [0; 0], "{pattern}");
+            }
+        }
+    }
+
+    #[test]
+    fn short_outages_are_not_reported() {
+        let mut site = Site::default();
+        for _ in 0..5 {
+            assert_eq!(site.visit(BROKEN, 6_000, 45), [0; 0]);
+            assert_eq!(site.visit(WORKING, 6, 120), [0; 0]);
+        }
+    }
+
+    #[test]
+    fn a_report_ends_when_the_site_works_again_but_outlasts_a_pause_of_the_visitors() {
+        for (pattern, per_minute, seconds) in [
+            (WORKING, 600, 30..=61),
+            (WORKING, 3, 60..=120),
+            ("/ 200, /export 500", 600, 60..=62),
+            ("/ 200, /a 500, /cart 200, /b 500, /login 200", 600, 60..=300),
+            ("/ 503", 600, 60..=61),
+            ("/.env 404", 600, 1_799..=1_801),
+            ("", 0, 1_799..=1_801),
+        ] {
+            let mut site = Site::default();
+            assert_eq!(site.visit(BROKEN, 600, 3_600).len(), 1);
+            let changes = site.visit(pattern, per_minute, 3_600);
+            assert!(matches!(changes[..], [at] if seconds.contains(&at)), "{pattern}: {changes:?}");
+        }
+    }
+
+    #[test]
+    fn the_ingress_itself_counts_only_with_its_failures() {
+        for status in [0, 308, 401, 403, 503] {
+            assert_eq!(Outcome::of(status, false), None, "{status}");
+        }
+        assert_eq!(Outcome::of(504, false), Some(Outcome::Failure));
+    }
+}
