@@ -497,8 +497,8 @@ coded! {
              set `place.on_each_node` if they are meant to differ",
 
         FilesHeldBack = "files_held_back" { service: String, path: String, files: String } =>
-            "service {service} lacks the changes in {path}: they would replace {files}; run `disco \
-             apply`, which asks before it overwrites them",
+            "service {service} lacks the changes in {path}: they are held back because of {files}; \
+             run `disco apply`, which asks before it overwrites the service's files",
 
         TaskTroubled = "task_troubled" { service: String, task: String, why: String } =>
             "task {task}: {why}",

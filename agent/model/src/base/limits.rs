@@ -539,9 +539,9 @@ pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 pub const IMAGE_UNUSED_MS_MAX: u64 = DAY_MS;
 /// Maximum size of one local file or folder (beside cluster.js) that is mounted into containers.
 pub const LOCAL_FILES_BYTES_MAX: u64 = 100 * 1024 * 1024;
-/// A volume keeps the files that uploads have deleted from it for at most this many uploads.
+/// A node keeps the files that uploads have deleted from a volume for at most this many uploads.
 pub const DELETED_UPLOADS_MAX: usize = 20;
-/// Maximum size of the files that a volume keeps after uploads have deleted them.
+/// Maximum size of the files that a node keeps after uploads have deleted them from a volume.
 pub const DELETED_UPLOAD_BYTES_MAX: u64 = LOCAL_FILES_BYTES_MAX;
 /// How many nodes are asked for an image before its registry is asked.
 pub const IMAGE_SOURCES_MAX: usize = 8;

@@ -72,7 +72,7 @@ pub struct HeldFiles {
     #[n(2)]
     pub names: Vec<String>,
     /// Set if the changes come from `disco restart` (kind 13). They are then no problem in the
-    /// status, and `names` has the files to which the limit applies.
+    /// status, except on a restored volume, and `names` has the files to which the limit applies.
     #[n(3)]
     pub restart_limit: Option<crate::volumes::local_part::RestartLimit>,
 }

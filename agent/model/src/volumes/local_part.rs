@@ -4,7 +4,7 @@ use crate::base::digest::Digest;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
-/// The folder at the top of a volume that keeps the files which an upload has replaced or deleted.
+/// The folder at the top of a volume that keeps the files which an upload has replaced.
 pub const REPLACED: &str = ".disco-replaced";
 
 /// Where a file or folder beside cluster.js lies in its volume. Before a task starts, the node
@@ -27,7 +27,8 @@ pub struct VolumePart {
     #[n(4)]
     pub overwrite: Option<OverwriteConsent>,
     /// `Some(true)`: the content comes from `disco restart`, which asks no questions. So the node
-    /// deletes nothing, and adds no files to a folder that a service has changed (kind 13).
+    /// deletes nothing, and adds no files to a folder that a service has changed (kind 13). The
+    /// mark is removed once the node has applied all changes.
     #[n(5)]
     pub is_from_restart: Option<bool>,
 }
@@ -52,6 +53,10 @@ pub enum RestartLimit {
     /// The node's runner does not know the rules for a restart.
     #[n(4)]
     OldRunner,
+    /// One of the limits above applies to a restored or moved volume. The volume may then also lack
+    /// changes that `disco up` has sent earlier, so this is a problem in the status.
+    #[n(5)]
+    Restored,
 }
 
 impl RestartLimit {
@@ -63,13 +68,21 @@ impl RestartLimit {
             Self::AddsFiles => "adds_files",
             Self::NeedsDeletion => "needs_deletion",
             Self::OldRunner => "old_runner",
+            Self::Restored => "restored",
         }
     }
 
     pub fn from_code(code: &str) -> Option<RestartLimit> {
-        [Self::LeavesFiles, Self::Conflict, Self::AddsFiles, Self::NeedsDeletion, Self::OldRunner]
-            .into_iter()
-            .find(|limit| limit.code() == code)
+        [
+            Self::LeavesFiles,
+            Self::Conflict,
+            Self::AddsFiles,
+            Self::NeedsDeletion,
+            Self::OldRunner,
+            Self::Restored,
+        ]
+        .into_iter()
+        .find(|limit| limit.code() == code)
     }
 }
 

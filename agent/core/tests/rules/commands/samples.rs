@@ -228,7 +228,8 @@ pub fn values() -> Vec<(&'static str, Command)> {
         spec.surroundings_mut().expect("it has options").swap = Some(value);
         all.push((name, service_set(spec)));
     }
-    let limits = values!(RestartLimit: LeavesFiles, Conflict, AddsFiles, NeedsDeletion, OldRunner);
+    let limits =
+        values!(RestartLimit: LeavesFiles, Conflict, AddsFiles, NeedsDeletion, OldRunner, Restored);
     all.extend(limits.map(|(name, value)| (name, holding_files(Some(value)))));
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));

@@ -246,7 +246,8 @@ fn a_deleted_folder_withdraws_only_an_upload_that_was_held_back() {
 #[test]
 fn an_apply_after_a_restart_replaces_tasks_only_to_finish_the_delivery() {
     let services = "a=./data b=./data";
-    for limit in [None, Some(RestartLimit::LeavesFiles), Some(RestartLimit::AddsFiles)] {
+    let limits = [RestartLimit::LeavesFiles, RestartLimit::AddsFiles, RestartLimit::Restored];
+    for limit in limits.map(Some).into_iter().chain([None]) {
         let mut cluster = Cluster::new(1);
         let marks = |cluster: &Cluster| {
             ["a", "b"].map(|name| {
@@ -257,7 +258,8 @@ fn an_apply_after_a_restart_replaces_tasks_only_to_finish_the_delivery() {
         let edited = Sent { content: 1, ..Sent::default() };
         let restart = Sent { is_restart: true, ..edited };
         apply(&mut cluster, services, Sent::default());
-        apply(&mut cluster, services, restart);
+        let declared = declaration(&cluster, services, restart);
+        assert_eq!(declare(&mut cluster, declared), CommandOutcome::Done);
         assert_eq!(marks(&cluster), [true; 2]);
 
         // An old runner gets no content, and the daemon can tell from what that runner stores.
@@ -266,16 +268,27 @@ fn an_apply_after_a_restart_replaces_tasks_only_to_finish_the_delivery() {
         spec.withhold_restart_uploads();
         assert_eq!(spec.withheld_uploads()[0].path, "./data");
 
-        // One of the services reports what the node has not applied. Another restart changes nothing.
+        // The services report what the node has not applied. Only then does the mark stay.
         let held =
             HeldFiles { path: "./data".into(), count: 0, names: vec![], restart_limit: limit };
-        cluster.state.services.get_mut("a").expect("it runs").held_files =
-            limit.map(|_| vec![held]);
+        for task in cluster.state.tasks.clone().values().filter(|task| task.wanted) {
+            fetch_next(&mut cluster, task);
+        }
+        for _ in 0..20 {
+            cluster.run_orders();
+            for service in cluster.state.services.values_mut() {
+                service.held_files = limit.map(|_| vec![held.clone()]);
+            }
+            cluster.plan();
+        }
+        assert_eq!(marks(&cluster), [limit.is_some(); 2], "{limit:?}");
+        let is_problem = format!("{:?}", cluster.problems()).contains("./data");
+        assert_eq!(is_problem, limit == Some(RestartLimit::Restored), "{limit:?}");
         assert_eq!(planned(&cluster, services, restart), "");
 
         let before = wanted(&cluster, "b")[0].number;
         apply(&mut cluster, services, edited);
-        assert_eq!(marks(&cluster), [limit.is_none(); 2], "{limit:?}");
+        assert_eq!(marks(&cluster), [false; 2], "{limit:?}");
         assert_eq!(wanted(&cluster, "b")[0].number == before, limit.is_none(), "{limit:?}");
 
         apply(&mut cluster, services, Sent { content: 2, ..edited });

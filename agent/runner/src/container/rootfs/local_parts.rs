@@ -174,6 +174,14 @@ impl OpenPart<'_> {
             return Ok(None);
         }
 
+        // A volume without notes may be an old backup, which also lacks earlier uploads. This file
+        // remembers that until a delivery succeeds.
+        let restored = note.with_extension("restored");
+        if noted.is_none() {
+            write_note(&restored, b"")?;
+        }
+        let limit_of = |limit| if restored.exists() { RestartLimit::Restored } else { limit };
+
         // Work out which files were delivered before, including by an interrupted delivery.
         let mut all = listing(&place.notes.join(LISTING));
         let mut new = FileListing::of(from)?;
@@ -206,7 +214,9 @@ impl OpenPart<'_> {
         if is_restart {
             let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
             match delivery.plan_restart(&place.paths_of_node(below))? {
-                RestartPlan::Hold(limit, files) => return Ok(Some(self.held(&files, Some(limit)))),
+                RestartPlan::Hold(limit, files) => {
+                    return Ok(Some(self.held(&files, Some(limit_of(limit)))));
+                }
                 RestartPlan::Deliver { target, left_files } => (new, left) = (target, left_files),
             }
         }
@@ -218,13 +228,15 @@ impl OpenPart<'_> {
         }
         let is_agreed = !is_restart && used.as_ref().is_some_and(|used| !used.exists());
         if !lost.is_empty() && !is_agreed {
-            return Ok(Some(self.held(&lost, is_restart.then_some(RestartLimit::Conflict))));
+            return Ok(Some(
+                self.held(&lost, is_restart.then(|| limit_of(RestartLimit::Conflict))),
+            ));
         }
 
         // Keep the files that will be replaced or deleted, and then deliver the new files.
         let mut adjusted = last.clone();
         let replaced = delivery.replace_whole_databases(&lost, &mut adjusted)?;
-        delivery.set_aside(&replaced, place.volume, below)?;
+        delivery.set_aside(&replaced, place.volume, place.notes, below)?;
         if !replaced.is_empty() {
             write_listing(&adjusted)?;
         }
@@ -234,6 +246,9 @@ impl OpenPart<'_> {
         let _ = lsetxattr(&to, DELIVERED, layer.as_bytes(), XattrFlags::empty());
 
         write_listing(&new)?;
+        if restored.exists() {
+            fs::remove_file(&restored)?;
+        }
         used.map_or(Ok(()), |used| write_note(&used, b""))?;
         if left.is_empty() {
             write_note(note, layer.as_bytes())?;

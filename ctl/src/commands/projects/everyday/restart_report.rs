@@ -45,6 +45,18 @@ pub async fn print(
     Ok(())
 }
 
+/// Prints the changes that a failed restart has not applied to the services with these `names`. A
+/// service keeps that report after its rollback. Prints nothing if the status cannot be read, so
+/// that the restart's own failure is the one that the user sees.
+pub async fn print_after_failure(session: &mut ClusterSession, names: &[String]) {
+    let Ok(status) = session.client.status(false).await else { return };
+    for service in status.services.iter().filter(|service| names.contains(&service.name)) {
+        for held in unapplied(service) {
+            session.out.say(plain(&warning(&shown(&service.name).to_string(), held)));
+        }
+    }
+}
+
 fn unapplied(service: &v1::Service) -> impl Iterator<Item = &v1::HeldFiles> {
     service.held_files.iter().chain(&service.left_files)
 }
@@ -64,12 +76,20 @@ fn warning(service: &str, held: &v1::HeldFiles) -> String {
             )
         }
         Some(RestartLimit::NeedsDeletion) => {
-            format!("a restart cannot delete {files}; `disco up` sends them")
+            format!("a restart cannot delete {files}; `disco up` applies your changes")
         }
         Some(RestartLimit::OldRunner) => {
             "the node's runner is too old to protect the service's data; run `disco upgrade` and \
-             restart again, or send them without that protection with `disco up`"
+             restart again, or send them without that protection with `disco up`. If `disco \
+             upgrade` cannot log in to the machine, run `discod runner --renew \
+             /run/disco/runner.sock` there as root, with the new `discod`"
                 .into()
+        }
+        Some(RestartLimit::Restored) => {
+            format!(
+                "the volume was restored or moved, and a restart cannot safely change {files}; \
+                 `disco up` applies your changes, or asks if they conflict"
+            )
         }
         Some(RestartLimit::Conflict) | None => {
             format!(

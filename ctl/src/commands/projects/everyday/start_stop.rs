@@ -115,7 +115,16 @@ pub async fn restart(
         session.client.write_all(restart_writes(&status, timeout)?).await.map_err(refused)?;
     reply.index = reply.index.max(version.unwrap_or(0));
 
-    let names = follow(&mut session, &before, names, version, wait).await?;
+    let names = match follow(&mut session, &before, names.clone(), version, wait).await {
+        Ok(names) => names,
+        Err(failure) => {
+            // The changes that were not applied may be the reason for the failure.
+            if sends_edits && failure.exit() == Exit::No {
+                restart_report::print_after_failure(&mut session, &names).await;
+            }
+            return Err(failure);
+        }
+    };
     if sends_edits {
         let edited = sent.map(|sent| sent.services).unwrap_or_default();
         restart_report::print(&mut session, &before, &names, edited).await?;

@@ -18,6 +18,7 @@ use disco_model::{
         task::{TaskRecord, TaskState},
         task_note::TaskNote,
     },
+    volumes::local_part::RestartLimit,
 };
 
 /// Adds a problem for each way in which a service does not run as declared.
@@ -140,8 +141,11 @@ pub(in crate::logic::plan) fn problems(
         if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
             problems.push(Problem::ServiceWaitsForVolume { service: name.clone(), why });
         }
-        if let Some(held) =
-            service.held_files.iter().flatten().find(|it| it.restart_limit.is_none())
+        if let Some(held) = service
+            .held_files
+            .iter()
+            .flatten()
+            .find(|it| matches!(it.restart_limit, None | Some(RestartLimit::Restored)))
         {
             problems.push(Problem::FilesHeldBack {
                 service: name.clone(),

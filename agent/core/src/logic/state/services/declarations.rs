@@ -704,6 +704,7 @@ impl State {
                         self.deploy_event("service.deployed", name, &shown);
                     }
                     self.note_completed_update(name);
+                    self.unmark_delivered_uploads(name);
                     self.forget_failure(name);
                     self.forget_other_writers(name);
                     self.note_update(name);

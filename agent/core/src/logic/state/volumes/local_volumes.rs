@@ -11,7 +11,6 @@ use disco_model::{
     services::{
         container::{LocalFiles, Mount, MountSource, contains},
         service::{ServiceSpec, single_of},
-        service_record::Rollout,
         task::{TaskNumber, TaskRecord, TaskReport},
     },
     volumes::{
@@ -69,9 +68,9 @@ impl State {
     /// Sets `VolumePart::is_from_restart` for the content that `disco restart` sends. Call it after
     /// [`State::complete`].
     ///
-    /// A later apply of the same content keeps the mark if the node has applied all changes, so
-    /// that the service keeps running. Otherwise the apply removes the mark. That replaces the
-    /// task, and the node applies the remaining changes or reports a conflict.
+    /// Content stays marked only while changes remain (see [`State::unmark_delivered_uploads`]). A
+    /// later apply of the same content removes the mark. That replaces the task, and the node
+    /// applies the remaining changes or reports a conflict.
     pub(in crate::logic::state) fn mark_restart_uploads(
         &self,
         project: &ProjectName,
@@ -90,31 +89,56 @@ impl State {
 
         for (name, spec) in &mut declaration.services {
             let service = self.services.get(name);
-            let is_updating = service.is_some_and(|service| service.roll != Rollout::Done);
+            let completed = service.and_then(|it| it.specs.get(&it.last_completed?));
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 let MountSource::Local(files) = &mut mount.source else { continue };
                 let mut deployed = service.into_iter().flat_map(|it| local_files(it.spec()));
                 let before = deployed.find(|before| before.path == files.path);
-                let was_marked = before
-                    .and_then(|before| before.part.as_ref())
-                    .is_some_and(|part| part.is_from_restart.is_some());
+                let was_marked = before.is_some_and(is_from_restart);
 
                 let is_marked = if files.packed.is_none() {
                     false
                 } else if before.is_some_and(|before| before.packed == files.packed) {
-                    let is_complete =
-                        !is_updating && !self.has_held_files(project, files.written_path());
-                    was_marked && (is_restart || is_repeated || is_complete)
+                    was_marked && (is_restart || is_repeated)
                 } else if is_rollback {
                     // A rollback must restore all files. But if a restart fails, its automatic
                     // rollback must not delete the files that an earlier restart has left.
-                    is_restart && is_automatic && was_marked
+                    let mut earlier = completed.into_iter().flat_map(|spec| local_files(spec));
+                    let was_delivered = earlier.any(|it| {
+                        it.path == files.path && it.packed == files.packed && !is_from_restart(it)
+                    });
+                    is_restart && is_automatic && was_marked && !was_delivered
                 } else {
                     is_restart
                 };
                 if let Some(part) = &mut files.part {
                     part.is_from_restart = is_marked.then_some(true);
                 }
+            }
+        }
+    }
+
+    /// Removes the mark of a restart from the content that the node has applied completely. Call it
+    /// when the service's update completes.
+    ///
+    /// The content is then like that of `disco up`, so a restored volume gets all of it. The spec
+    /// changes in place, because no task needs to be replaced.
+    pub(in crate::logic::state) fn unmark_delivered_uploads(&mut self, name: &str) {
+        let Some(version) = self.services.get(name).map(|service| service.version) else { return };
+        if !self.allows(kinds::SAFE_RESTARTS)
+            || !self.tasks_of(name).any(|task| task.version == version && task.has_run())
+        {
+            return;
+        }
+        let Some(service) = self.services.get_mut(name) else { return };
+        let held = service.held_files.as_deref().unwrap_or_default();
+        let container = service.specs.get_mut(&version).and_then(|spec| spec.container.as_mut());
+        for mount in container.into_iter().flat_map(|container| &mut container.mounts) {
+            if let MountSource::Local(files) = &mut mount.source
+                && held.iter().all(|held| held.path != files.written_path())
+                && let Some(part) = &mut files.part
+            {
+                part.is_from_restart = None;
             }
         }
     }
@@ -396,6 +420,10 @@ fn keep_content(
             before.part.as_ref().map_or(first_layer(before), |part| part.first_layer)
         });
     }
+}
+
+fn is_from_restart(files: &LocalFiles) -> bool {
+    files.part.as_ref().is_some_and(|part| part.is_from_restart.is_some())
 }
 
 fn local_files(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {

@@ -1,31 +1,36 @@
-//! Keeps the files that a delivery replaces or deletes, in [`REPLACED`] at the top of the volume.
+//! Keeps the files that a delivery replaces or deletes.
 //!
-//! Files that a service has written go into the folders `1`, `2` and so on, which stay until the
-//! user deletes them. Other deleted files go into `deleted-1`, `deleted-2` and so on. Nobody is
-//! asked about those, and ordinary deploys produce them, so only the newest are kept.
+//! Files that the user has agreed to replace go into the folders `1`, `2` and so on in [`REPLACED`]
+//! at the top of the volume, which stay until the user deletes them. Other deleted files are copied
+//! into numbered folders in [`DELETED`], outside the volume, so that no service can still serve or
+//! load them. Nobody is asked about those, and ordinary deploys produce them, so only the newest
+//! are kept.
 
-use super::{Content, UploadDelivery, join, make_folders, path_of};
+use super::{Content, UNFINISHED, UploadDelivery, copy, join, make_folders, path_of};
 use disco_model::{
     base::limits::{DELETED_UPLOAD_BYTES_MAX, DELETED_UPLOADS_MAX},
     volumes::local_part::REPLACED,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
-const DELETED_PREFIX: &str = "deleted-";
+/// The folder for deleted files, among the volume's notes. The manual names this path.
+const DELETED: &str = "deleted";
 
 impl UploadDelivery<'_> {
     /// Keeps the service's files at `replaced`, and the other files that the delivery will delete.
-    /// The destination of the delivery is at `below` in `volume`.
+    /// The destination of the delivery is at `below` in `volume`. `notes` is the folder with the
+    /// volume's notes, which no container sees.
     pub(in crate::container) fn set_aside(
         &self,
         replaced: &[PathBuf],
         volume: &Path,
+        notes: &Path,
         below: &Path,
     ) -> io::Result<()> {
         // Find the deleted files first, because keeping a folder moves it.
@@ -34,13 +39,30 @@ impl UploadDelivery<'_> {
         deleted.retain(|path| !path.ancestors().any(|above| is_replaced.contains(above)));
 
         if !replaced.is_empty() {
-            self.keep(replaced, &join(&make_next_folder(volume, "")?, below))?;
+            self.keep(replaced, &join(&make_next_folder(volume)?, below))?;
         }
         if !deleted.is_empty() {
-            self.keep(&deleted, &join(&make_next_folder(volume, DELETED_PREFIX)?, below))?;
-            remove_oldest_deleted(volume, DELETED_UPLOAD_BYTES_MAX)?;
+            self.copy_deleted(&deleted, &notes.join(DELETED), below)?;
+            remove_oldest_deleted(&notes.join(DELETED), DELETED_UPLOAD_BYTES_MAX)?;
         }
         Ok(())
+    }
+
+    /// Copies these files to `below` in the next numbered folder in `top`. They cannot be moved,
+    /// because the volume is another mount, and may be another file system. The folder gets its
+    /// number when it is complete, so that failed attempts do not push out the older folders.
+    fn copy_deleted(&self, names: &[PathBuf], top: &Path, below: &Path) -> io::Result<()> {
+        let unfinished = top.join(UNFINISHED);
+        let _ = fs::remove_dir_all(&unfinished);
+        DirBuilder::new().recursive(true).mode(0o700).create(&unfinished)?;
+        for name in names {
+            let (from, to) = (join(self.to, name), join(&join(&unfinished, below), name));
+            fs::create_dir_all(to.parent().unwrap_or(&unfinished))?;
+            copy::one(&from, &to, &fs::symlink_metadata(&from)?)?;
+        }
+        copy::sync(&unfinished)?;
+        fs::rename(unfinished, top.join(next_number(top)?.to_string()))?;
+        File::open(top)?.sync_all()
     }
 
     /// The files and links that the delivery deletes, or replaces with a folder.
@@ -82,24 +104,27 @@ impl UploadDelivery<'_> {
     }
 }
 
-/// Returns the entries of [`REPLACED`] whose names are `prefix` and a number, by that number.
-fn numbered_folders(volume: &Path, prefix: &str) -> io::Result<BTreeMap<u64, PathBuf>> {
+/// Returns the entries of `top` whose names are numbers, by that number.
+fn numbered_folders(top: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut folders = BTreeMap::new();
-    for entry in fs::read_dir(volume.join(REPLACED))? {
+    for entry in fs::read_dir(top)? {
         let entry = entry?;
         let name = entry.file_name();
-        let number = name.to_str().and_then(|name| name.strip_prefix(prefix)?.parse::<u32>().ok());
+        let number = name.to_str().and_then(|name| name.parse::<u32>().ok());
         folders.extend(number.map(|number| (u64::from(number), entry.path())));
     }
     Ok(folders)
 }
 
+fn next_number(top: &Path) -> io::Result<u64> {
+    Ok(numbered_folders(top)?.into_keys().next_back().unwrap_or(0) + 1)
+}
+
 /// Makes the next of the numbered folders in [`REPLACED`]. Only the volume's owner may look into
 /// it, because its files leave the folders that have protected them.
-fn make_next_folder(volume: &Path, prefix: &str) -> io::Result<PathBuf> {
+fn make_next_folder(volume: &Path) -> io::Result<PathBuf> {
     make_folders(volume, Path::new(REPLACED))?;
-    let newest = numbered_folders(volume, prefix)?.into_keys().next_back().unwrap_or(0);
-    let below = Path::new(REPLACED).join(format!("{prefix}{}", newest + 1));
+    let below = Path::new(REPLACED).join(next_number(&volume.join(REPLACED))?.to_string());
     make_folders(volume, &below)?;
     let folder = volume.join(below);
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
@@ -108,9 +133,9 @@ fn make_next_folder(volume: &Path, prefix: &str) -> io::Result<PathBuf> {
 
 /// Removes the oldest folders of deleted files until the rest are within [`DELETED_UPLOADS_MAX`]
 /// and `bytes_max`. The newest folder always stays.
-fn remove_oldest_deleted(volume: &Path, bytes_max: u64) -> io::Result<()> {
+fn remove_oldest_deleted(top: &Path, bytes_max: u64) -> io::Result<()> {
     let mut bytes = 0;
-    for (age, folder) in numbered_folders(volume, DELETED_PREFIX)?.values().rev().enumerate() {
+    for (age, folder) in numbered_folders(top)?.values().rev().enumerate() {
         if !fs::symlink_metadata(folder)?.is_dir() {
             continue;
         }
@@ -143,9 +168,10 @@ mod tests {
     };
 
     #[test]
-    fn deleted_files_are_kept_within_a_bound_and_replaced_files_stay() {
+    fn deleted_files_are_kept_outside_the_volume_within_a_bound_and_replaced_files_stay() {
         let top = tempfile::tempdir().unwrap();
-        let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+        let [from, to, notes] = ["from", "to", "notes"].map(|name| top.path().join(name));
+        let deleted = notes.join(DELETED);
         let listing = |files: &str| {
             folder(&from, files);
             FileListing::of(&from).unwrap()
@@ -153,29 +179,32 @@ mod tests {
         let deliver = |last: &str, new: &str| {
             let delivery =
                 UploadDelivery { from: &from, to: &to, last: &listing(last), new: &listing(new) };
-            delivery.set_aside(&delivery.losses().unwrap(), &to, Path::new("")).unwrap();
+            delivery.set_aside(&delivery.losses().unwrap(), &to, &notes, Path::new("")).unwrap();
             delivery.carry_out().unwrap();
         };
-        let kept = || FileListing::of(&to.join(REPLACED)).unwrap();
+        let has = |top: &Path, files: &str| FileListing::of(top).unwrap().is_like(&listing(files));
 
         // Edits and new files need no copy.
         folder(&to, "a=1 d/b=1 kind=1 own=own");
         deliver("a=1 d/b=1 kind=1 own=1", "a=2 d/b=1 kind=1 own=1 f0=1");
-        assert!(!to.join(REPLACED).exists());
+        assert!(!to.join(REPLACED).exists() && !deleted.exists());
 
+        // An interrupted attempt has left a part of a file.
+        fs::create_dir_all(&deleted).unwrap();
+        folder(&deleted.join(UNFINISHED), "a=");
         deliver("a=2 d/b=1 kind=1 own=1 f0=1", "kind/c=1 f0=1");
-        let expected = listing("1/own=own deleted-1/a=2 deleted-1/d/b=1 deleted-1/kind=1");
-        assert!(kept().is_like(&expected));
+        assert!(has(&to, "kind/c=1 f0=1 .disco-replaced/1/own=own"));
+        assert!(has(&deleted, "1/a=2 1/d/b=1 1/kind=1"));
 
         for number in 0..DELETED_UPLOADS_MAX {
             deliver(&format!("f{number}=1"), &format!("f{}=1", number + 1));
         }
-        let numbers = || Vec::from_iter(numbered_folders(&to, DELETED_PREFIX).unwrap().into_keys());
+        let numbers = || Vec::from_iter(numbered_folders(&deleted).unwrap().into_keys());
         let newest = DELETED_UPLOADS_MAX as u64 + 1;
         assert_eq!(numbers(), Vec::from_iter(2..=newest));
 
         for (bytes_max, oldest) in [(2, newest - 1), (0, newest)] {
-            remove_oldest_deleted(&to, bytes_max).unwrap();
+            remove_oldest_deleted(&deleted, bytes_max).unwrap();
             assert_eq!(numbers(), Vec::from_iter(oldest..=newest));
         }
         assert!(to.join(REPLACED).join("1/own").exists());
