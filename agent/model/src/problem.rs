@@ -402,14 +402,15 @@ coded! {
         FirstStartLate = "first_start_late" { service: String, why: String } =>
             "service {service} is still in its first start: {why}. It may be importing data into a \
              new volume, so it keeps starting: watch it with `disco logs -f {service}`, or interrupt \
-             it with `disco stop {service}`",
+             it with `disco stop {service}`. After an interruption, remove the new volume with \
+             `disco volume rm NAME`, or the next start uses the partial data",
 
         UpdateWentBack = "update_went_back" { service: String, why: String } =>
             "service {service} was rolled back: {why}; fix the cause, or accept the rollback with \
              `disco service restart {service}`",
 
         /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has
-        /// stayed on its new image, or is in its first start.
+        /// stayed on its new image, or was left out of the rollback for its first start.
         VersionFailed = "version_failed" {
             project: String, version: u32, in_force: u32, why: String, is_whole: bool
         } => {

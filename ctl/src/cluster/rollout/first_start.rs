@@ -31,14 +31,26 @@ pub(super) fn explain(mut failure: Failure, status: &v1::Status, wait: &Wait) ->
         )));
     }
     let project = project_of(first);
-    let rollback = if project.failed.is_some() || project.number > Some(1) {
+    // A rollback stops only a service that the earlier version lacks or declares differently.
+    let is_stopped_by_rollback = |name: &&str| {
+        let differing = if project.failed.is_some() {
+            &project.not_restored
+        } else if project.number > Some(1) && wait.version.is_some() {
+            &wait.changed
+        } else {
+            return false;
+        };
+        differing.iter().any(|other| other == name)
+    };
+    let rollback = if names.iter().all(is_stopped_by_rollback) {
         "`disco apply --rollback`".to_owned()
     } else {
         format!("`disco down {}`", names.join(" "))
     };
     let commands = shown(&format!(
-        "watch it with `disco logs -f {first}`, or roll back with {rollback}, which leaves an \
-         import unfinished"
+        "watch it with `disco logs -f {first}`, or roll back with {rollback}\n\
+         after a rollback, remove the new volume with `disco volume rm NAME` (see `disco volume \
+         ls`) or empty the mounted folder, or the next start uses the partial data"
     ));
     let hint = match failure.remedy() {
         Some(earlier) => format!("{earlier}\n{commands}"),
@@ -60,27 +72,34 @@ mod tests {
             reason: Reason::FirstStart,
             message: String::new(),
         });
-        for (is_importing, condition, number, is_left_out, rollback) in [
-            (true, &late, 1, false, Some("`disco down db`")),
-            (true, &late, 2, false, Some("`disco apply --rollback`")),
-            (true, &Condition::Ready, 2, true, Some("`disco apply --rollback`")),
-            (true, &Condition::Ready, 2, false, None),
-            (false, &late, 2, true, None),
+        for (is_importing, condition, number, is_changed, is_left_out, rollback) in [
+            (true, &late, 1, true, false, Some("`disco down db`")),
+            (true, &late, 2, true, false, Some("`disco apply --rollback`")),
+            (true, &late, 2, false, false, Some("`disco down db`")),
+            (true, &Condition::Ready, 2, false, true, Some("`disco apply --rollback`")),
+            (true, &Condition::Ready, 2, true, false, None),
+            (false, &late, 2, true, true, None),
         ] {
             let mut db = samples::service("db", 1, "going", &[("starting", 2, true)]);
             db.condition = Some(condition.clone().into());
             db.tasks[0].may_be_importing = is_importing;
             assert!(!super::super::is_worth_a_retry(&db));
             let not_restored = Vec::from_iter(is_left_out.then(|| "db".to_owned()));
-            let project = v1::Project { number: Some(number), not_restored, ..Default::default() };
+            let failed = is_left_out.then(Default::default);
+            let project =
+                v1::Project { number: Some(number), not_restored, failed, ..Default::default() };
             let status =
                 v1::Status { projects: vec![project], services: vec![db], ..samples::status() };
-            let wait = Wait { unchanged: vec!["db".into()], ..Wait::default() };
+            let first = ProjectName::FIRST;
+            let mut wait = Wait { version: Some((&first, 1)), ..Wait::default() };
+            let awaited = if is_changed { &mut wait.changed } else { &mut wait.unchanged };
+            awaited.push("db".into());
 
             let failure = explain(Failure::negative("it has failed"), &status, &wait);
             assert_eq!(failure.in_one_line().contains("db keeps starting"), rollback.is_some());
             let hint = failure.remedy().unwrap_or_default();
             assert_eq!(hint.contains("`disco logs -f db`"), rollback.is_some());
+            assert_eq!(hint.contains("`disco volume rm NAME`"), rollback.is_some());
             assert!(hint.contains(rollback.unwrap_or_default()), "{hint}");
         }
     }

@@ -10,6 +10,7 @@ use disco_core::logic::state::CommandOutcome;
 use disco_model::{
     cluster::node::NodeState,
     command::Command,
+    network::network_options::NetworkMode,
     projects::{change::ProjectChange, project::ProjectName},
     services::{
         condition::{Condition, Reason},
@@ -95,10 +96,78 @@ fn a_rollback_leaves_an_import_alone_and_does_not_catch_up_later() {
 
     site.settle();
     assert_eq!((site.cluster.condition("db"), db_task(&site)), (Condition::Ready, task));
+    let problem = site.problem("version 3 failed").expect("the version has still failed");
+    assert!(!problem.contains("accept the rollback"), "that would remove db: {problem}");
     db.restart_with = None;
     site.apply(&[("web", &container("mended", 1)), ("db", &db)]);
     assert_eq!((site.programs(), db_task(&site)), ("db mended".into(), task));
     assert_eq!(site.problem("failed"), None);
+}
+
+#[test]
+fn a_rollback_can_be_accepted_while_an_unchanged_service_is_in_its_first_start() {
+    let mut site = Site::new(1);
+    for web in ["old", "broken"] {
+        site.begin(&[("web", &container(web, 1)), ("db", &database("db"))]);
+        import(&mut site);
+    }
+    let problem = site.problem("version 2 failed").expect("the version has failed");
+    assert!(problem.contains("accept the rollback"), "{problem}");
+}
+
+#[test]
+fn restart_with_passes_on_a_users_change_but_no_retry() {
+    let mut db = database("db");
+    db.restart_with = Some(vec!["web".into()]);
+    for (web, next, restarts_db) in [
+        ("old", None, true),
+        ("old", Some("new"), true),
+        ("broken", None, false),
+        ("broken", Some("mended"), true),
+    ] {
+        let mut site = Site::new(1);
+        site.begin(&[("web", &container(web, 1)), ("db", &db)]);
+        import(&mut site);
+        let version = site.cluster.service("db").version;
+        match next {
+            Some(next) => site.begin(&[("web", &container(next, 1)), ("db", &db)]),
+            None => _ = site.cluster.apply(Command::ServiceRestart("web".into())),
+        }
+        assert_eq!(site.cluster.service("db").version > version, restarts_db, "{web}, {next:?}");
+    }
+}
+
+#[test]
+fn a_sidecar_that_starts_first_leaves_the_volume_new() {
+    let mut site = Site::new(1);
+    site.begin(&[("backup", &database("backup")), ("db", &database("db"))]);
+    settle(&mut site, None);
+    assert_eq!(site.cluster.newest("backup").seen.state, TaskState::Running);
+    assert_eq!(db_order(&site).new_volumes.len(), 1);
+    site.settle();
+    assert!(db_order(&site).new_volumes.is_empty());
+}
+
+#[test]
+fn a_failed_service_is_not_retried_while_an_import_shares_its_network() {
+    let mut db = database("db");
+    let around =
+        db.container.as_mut().expect("it is a container").surroundings.get_or_insert_default();
+    around.network.get_or_insert_default().mode = Some(NetworkMode::Service("vpn".into()));
+    for (stage, reason) in
+        [(Some(FirstStart::Written), Reason::FirstStart), (None, Reason::UpdateStopped)]
+    {
+        let mut site = Site::new(1);
+        site.apply(&[("vpn", &container("vpn", 1))]);
+        site.begin(&[("vpn", &container("vpn", 1)), ("db", &db)]);
+        settle(&mut site, stage);
+        assert!(site.cluster.newest("db").joins.is_some());
+        let vpn = site.cluster.state.services.get_mut("vpn").expect("it exists");
+        vpn.roll = Rollout::Stopped("it has failed".into());
+        let Condition::Failed(cause) = site.cluster.condition("vpn") else { panic!("vpn failed") };
+        assert_eq!(cause.reason, reason);
+        assert_eq!(site.problem("service vpn is still in its first start"), None);
+    }
 }
 
 #[test]

@@ -38,19 +38,23 @@ pub(super) fn postpones_failure(input: &PlanInput, service: &ServiceRecord) -> b
 
 /// Corrects the condition of a service that may be importing data. The service has failed once its
 /// first start has outlasted `deadline_ms`, so that commands stop waiting. Each failure gets the
-/// reason `FirstStart`, for which no release of `disco` restarts a service.
+/// reason `FirstStart`, for which no release of `disco` restarts a service. So does the
+/// failure of a service whose network an importing task shares.
 pub(super) fn refine(
     input: &PlanInput,
     service: &ServiceRecord,
     deadline_ms: u64,
     own: Condition,
 ) -> Condition {
-    let Some(task) = input.state.importing_task(&service.name) else { return own };
+    let is_late = || {
+        let task = input.state.importing_task(&service.name);
+        task.is_some_and(|task| age_ms(input, task) > deadline_ms + LATE_AFTER_MS)
+    };
     match own {
-        Condition::Failed(cause) => {
+        Condition::Failed(cause) if input.state.carries_first_start(&service.name) => {
             Condition::Failed(Cause { reason: Reason::FirstStart, ..cause })
         }
-        Condition::Progressing(cause) if age_ms(input, task) > deadline_ms + LATE_AFTER_MS => {
+        Condition::Progressing(cause) if is_late() => {
             let mut message =
                 format!("it has taken more than {} s (`update.deadline`)", deadline_ms / 1000);
             if !cause.message.is_empty() {

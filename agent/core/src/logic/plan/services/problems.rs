@@ -51,6 +51,7 @@ pub(in crate::logic::plan) fn problems(
         }
         if let Condition::Failed(cause) = &conditions[name]
             && cause.reason == Reason::FirstStart
+            && input.state.importing_task(name).is_some()
         {
             problems.push(Problem::FirstStartLate {
                 service: name.clone(),

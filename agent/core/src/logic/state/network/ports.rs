@@ -3,7 +3,12 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::CommandOutcome, bounded, services::declarations::VersionCause},
+    state::{
+        State,
+        apply::CommandOutcome,
+        bounded,
+        services::declarations::{FirstStarts, VersionCause},
+    },
 };
 use disco_model::{
     base::{address_range::is_private_caller, ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
@@ -176,7 +181,8 @@ impl State {
             .filter(|service| project.owns(&service.name))
             .for_each(|service| service.ports_in_use = None);
         failed.iter().for_each(|name| {
-            self.replace_tasks(name, "another attempt to open its ports", VersionCause::Restart)
+            let why = "another attempt to open its ports";
+            self.replace_tasks_with(name, why, VersionCause::Restart, FirstStarts::Spare)
         });
         CommandOutcome::Done
     }

@@ -5,7 +5,10 @@
 //! only with the password that made it.
 
 use super::secrets::{SecretOrigin, SecretRecord};
-use crate::logic::{kinds, state::State};
+use crate::logic::{
+    kinds,
+    state::{State, services::declarations::FirstStarts},
+};
 use disco_model::projects::{
     project::ProjectName,
     script::ModuleSet,
@@ -99,7 +102,7 @@ impl State {
             };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
-        self.replace_users_of_secrets(project, &changed);
+        self.replace_users_of_secrets(project, &changed, FirstStarts::Restart);
 
         // Record each stack's volumes, so that its secrets are kept as long as its data.
         let mut volumes = self

@@ -2,7 +2,12 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::CommandOutcome, events::bounded, services::declarations::VersionCause},
+    state::{
+        State,
+        apply::CommandOutcome,
+        events::bounded,
+        services::declarations::{FirstStarts, VersionCause},
+    },
 };
 use disco_model::{
     base::{codec::fingerprint, limits::NAME_BYTES_MAX},
@@ -277,7 +282,7 @@ impl State {
         let mut all = self.composed_changes(composed);
         all.entry(project.clone()).or_default().extend(changed.iter().cloned());
         for (project, names) in &all {
-            self.replace_users_of_secrets(project, names);
+            self.replace_users_of_secrets(project, names, FirstStarts::Spare);
         }
         // Another user that fails must not swap them again.
         self.services
@@ -351,7 +356,7 @@ impl State {
             .map(|service| (service.name.clone(), service.version, unproved(service)))
             .collect();
 
-        self.replace_users_of_secrets(project, names);
+        self.replace_users_of_secrets(project, names, FirstStarts::Restart);
         if self.allows(kinds::FAILED_UPDATES) {
             for (name, version, unproved) in before {
                 // An update that has placed no task yet needs no further version.
@@ -416,6 +421,7 @@ impl State {
         &mut self,
         project: &ProjectName,
         names: &BTreeSet<String>,
+        first_starts: FirstStarts,
     ) {
         // Skip a service whose update has not placed any task yet, because the update will start
         // its tasks with the new value anyway.
@@ -437,7 +443,7 @@ impl State {
             .filter_map(user)
             .collect();
         for (service, why) in users {
-            self.replace_tasks(&service, &why, VersionCause::Secret);
+            self.replace_tasks_with(&service, &why, VersionCause::Secret, first_starts);
         }
     }
 

@@ -49,6 +49,14 @@ pub(in crate::logic::state) enum VersionCause {
     Secret,
 }
 
+/// Whether a new version also restarts, through `restart.with`, a service that is in its first start
+/// on a new volume. A user's change does. An automatic rollback and a retry do not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::logic::state) enum FirstStarts {
+    Restart,
+    Spare,
+}
+
 impl State {
     /// Returns the desired number of replicas. A number set by hand overrides the declared number.
     /// For `every-node`, this is the number of eligible nodes. For a service with a schedule, it is
@@ -155,7 +163,8 @@ impl State {
             Some(_) => {
                 self.note_new_ties(&name, &spec);
                 let backups = self.back_up_before(&name, &spec);
-                let version = self.add_version(&name, spec, VersionCause::Change);
+                let version =
+                    self.add_version(&name, spec, VersionCause::Change, FirstStarts::Restart);
                 self.services
                     .entry(name.clone())
                     .and_modify(|service| service.update_copies = backups);
@@ -266,7 +275,13 @@ impl State {
     /// Adds the next version, and returns its number. If the change does not affect a task's
     /// process, the task moves to the new version without a restart. For any other `cause`, all
     /// tasks are replaced.
-    fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: VersionCause) -> u64 {
+    fn add_version(
+        &mut self,
+        name: &str,
+        spec: ServiceSpec,
+        cause: VersionCause,
+        first_starts: FirstStarts,
+    ) -> u64 {
         self.note_ports_of_predecessors(name);
         let remembers_restart = self.allows(kinds::VERSION_HISTORY);
         let stops_first = self.allows(kinds::HAND_OVER);
@@ -354,15 +369,15 @@ impl State {
             let is_restart = matches!(cause, VersionCause::Restart | VersionCause::Failover);
             self.mark_hand_overs(name, is_restart);
             self.note_restart(name, cause);
-            self.restart_dependents(name, cause);
+            self.restart_dependents(name, cause, first_starts);
         }
         next
     }
 
     /// Restarts the services that ask for it with `restart.with`, if tasks of this service are
     /// being replaced. A service whose own tasks are being replaced needs no restart, so a circle
-    /// ends. A service in its first start on a new volume is not interrupted.
-    fn restart_dependents(&mut self, name: &str, cause: VersionCause) {
+    /// ends.
+    fn restart_dependents(&mut self, name: &str, cause: VersionCause, first_starts: FirstStarts) {
         let has = |service: &ServiceRecord, is_newest: bool| {
             self.tasks_of(&service.name)
                 .any(|task| task.wanted && (task.version == service.version) == is_newest)
@@ -377,17 +392,29 @@ impl State {
             other.spec().schedule.is_none() && other.halt.is_none() && other.name != name
         };
         let cause = if cause == VersionCause::Failover { cause } else { VersionCause::Restart };
+        let first_starts = if self.undoes_or_repeats_failed_version(name) {
+            FirstStarts::Spare
+        } else {
+            first_starts
+        };
         let others: Vec<String> = self
             .services
             .values()
             .filter(is_permanent)
             .filter(asks)
             .filter(|other| cause != VersionCause::Failover || self.is_running_server(other))
-            .filter(|other| !self.carries_first_start(&other.name))
+            .filter(|other| {
+                first_starts == FirstStarts::Restart || !self.carries_first_start(&other.name)
+            })
             .map(|other| other.name.clone())
             .collect();
         for other in others {
-            self.replace_tasks(&other, &format!("it restarts with {name}"), cause);
+            self.replace_tasks_with(
+                &other,
+                &format!("it restarts with {name}"),
+                cause,
+                first_starts,
+            );
         }
     }
 
@@ -515,10 +542,11 @@ impl State {
         let is_outdated = self
             .tasks_of(name)
             .any(|task| task.wanted && Some(task.version) < renewed && task.hands_over.is_none());
-        self.replace_tasks(
+        self.replace_tasks_with(
             name,
             &why,
             if is_outdated { VersionCause::Secret } else { VersionCause::Restart },
+            if self.restart_is_retry(name) { FirstStarts::Spare } else { FirstStarts::Restart },
         );
         CommandOutcome::Done
     }
@@ -530,6 +558,17 @@ impl State {
         why: &str,
         cause: VersionCause,
     ) {
+        self.replace_tasks_with(name, why, cause, FirstStarts::Restart);
+    }
+
+    /// Like `replace_tasks`, for callers that may have to spare first starts.
+    pub(in crate::logic::state) fn replace_tasks_with(
+        &mut self,
+        name: &str,
+        why: &str,
+        cause: VersionCause,
+        first_starts: FirstStarts,
+    ) {
         let Some(spec) = self.services.get(name).map(|service| service.spec().clone()) else {
             return;
         };
@@ -538,7 +577,7 @@ impl State {
             // its task.
             return;
         }
-        let version = self.add_version(name, spec, cause);
+        let version = self.add_version(name, spec, cause, first_starts);
         self.event(
             "service.updated",
             name,
@@ -546,7 +585,11 @@ impl State {
         );
     }
 
-    pub(in crate::logic::state) fn service_rollback(&mut self, name: &str) -> CommandOutcome {
+    pub(in crate::logic::state) fn service_rollback(
+        &mut self,
+        name: &str,
+        first_starts: FirstStarts,
+    ) -> CommandOutcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let Some(target) = service.rollback_target() else {
             return CommandOutcome::because(RefusalReason::NoEarlierVersion {
@@ -565,7 +608,7 @@ impl State {
         };
         let failed_migration = service.failed_migration;
 
-        let version = self.add_version(name, spec, VersionCause::Change);
+        let version = self.add_version(name, spec, VersionCause::Change, first_starts);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
         let text = match self.allows(kinds::FAILED_UPDATES) {

@@ -5,6 +5,7 @@
 //! a person chooses how it goes back. So does a service in its first start on a new volume
 //! (`volumes/first_starts.rs`).
 
+use super::declarations::FirstStarts;
 use crate::logic::{
     kinds,
     state::{
@@ -181,7 +182,7 @@ impl State {
 
         // Otherwise, roll back only this service.
         if goes_back && can_return {
-            self.service_rollback(name);
+            self.service_rollback(name, FirstStarts::Spare);
             self.note_return(name, why.into());
         }
     }
@@ -347,7 +348,8 @@ impl State {
             }
         }
 
-        // A first start on a new volume goes on too, also one that an earlier rollback has left out.
+        // Find the services that are in their first start on a new volume. The failed version may
+        // not have changed them, because an earlier rollback may have left them running.
         let starting: Vec<String> = self
             .services_of(project)
             .map(|service| service.name.clone())
@@ -520,7 +522,9 @@ impl State {
                 left,
                 self.services.get_mut(&name).and_then(|service| service.changed_data.as_mut()),
             ) {
-                (Some(left), _) if left.is_empty() => _ = self.service_rollback(&name),
+                (Some(left), _) if left.is_empty() => {
+                    _ = self.service_rollback(&name, FirstStarts::Restart)
+                }
                 (Some(left), _) if left.iter().any(|own| own == volume) => {}
                 (Some(volumes), Some(data)) => {
                     **data = ChangedData { volumes, is_being_restored: true }
@@ -553,9 +557,11 @@ impl State {
             let (failed, in_force) =
                 return_of(project).filter(|(failed, _)| !failed.is_of_commit)?;
             let why = format!("service {}: {}", failed.service, failed.why);
-            let is_whole = self.services_of(project).all(|service| {
-                service.changed_data.is_none() && self.importing_task(&service.name).is_none()
-            });
+            // Accepting the rollback would change or remove the services that it has left out.
+            let scope = self.script_of(project)?.return_scope.as_ref();
+            let is_left_out = |name: &String| scope.is_none_or(|scope| scope.contains_key(name));
+            let is_whole = self.services_of(project).all(|service| service.changed_data.is_none())
+                && !self.not_restored(project).iter().any(is_left_out);
             Some(Problem::VersionFailed {
                 project: project.to_string(),
                 version: failed.number,

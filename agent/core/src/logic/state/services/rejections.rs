@@ -3,7 +3,7 @@
 //! A test that fails for an external reason fails for the old version too. So the update counts as
 //! failed, and the service neither returns to it nor rolls back further.
 
-use super::declarations::no_service;
+use super::declarations::{FirstStarts, no_service};
 use crate::logic::state::{State, apply::CommandOutcome, projects::compose_secrets::SecretChanges};
 use disco_model::{
     base::codec::fingerprint_of,
@@ -33,7 +33,7 @@ impl State {
         let number = in_force.filter(|number| blamed.contains(number));
         let rejection = Rejection { spec: fingerprint_of(service.spec()), number };
 
-        let outcome = self.service_rollback(name);
+        let outcome = self.service_rollback(name, FirstStarts::Spare);
         if outcome != CommandOutcome::Done {
             return outcome;
         }

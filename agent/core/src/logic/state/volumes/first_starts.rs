@@ -6,10 +6,13 @@
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
-    projects::{project::ProjectName, script::Declaration},
+    projects::{
+        project::ProjectName,
+        script::{Declaration, ModuleSet},
+    },
     services::{
         service::{ServiceSpec, single_of},
-        service_record::UpdateOrigin,
+        service_record::{Rollout, ServiceRecord, UpdateOrigin},
         task::{TaskNumber, TaskRecord, TaskState},
     },
     volumes::first_start::FirstStart,
@@ -49,20 +52,58 @@ impl State {
     }
 
     /// Marks a task's volumes as no longer new, if the task runs and is not in a first start. A
-    /// program that exits before that, for example for lack of a password, leaves them new.
+    /// program that exits before that, for example for lack of a password, leaves them new. So
+    /// does a sidecar that gets ready before another service that writes to the volume.
     pub(in crate::logic::state) fn note_finished_first_start(&mut self, number: TaskNumber) {
         let Some(task) = self.tasks.get(&number) else { return };
-        if !task.wanted || task.seen.state != TaskState::Running || task.seen.first_start.is_some()
-        {
+        if !is_past_first_start(task) {
             return;
         }
         let Some(spec) = self.spec_of(task) else { return };
-        let used = self.new_volumes(&task.service, spec);
+        let mut used = self.new_volumes(&task.service, spec);
+        used.retain(|volume| {
+            let mut others = self.services.values().filter(|other| other.name != task.service);
+            !others.any(|other| self.has_yet_to_start_on(other, *volume))
+        });
         if let Some(volumes) = self.volumes.as_mut().filter(|_| !used.is_empty()) {
             for volume in volumes.by_name.values_mut().filter(|it| used.contains(&it.number)) {
                 volume.is_new = None;
             }
         }
+    }
+
+    /// Whether the service writes to this new volume, and its first start is still to come or
+    /// under way.
+    fn has_yet_to_start_on(&self, service: &ServiceRecord, volume: u64) -> bool {
+        let has_started =
+            |task: &TaskRecord| is_past_first_start(task) || task.seen.state == TaskState::Exited;
+        self.new_volumes(&service.name, service.spec()).contains(&volume)
+            && self.desired(service) > 0
+            && !self.tasks_of(&service.name).filter(|task| task.wanted).any(has_started)
+    }
+
+    /// Whether the project version that is taking effect is an automatic rollback, or declares the
+    /// service exactly as the failed version before it did, as a repeated `disco up` does.
+    pub(in crate::logic::state) fn undoes_or_repeats_failed_version(&self, service: &str) -> bool {
+        let script = self.script_of(&ProjectName::of(service));
+        let Some(script) = script.filter(|it| it.applied != it.version) else { return false };
+        let declared = |set: &ModuleSet| set.effect.as_ref()?.services.get(service).copied();
+        let repeats = || {
+            let current = script.current().filter(|_| script.is_return.is_none())?;
+            let before = script.with_number(current.number?.checked_sub(1)?)?;
+            Some(before.failure.is_some() && declared(before)? == declared(current)?)
+        };
+        script.failed.is_some() || repeats() == Some(true)
+    }
+
+    /// Whether a restart of the service is another attempt after a failure. A repeated `disco up`
+    /// sends the same command as `disco restart`, but only for a service that has failed.
+    pub(in crate::logic::state) fn restart_is_retry(&self, service: &str) -> bool {
+        let is_failing = |task: &TaskRecord| {
+            task.seen.state == TaskState::Failed || !task.is_up() && task.seen.restarts > 0
+        };
+        self.services.get(service).is_some_and(|it| matches!(it.roll, Rollout::Stopped(_)))
+            || self.tasks_of(service).filter(|task| task.wanted).any(is_failing)
     }
 
     /// Returns a task of the service's newest version that is in its first start, and has written
@@ -73,7 +114,7 @@ impl State {
 
     /// Whether replacing the service's tasks would interrupt a first start: its own, or that of a
     /// task which shares its network.
-    pub(in crate::logic::state) fn carries_first_start(&self, service: &str) -> bool {
+    pub(crate) fn carries_first_start(&self, service: &str) -> bool {
         let is_of_service =
             |number| self.tasks.get(&number).is_some_and(|task| task.service == service);
         self.tasks
@@ -131,4 +172,8 @@ impl State {
             && self.is_alive(task)
             && self.services.get(&task.service).is_some_and(|it| it.version == task.version)
     }
+}
+
+fn is_past_first_start(task: &TaskRecord) -> bool {
+    task.wanted && task.seen.state == TaskState::Running && task.seen.first_start.is_none()
 }

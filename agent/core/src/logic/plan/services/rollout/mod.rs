@@ -721,7 +721,8 @@ impl<'a> ServicePlan<'a> {
             coming += awaited;
         }
 
-        // After a failed update, the old task and the new one both stay. The new one would go first.
+        // After a failed update, keep both the old task and the importing one. `drop_surplus` would
+        // stop the importing task, because it is not ready.
         let keeps_first_start = matches!(self.service.roll, Rollout::Stopped(_))
             && self.input.state.importing_task(&self.service.name).is_some();
         if stays > self.desired
