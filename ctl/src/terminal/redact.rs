@@ -119,13 +119,8 @@ impl Redactor {
             parts.filter(|part| part.len() >= PASSWORD_BYTES_MIN).for_each(|part| self.add(part));
         }
 
-        // Git hosts accept a token in place of the user, as in `https://TOKEN@host/app.git`.
-        let user = value.split_once("://").and_then(|(_, rest)| rest.split_once('@'));
-        if let Some((user, _)) = user
-            && !user.contains(['/', ':'])
-            && (is_token(user, value) || is_lowercase_token(user))
-        {
-            self.add(user);
+        if let Some(login) = secret_login(value) {
+            self.add(login);
         }
     }
 
@@ -252,6 +247,22 @@ fn is_login(value: &str) -> bool {
     !is_time && !user.contains('/') && !password.starts_with(['/', '\\'])
 }
 
+/// Returns the part before the host in `USER:PASSWORD@HOST`, or in `https://TOKEN@HOST`, which Git
+/// hosts accept. [`without_url_passwords`] hides the password in a complete URL.
+fn secret_login(value: &str) -> Option<&str> {
+    let (before, host) = value.rsplit_once('@')?;
+    match before.split_once("://") {
+        Some((_, user)) => {
+            let is_random = is_token(user, value) || is_lowercase_token(user);
+            (is_random && !user.contains(['/', ':'])).then_some(user)
+        }
+        None => {
+            let is_image = host.starts_with("sha256:");
+            (is_login(before) && !is_image && !before.contains(' ')).then_some(before)
+        }
+    }
+}
+
 /// Whether `value` ends like the name of a file.
 fn has_extension(value: &str) -> bool {
     value.rsplit_once('.').is_some_and(|(_, end)| {
@@ -341,6 +352,7 @@ mod tests {
             (COMMIT, Expected::Unknown, HIDDEN),
             ("550e8400-e29b-41d4-a716-446655440000", Expected::Path, HIDDEN),
             ("ann:hunter2", Expected::Path, HIDDEN),
+            ("root:hunter2@203.0.113.11", Expected::Name, "[hidden]@203.0.113.11"),
             (
                 "https://ghp_16C7e42F292c6912E771@example.org/app.git",
                 Expected::Path,
@@ -370,6 +382,8 @@ mod tests {
         let names = [
             COMMIT,
             "web=many",
+            "alpine:3.20@sha256:3f2a",
+            "git@example.org:ann/shop.git",
             "AUTH0_B2B_OAUTH2_S3_KEY",
             "SHA256:uNiVztksCsDhcc0u9e8BujQXVUpKZIDTMczCvj3tD2s",
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl",
