@@ -4,8 +4,8 @@ use super::{
     cgroups::pause,
     health::check::Checks,
     record::{StopRequest, TaskFile},
+    setup::first_start::NewVolumeWatch,
     setup::ports::ReservedPorts,
-    tasks::first_start::NewVolumeWatch,
 };
 use async_channel::Sender;
 use disco_model::{

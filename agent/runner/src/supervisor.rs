@@ -17,6 +17,7 @@ use super::{
     running_task::RunningTask,
     setup::{
         context::{RunnerContext, StartRequest, StartedTask},
+        first_start::NewVolumeWatch,
         ports::ReservedPorts,
     },
     share, shutdown,
@@ -28,7 +29,6 @@ use super::{
     tasks::{
         call_queue::{CallQueue, PERMIT_DURATION, QueuedCall},
         exec::ExecTarget,
-        first_start::NewVolumeWatch,
         open_ports,
         pending::PendingTask,
         start,
@@ -481,8 +481,9 @@ impl Supervisor {
     async fn watch_first_start(&mut self, number: TaskNumber) {
         let folder = self.context.tasks.folder(number);
         if let Some(running) = self.running.get_mut(&number) {
-            running.first_start =
-                NewVolumeWatch::open(number, &folder, &self.messages, &self.spawner).await;
+            let messages = self.messages.clone();
+            let on_write = async move { _ = messages.send(Message::VolumeWritten(number)).await };
+            running.first_start = NewVolumeWatch::open(&folder, on_write, &self.spawner).await;
             self.tell_first_start(number);
         }
     }

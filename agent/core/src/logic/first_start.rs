@@ -5,19 +5,11 @@
 //! A database may pass checks on a temporary server, and fail them again during its import. Without
 //! a check, it lasts until the task listens on TCP, and at most until the update's deadline.
 
-use super::task::{SupervisedTask, TaskPhase};
+use super::task::{FirstStartClock, SupervisedTask, TaskPhase};
 use disco_model::{
     services::task::TaskCall,
     volumes::first_start::{FirstStart, NewVolumeUse},
 };
-
-/// The first start of a task's current process.
-#[derive(Clone, Copy)]
-pub(super) struct FirstStartClock {
-    stage: FirstStart,
-    start_period_ends_at: u64,
-    deadline_at: u64,
-}
 
 impl SupervisedTask {
     /// Handles the runner's report that the process has started on a new volume. The report has the

@@ -1,9 +1,6 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
-use super::{
-    first_start::FirstStartClock, health::TaskHealth, run_retries::RunAttempts,
-    task_note::DetailedNote,
-};
+use super::{health::TaskHealth, run_retries::RunAttempts, task_note::DetailedNote};
 use disco_model::{
     network::table::NetworkAttachment,
     services::{
@@ -13,12 +10,21 @@ use disco_model::{
         task::{HeldFiles, ProcessExit, TaskCall, TaskNumber, TaskOrder, TaskReport, TaskState},
         task_note::TaskNote,
     },
+    volumes::first_start::FirstStart,
 };
 use std::collections::BTreeMap;
 
 pub const BACKOFF_MS_MAX: u64 = 60_000;
 /// After a task stays up for this long, its consecutive restarts are counted from zero again.
 pub const STEADY_AFTER_MS: u64 = 60_000;
+
+/// The progress of a process's first start on a new volume. `first_start.rs` decides when it ends.
+#[derive(Clone, Copy)]
+pub(super) struct FirstStartClock {
+    pub stage: FirstStart,
+    pub start_period_ends_at: u64,
+    pub deadline_at: u64,
+}
 
 pub(super) struct SupervisedTask {
     pub order: TaskOrder,

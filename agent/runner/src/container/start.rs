@@ -23,11 +23,11 @@ use crate::{
     record::{TAKES_OVER, TaskFile, TaskNetwork},
     setup::{
         context::{RunnerContext, StartRequest, StartedTask, TaskResources, unrecorded},
+        first_start,
         link_wait::{give_up, until_open},
         ports,
     },
     storage,
-    tasks::first_start,
 };
 use async_channel::Receiver;
 use disco_model::{

@@ -4,13 +4,12 @@
 //! The runner looks at the volumes through the container's own root. So named volumes, folders of
 //! the node and volumes with a file system of their own are all measured alike.
 
-use crate::{message::Message, record::TaskFile};
-use async_channel::Sender;
+use crate::record::TaskFile;
 use disco_model::{
     base::codec,
     services::{
         container::{Mount, MountSource},
-        task::{TaskEvent, TaskNumber},
+        task::TaskEvent,
     },
     volumes::{
         first_start::{FirstStart, NewVolumeUse},
@@ -99,12 +98,11 @@ pub(crate) struct NewVolumeWatch {
 }
 
 impl NewVolumeWatch {
-    /// Starts the watch, or continues that of an earlier runner. `Message::VolumeWritten` reports
-    /// the first write. Returns `None` if the task is not in a first start.
+    /// Starts the watch, or continues that of an earlier runner. `on_write` runs after the first
+    /// write. Returns `None` if the task is not in a first start.
     pub(crate) async fn open(
-        number: TaskNumber,
         folder: &Path,
-        messages: &Sender<Message>,
+        on_write: impl Future<Output = ()> + Send + 'static,
         spawner: &Executor<'static>,
     ) -> Option<NewVolumeWatch> {
         let bytes = plain_file::read(&folder.join(BASELINE), BASELINE_BYTES_MAX).ok()?;
@@ -114,14 +112,12 @@ impl NewVolumeWatch {
         }
 
         let watched = baseline.clone();
-        let messages = messages.clone();
         let polling = spawner.spawn(async move {
             loop {
                 let pause_ms = (watched.age_ms() / 10).clamp(PAUSE_MS.0, PAUSE_MS.1);
                 async_io::Timer::after(Duration::from_millis(pause_ms)).await;
                 if is_written(watched.clone()).await {
-                    let _ = messages.send(Message::VolumeWritten(number)).await;
-                    return;
+                    return on_write.await;
                 }
             }
         });

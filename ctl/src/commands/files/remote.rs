@@ -6,7 +6,7 @@ use crate::{
     commands::{
         services::service::or_misspelt,
         session::ClusterSession,
-        volumes::{backup, unlisted, volume},
+        volumes::{backup, lookup, unlisted},
     },
     render::volumes::doubt,
     terminal::{
@@ -69,7 +69,7 @@ impl Remote {
         let status = session.client.status(false).await.context(what)?;
         let project = session.project()?;
         if let Holder::Backup(_) = holder {
-            let volume = volume::with_backups(&status, &project, name)?;
+            let volume = lookup::with_backups(&status, &project, name)?;
             let at_ms = choice.at.map(|at| at.at_ms(now_ms()));
             let snapshot = choice.snapshot.as_deref();
             let volume = &unlisted::include(session, &status, volume, snapshot, what).await?;
@@ -89,9 +89,9 @@ impl Remote {
             return Ok(remote);
         }
 
-        let volume = volume::find(&status.volumes, &project, name)
-            .or_else(|| volume::find_trashed(&status.given_up_volumes, &project, name))
-            .ok_or_else(|| volume::unknown(&status, name))?;
+        let volume = lookup::find(&status.volumes, &project, name)
+            .or_else(|| lookup::find_trashed(&status.given_up_volumes, &project, name))
+            .ok_or_else(|| lookup::unknown(&status, name))?;
         if volume.name.starts_with('/') {
             return Err(Failure::negative(what)
                 .because("it is a bind mount")

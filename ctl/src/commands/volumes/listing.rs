@@ -1,6 +1,6 @@
 //! `disco volume copies [NAME]` and `disco backup list`: list the backups of volumes.
 
-use super::volume::with_backups;
+use super::lookup::with_backups;
 use crate::{
     commands::session::ClusterSession,
     render::volumes::{ListedBackup, copies, copies_table},

@@ -4,6 +4,7 @@ pub(super) mod backup;
 pub(super) mod failover;
 pub(super) mod import;
 mod listing;
+pub(super) mod lookup;
 mod mirror;
 mod names;
 pub(super) mod retire;

@@ -1,6 +1,6 @@
 //! Finds the volume that a user means by a name from a Compose file, or by a path like `./data`.
 
-use super::volume::{find, find_trashed};
+use super::lookup::{find, find_trashed};
 use crate::{
     cluster::taken_over,
     commands::session::ClusterSession,

@@ -2,7 +2,14 @@
 //! To "give up" a volume means to remove it from the cluster. Its node keeps the data for a time
 //! (normally 7 days), so that the user can bring the volume back.
 
-use super::{backup, backup::RestoreTarget, import, listing, mirror, users::until_used};
+use super::{
+    backup,
+    backup::RestoreTarget,
+    import, listing,
+    lookup::{find, find_trashed, unknown, with_backups},
+    mirror,
+    users::until_used,
+};
 use crate::{
     args::table::VolumeCommand,
     cluster::{client::CallError, mirrors, status_watch::StatusWatch},
@@ -18,9 +25,7 @@ use crate::{
         text::age,
     },
 };
-use disco_model::{
-    base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason,
-};
+use disco_model::refusal::RefusalReason;
 use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 
@@ -652,78 +657,6 @@ pub(in crate::commands) async fn move_to(
     }
 }
 
-pub fn unknown(status: &v1::Status, name: &str) -> Failure {
-    let failure = Failure::negative(format!("there is no volume `{name}`"))
-        .not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
-    if status.left_copies.iter().any(|left| left.name == name) {
-        return failure.hint(format!(
-            "`disco volume restore {name}` brings it back, and `disco volume forget {name}` \
-             deletes its backups"
-        ));
-    }
-    let others =
-        status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
-    // The volumes of a stack begin with its name.
-    match others
-        .clone()
-        .find(|other| other.ends_with(&format!("-{name}")))
-        .or_else(|| nearest(name, others))
-    {
-        Some(near) => failure.hint(format!("did you mean `{near}`?")),
-        None => failure.hint("`disco volume ls` lists them"),
-    }
-}
-
-/// Finds a volume by the short name that this project uses for it, or by its full name. A short
-/// name never matches another project's volume, because otherwise a command could delete the wrong
-/// data. For a bind-mounted folder, the name is its absolute path.
-pub fn find<'a>(
-    volumes: &'a [v1::Volume],
-    project: &ProjectName,
-    name: &str,
-) -> Option<&'a v1::Volume> {
-    let full = project.volume_name(name);
-    volumes.iter().find(|volume| volume.name == full)
-}
-
-/// Finds the backups of a name. Those of a removed volume come without a node. `NAME.NUMBER` means
-/// the backups of `NAME`.
-pub fn with_backups<'a>(
-    status: &'a v1::Status,
-    project: &ProjectName,
-    name: &str,
-) -> Result<&'a v1::Volume, Failure> {
-    let full = find_trashed(&status.given_up_volumes, project, name)
-        .map_or_else(|| project.volume_name(name), |old| old.name.clone());
-    status
-        .volumes
-        .iter()
-        .chain(&status.left_copies)
-        .find(|volume| volume.name == full)
-        .ok_or_else(|| unknown(status, name))
-}
-
-/// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up
-/// volume of that name.
-pub fn find_trashed<'a>(
-    volumes: &'a [v1::Volume],
-    project: &ProjectName,
-    name: &str,
-) -> Option<&'a v1::Volume> {
-    let (name, number) = match name.rsplit_once('.') {
-        Some((name, number)) => (name, Some(number.parse::<u64>().ok()?)),
-        None => (name, None),
-    };
-    let full = project.full_name(name);
-    let named = volumes.iter().filter(|volume| volume.name == full && volume.import.is_none());
-    // Data left behind by a move or a replacement is outdated, so it can be selected only by its
-    // number.
-    let is_meant = |volume: &&v1::Volume| {
-        number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number)
-    };
-    named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
-}
-
 /// Gives up a volume, even if services use it. Call this only after the user has agreed.
 async fn give_up(
     session: &mut ClusterSession,
@@ -732,68 +665,4 @@ async fn give_up(
     let op =
         write_request::Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: true });
     session.client.write(op).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_volume_of_another_project_needs_its_full_name() {
-        let volumes = ["/mnt/photos", "data", "logs", "shop/data"]
-            .map(|name| v1::Volume { name: name.into(), ..Default::default() });
-        let shop = ProjectName::of("shop/web");
-        let cases = [
-            (&ProjectName::FIRST, "data", Some("data")),
-            (&ProjectName::FIRST, "shop/data", Some("shop/data")),
-            (&shop, "data", Some("shop/data")),
-            (&shop, "logs", None),
-            (&shop, "/mnt/photos", Some("/mnt/photos")),
-        ];
-        for (project, name, expected) in cases {
-            assert_eq!(
-                find(&volumes, project, name).map(|volume| volume.name.as_str()),
-                expected,
-                "{name}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_trashed_volume_is_the_newest_of_its_name_or_the_one_with_the_number() {
-        let volume = |name: &str, number, deleted_ms| v1::Volume {
-            name: name.into(),
-            number,
-            deleted_ms,
-            ..Default::default()
-        };
-        let arriving = v1::Volume { import: Some(7), ..volume("data", 9, 90) };
-        let volumes = [
-            volume("data", 3, 50),
-            volume("data", 5, 40),
-            volume("shop/data", 6, 60),
-            arriving,
-            v1::Volume { replaced: true, ..volume("data", 8, 80) },
-        ];
-        for (name, expected) in [
-            ("data", Some(3)),
-            ("data.5", Some(5)),
-            ("data.6", None),
-            ("data.8", Some(8)),
-            ("data.x", None),
-            ("data.9", None),
-            ("logs", None),
-        ] {
-            assert_eq!(
-                find_trashed(&volumes, &ProjectName::FIRST, name).map(|volume| volume.number),
-                expected,
-                "{name}"
-            );
-        }
-        assert_eq!(
-            find_trashed(&volumes, &ProjectName::of("shop/web"), "data")
-                .map(|volume| volume.number),
-            Some(6)
-        );
-    }
 }
