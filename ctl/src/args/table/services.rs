@@ -114,7 +114,7 @@ pub struct LogsArgs {
     pub since: Option<Since>,
     pub until: Option<Since>,
     pub no_prefix: bool,
-    /// Print only this many lines from the end of each task's log.
+    /// Print only this many lines from the end of each replica's log.
     pub tail: Option<u32>,
     /// Print the time of each line.
     pub times: bool,
@@ -246,7 +246,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
             valued("task", "ID", "only this task: web.3, or 3"),
             Flag {
                 short: Some('n'),
-                ..valued("tail", "N", "only the newest N lines of each task")
+                ..valued("tail", "N", "only the newest N lines of each replica")
             },
             Flag { short: Some('t'), ..switch("times", "begin each line with its time") },
             switch("timestamps", "the same as --times"),
