@@ -1,7 +1,9 @@
 //! Finds a volume in the cluster's status by the name that the user has typed.
 
 use crate::terminal::message::Failure;
-use disco_model::{base::spelling::nearest, projects::project::ProjectName};
+use disco_model::{
+    base::spelling::nearest, projects::project::ProjectName, refusal::RefusalReason,
+};
 use proto::v1;
 
 /// Returns the error for a name that no volume has, with a hint at what the user may have meant.

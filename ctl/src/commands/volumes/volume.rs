@@ -25,7 +25,6 @@ use crate::{
         text::age,
     },
 };
-use disco_model::refusal::RefusalReason;
 use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 

@@ -232,7 +232,8 @@ fn a_user_still_stops_a_first_start() {
     let db = || vec!["db".to_owned()];
     let mut changed = database("db");
     changed.env.insert("A".into(), "b".into());
-    let actions: [(&str, &dyn Fn(&mut Site)); 5] = [
+    type Action<'a> = &'a dyn Fn(&mut Site);
+    let actions: [(&str, Action); 5] = [
         ("stop", &|site| site.change(ProjectChange::ServicesStop(db()))),
         ("down", &|site| site.change(ProjectChange::ServicesRemove(db()))),
         ("rollback", &|site| site.change(ProjectChange::ModulesRollback)),
