@@ -93,7 +93,7 @@ impl FailureRun {
         }
         self.evidence += 1;
         self.last_evidence_ms = now_ms;
-        self.good_answers = 0;
+        let is_recovering = std::mem::take(&mut self.good_answers) >= RECOVERY_ANSWERS;
 
         // A scanner gets 4xx for most of its paths, and may provoke a few failures. But it must not
         // hide an outage, so it is disregarded if the front page keeps failing too.
@@ -101,6 +101,7 @@ impl FailureRun {
         if self.evidence >= FAILING_SITE_REQUESTS
             && now_ms >= self.began_ms + FAILING_SITE_AFTER_MS
             && !is_only_a_scan
+            && !is_recovering
         {
             let percent = self.percent() as u8;
             self.reported_percent.get_or_insert(percent);
@@ -171,7 +172,9 @@ mod tests {
                 for (path, status) in requests.by_ref().take(count as usize) {
                     let outcome = Outcome::of(status.parse().expect("a status"), true);
                     match outcome.expect("the status counts") {
-                        Outcome::Failure => self.service.count_failure(1, path, "/", self.now_ms),
+                        Outcome::Failure => {
+                            self.service.count_failure(1, path, path == "/", self.now_ms)
+                        }
                         other => self.service.count_answer(other, self.now_ms),
                     }
                 }
@@ -233,6 +236,14 @@ mod tests {
             assert_eq!(site.visit(BROKEN, 6_000, 45), [0; 0]);
             assert_eq!(site.visit(WORKING, 6, 120), [0; 0]);
         }
+    }
+
+    #[test]
+    fn one_error_right_after_a_short_outage_is_not_reported() {
+        let mut site = Site::default();
+        site.visit(BROKEN, 600, 55);
+        site.visit(WORKING, 600, 7);
+        assert_eq!(site.visit("/export 500", 60, 1), [0; 0]);
     }
 
     #[test]

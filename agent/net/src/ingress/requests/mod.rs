@@ -139,18 +139,18 @@ impl OfService {
         let Some(revision) = route.revision else { return };
         match Outcome::of(record.status, is_from_service) {
             Some(Outcome::Failure) => {
-                self.count_failure(revision, record.path(), &route.name.path, now_ms());
+                let is_front_page = record.is_front_page(&route.name.path);
+                self.count_failure(revision, record.path(), is_front_page, now_ms());
             }
             Some(outcome) if self.failure_run.is_some() => self.count_answer(outcome, now_ms()),
             _ => {}
         }
     }
 
-    /// Counts a failed request for `path`. `front_page` is the path of the route's public name.
-    fn count_failure(&mut self, revision: u64, path: &str, front_page: &str, now_ms: u64) {
+    /// Counts a failed request for `path`.
+    fn count_failure(&mut self, revision: u64, path: &str, is_front_page: bool, now_ms: u64) {
         self.failure_run.take_if(|run| run.revision != revision);
         let run = self.failure_run.get_or_insert_with(|| FailureRun::new(revision, now_ms));
-        let is_front_page = path.trim_end_matches('/') == front_page.trim_end_matches('/');
         run.handle_failure(path, is_front_page, now_ms);
     }
 
@@ -174,6 +174,8 @@ struct Record {
     at_ms: u64,
     /// The host, the method and the path, with spaces between them.
     text: String,
+    /// Whether the URL had a query string. The query itself is not stored, as it may hold secrets.
+    has_query: bool,
     status: u16,
     took_ms: u32,
     task: Option<TaskNumber>,
@@ -184,6 +186,12 @@ struct Record {
 impl Record {
     fn path(&self) -> &str {
         self.text.splitn(3, ' ').nth(2).unwrap_or_default()
+    }
+
+    /// Whether the request is for `front_page`, the path of the route's public name. A URL with a
+    /// query is another page, such as WordPress's `/?feed=rss2`.
+    fn is_front_page(&self, front_page: &str) -> bool {
+        !self.has_query && self.path().trim_end_matches('/') == front_page.trim_end_matches('/')
     }
 
     fn answered(&self) -> RequestRecord {
@@ -314,6 +322,7 @@ impl RequestLog {
             route,
             begun_ms: now_ms(),
             text,
+            has_query: request.path().len() < request.target.len(),
             address,
             number: None,
             task: None,
@@ -381,6 +390,7 @@ pub(super) struct RunningRequest<'a> {
     route: Arc<IngressRoute>,
     begun_ms: u64,
     text: String,
+    has_query: bool,
     address: IpAddr,
     number: Option<u64>,
 }
@@ -392,6 +402,7 @@ impl RunningRequest<'_> {
         let took_ms = (now_ms() - self.begun_ms) as u32;
         let record = Record {
             text,
+            has_query: self.has_query,
             status,
             took_ms,
             task: self.task,
@@ -455,7 +466,7 @@ mod tests {
         assert!(requests.failing_sites().is_empty(), "the failures have only just begun");
 
         for service in requests.known().services.values_mut() {
-            service.count_failure(7, "/shop", "/shop", now_ms() + FAILING_SITE_AFTER_MS);
+            service.count_failure(7, "/shop", true, now_ms() + FAILING_SITE_AFTER_MS);
         }
         requests.keep_failures(|_, revision| revision == 7);
         let site = FailingSite { service: "web".into(), revision: 7, percent: 100 };
@@ -520,5 +531,12 @@ mod tests {
         );
         (0..REQUESTS_KEPT).for_each(|_| note(&requests, "web", 200, 1));
         assert_eq!(requests.find(&RequestFilter { after, ..wanted }).missed, 100 - BATCH as u64);
+    }
+
+    #[test]
+    fn a_url_with_a_query_is_not_the_front_page() {
+        let record = Record { text: "example.org GET /shop/".into(), ..Record::default() };
+        assert!(record.is_front_page("/shop") && !record.is_front_page("/"));
+        assert!(!Record { has_query: true, ..record }.is_front_page("/shop"));
     }
 }
