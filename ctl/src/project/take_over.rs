@@ -8,6 +8,7 @@
 use crate::{
     cluster::client::CONNECT_HINT,
     folder::{
+        call::default_file,
         context::{ClusterFile, Context, JOURNAL},
         journal::{Journal, JournalEntryKind},
         modules::folder_name,
@@ -20,6 +21,7 @@ use crate::{
         text::plain,
     },
 };
+use disco_compose::OVERRIDES;
 use disco_model::{base::ids::ClusterId, services::service::is_name};
 use std::io::{self, IsTerminal as _};
 
@@ -64,11 +66,19 @@ fn decide(consent: &ConsentFlags, id: ClusterId, has_terminal: bool) -> Decision
 fn way_to_add_site(context: &Context) -> String {
     let name = Some(folder_name(context)).filter(|name| is_name(name));
     let name = name.as_deref().unwrap_or("NAME");
+
+    // Without `-f`, the override file that is meant for development would reach the server.
+    let has_override = OVERRIDES.iter().any(|file| context.folder.join(file).exists());
+    let file_flag = match default_file(&context.folder) {
+        Some(file) if has_override => format!(" -f {file}"),
+        _ => String::new(),
+    };
     format!(
-        "to add this folder to that cluster as another site, delete client.js and cluster.js \
-         (first copy any `public` name to `x-disco` in the Compose file), and run:\n  \
+        "to add this folder to that cluster as another site, move client.js and cluster.js away, \
+         and copy any `public` name to `x-disco` in the Compose file. Then run these commands, \
+         with another name if the cluster already has a site `{name}`:\n  \
          disco --dir FOLDER_OF_FIRST_SITE ca issue - --name {name} | disco connect -\n  \
-         disco up -d --project {name}"
+         disco{file_flag} up -d --project {name}"
     )
 }
 
