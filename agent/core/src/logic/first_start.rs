@@ -4,6 +4,9 @@
 //! With a health check, it lasts until the start period has passed and the latest check has passed.
 //! A database may pass checks on a temporary server, and fail them again during its import. Without
 //! a check, it lasts until the task listens on TCP, and at most until the update's deadline.
+//!
+//! The usual check `pg_isready` passes during the whole import, on a temporary server that listens
+//! only on a socket. So a task whose image exposes a port waits for TCP even if it has a check.
 
 use super::task::{FirstStartClock, SupervisedTask, TaskPhase};
 use disco_model::{
@@ -20,6 +23,7 @@ impl SupervisedTask {
             stage: if self.may_be_importing() { FirstStart::Written } else { used.stage },
             start_period_ends_at: at_age(used.start_period_ms),
             deadline_at: at_age(self.spec().update_deadline_ms()),
+            exposes_port: used.exposes_port,
         });
     }
 
@@ -41,13 +45,14 @@ impl SupervisedTask {
     pub(super) fn first_start_ends_at(&self) -> Option<u64> {
         let clock = self.first_start?;
         let TaskPhase::Up { ready, .. } = self.phase else { return None };
-        if self.health.is_checked() {
-            (ready && !self.health.is_failing()).then_some(clock.start_period_ends_at)
-        } else if self.listening.as_ref().is_some_and(|ports| !ports.is_empty()) {
-            Some(0)
-        } else {
-            Some(clock.deadline_at)
+        let listens = self.listening.as_ref().is_some_and(|ports| !ports.is_empty());
+        let awaits_port = !listens && (clock.exposes_port || !self.health.is_checked());
+        let port_awaited_until = if awaits_port { clock.deadline_at } else { 0 };
+        if !self.health.is_checked() {
+            return Some(port_awaited_until);
         }
+        let passes = ready && !self.health.is_failing();
+        passes.then_some(clock.start_period_ends_at.max(port_awaited_until))
     }
 
     /// Ends the first start when it is due. Until then, a task that would be restarted for its

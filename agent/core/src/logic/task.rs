@@ -24,6 +24,7 @@ pub(super) struct FirstStartClock {
     pub stage: FirstStart,
     pub start_period_ends_at: u64,
     pub deadline_at: u64,
+    pub exposes_port: bool,
 }
 
 pub(super) struct SupervisedTask {

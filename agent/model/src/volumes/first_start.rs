@@ -32,4 +32,7 @@ pub struct NewVolumeUse {
     /// The start period of the task's health check, from its service or else from its image.
     #[n(2)]
     pub start_period_ms: u64,
+    /// Whether the image exposes a TCP port, so that the program is expected to listen.
+    #[n(3)]
+    pub exposes_port: bool,
 }

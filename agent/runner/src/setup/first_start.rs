@@ -57,6 +57,8 @@ struct Baseline {
     /// The paths of all mounts. A file that is mounted inside a volume is not part of the volume.
     #[n(4)]
     mounts: Vec<String>,
+    #[n(5)]
+    exposes_port: bool,
 }
 
 /// A summary of the regular files below a folder. Folders, sockets and owners do not count, because
@@ -129,6 +131,7 @@ impl NewVolumeWatch {
             stage: self.stage,
             age_ms: self.baseline.age_ms(),
             start_period_ms: self.baseline.start_period_ms,
+            exposes_port: self.baseline.exposes_port,
         })
     }
 
@@ -190,6 +193,7 @@ impl Baseline {
             start_period_ms: declared.filter(|ms| *ms > 0).or(of_image).unwrap_or(0),
             contents,
             mounts,
+            exposes_port: task.image.as_ref().is_some_and(|image| image.port.is_some()),
         }))
     }
 

@@ -33,7 +33,8 @@ impl Node {
     fn new(stage: Option<FirstStart>, has_check: bool, age_ms: u64) -> Node {
         let mut supervisor = TaskSupervisor::new();
         if let Some(stage) = stage {
-            let used = NewVolumeUse { stage, age_ms, start_period_ms: PERIOD_MS };
+            let used =
+                NewVolumeUse { stage, age_ms, start_period_ms: PERIOD_MS, exposes_port: false };
             supervisor.handle(DB, TaskEvent::NewVolume(used), 0);
         }
         let limits = has_check.then_some(HealthLimits { failures: 3, grace_ms: GRACE_MS });
@@ -120,6 +121,24 @@ fn without_a_check_a_first_start_lasts_until_the_task_listens_or_the_deadline() 
     let mut node = Node::new(WRITTEN, false, 0);
     node.0.handle(DB, TaskEvent::Listening(vec![5432]), 100);
     assert_eq!(node.poll(100), ["end"]);
+}
+
+#[test]
+fn a_passing_check_does_not_end_the_first_start_of_a_server_that_does_not_listen_yet() {
+    let server = || {
+        let mut node = Node::new(WRITTEN, true, 0);
+        let stage = FirstStart::Written;
+        let used = NewVolumeUse { stage, age_ms: 0, start_period_ms: 0, exposes_port: true };
+        node.0.handle(DB, TaskEvent::NewVolume(used), 0);
+        assert!(node.check(true, GRACE_MS).is_empty());
+        assert_eq!(node.seen(), (TaskState::Running, WRITTEN));
+        node
+    };
+    assert_eq!(server().poll(DEADLINE_MS), ["end"]);
+
+    let mut node = server();
+    node.0.handle(DB, TaskEvent::Listening(vec![5432]), GRACE_MS);
+    assert_eq!(node.poll(GRACE_MS), ["end"]);
 }
 
 #[test]

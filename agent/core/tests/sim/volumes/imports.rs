@@ -57,6 +57,7 @@ impl World {
                 stage: FirstStart::Written,
                 age_ms: self.now - import.began,
                 start_period_ms: START_PERIOD_MS,
+                exposes_port: false,
             },
         ))
     }
