@@ -4,7 +4,7 @@
 //! nothing and returns the reason. The answer to each request is remembered, so that a retry gets
 //! the same answer.
 
-use super::{State, events::bounded, services::declarations::FirstStarts};
+use super::{State, events::bounded};
 use crate::logic::kinds;
 use disco_model::{
     base::{
@@ -235,7 +235,7 @@ impl State {
             Command::ServiceSet { name, spec } => self.service_set_by_script(first, name, *spec),
             Command::ServiceScale { name, replicas } => self.service_scale(&name, replicas),
             Command::ServiceRestart(name) => self.service_restart(&name),
-            Command::ServiceRollback(name) => self.service_rollback(&name, FirstStarts::Restart),
+            Command::ServiceRollback(name) => self.service_rollback_on_request(&name),
             Command::ServiceRemove(name) => self.service_remove(&name),
             Command::ServiceDue { service, due_ms, next_ms, node } => {
                 self.service_due(&service, due_ms, next_ms, node)

@@ -585,6 +585,15 @@ impl State {
         );
     }
 
+    /// Rolls a service back at a user's request. Unlike an automatic rollback, this also restarts
+    /// dependent services that are in their first start.
+    pub(in crate::logic::state) fn service_rollback_on_request(
+        &mut self,
+        name: &str,
+    ) -> CommandOutcome {
+        self.service_rollback(name, FirstStarts::Restart)
+    }
+
     pub(in crate::logic::state) fn service_rollback(
         &mut self,
         name: &str,
