@@ -348,33 +348,31 @@ impl ServiceSpec {
                 && let MountSource::Local(files) = &mut mount.source
             {
                 files.packed = None;
+                files.fingerprint = Some(WITHHELD);
             }
         }
     }
 
     /// Returns a report for each mount whose content [`Self::withhold_restart_uploads`] has removed.
-    /// Only such a mount has a fingerprint without content, also in the copy of the spec that an
-    /// old runner stores.
     pub fn withheld_uploads(&self) -> Vec<HeldFiles> {
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
         let report = |mount: &Mount| match &mount.source {
-            MountSource::Local(files)
-                if files.part.is_some()
-                    && files.fingerprint.is_some()
-                    && files.packed.is_none() =>
-            {
-                Some(HeldFiles {
-                    path: files.written_path().to_owned(),
-                    count: 0,
-                    names: Vec::new(),
-                    restart_limit: Some(RestartLimit::OldRunner),
-                })
-            }
+            MountSource::Local(files) if files.fingerprint == Some(WITHHELD) => Some(HeldFiles {
+                path: files.written_path().to_owned(),
+                count: 0,
+                names: Vec::new(),
+                restart_limit: Some(RestartLimit::OldRunner),
+            }),
             _ => None,
         };
         mounts.filter_map(report).collect()
     }
 }
+
+/// The fingerprint that marks a mount whose content was withheld from an old runner. That
+/// runner stores the fingerprint, but drops newer fields. Missing content alone proves nothing,
+/// because a restore of the cluster removes it too.
+const WITHHELD: Digest = Digest::new([0; 32]);
 
 /// Returns the name of the volume for a path: `data` for `./data`, and `blog_data` for
 /// `./blog/data`.
