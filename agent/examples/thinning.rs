@@ -169,7 +169,8 @@ impl Bench<'_> {
         if reads_back {
             let first = (round * u64::from(SHARE)) as u16;
             let share = CheckSample { first, count: SHARE, written: self.bucket.written.clone() };
-            disco_copies::read_back(&mut self.bucket, &SECRET, None, Some(&share))?;
+            let mut journal = disco_copies::VerificationJournal::default();
+            disco_copies::read_back(&mut self.bucket, &SECRET, None, Some(&share), &mut journal)?;
         }
 
         self.parent = Some(snapshot.clone());

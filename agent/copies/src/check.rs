@@ -6,7 +6,7 @@
 //! hash of its content.
 
 use crate::{
-    CheckSummary, Error, RepositorySecret, RepositoryStorage,
+    CheckSummary, Error, RepositorySecret, RepositoryStorage, VerificationJournal,
     format::{BlobKind, Id, NodeKind},
     repository::{Prefetch, Repository, damaged, fetch, pack_name, place_error},
     unpack::{Buffers, Sink, Unpacker},
@@ -75,12 +75,14 @@ pub fn check(
     secret: &RepositorySecret,
     snapshot: &str,
 ) -> Result<CheckSummary, Error> {
-    read_back(storage, secret, Some(snapshot), None)
+    read_back(storage, secret, Some(snapshot), None, &mut VerificationJournal::default())
 }
 
 /// Reads stored data back and verifies it. If `snapshot` is given, verifies each of its chunks and
 /// trees against its digest. If `sample` is given, verifies each repository file in it against the
 /// digest in the file's name. No chunk is fetched twice.
+///
+/// Skips the chunks and files that `journal` lists as verified, and adds those that it verifies.
 ///
 /// A sample is drawn from the files that exist, so it cannot reveal a missing pack. That is checked
 /// when a backup is made.
@@ -92,8 +94,10 @@ pub fn read_back(
     secret: &RepositorySecret,
     snapshot: Option<&str>,
     sample: Option<&CheckSample>,
+    journal: &mut VerificationJournal,
 ) -> Result<CheckSummary, Error> {
     let mut files = sample.map(|sample| sample.files(storage)).transpose()?.unwrap_or_default();
+    files.retain(|name, _| !id_of(name).is_some_and(|id| journal.has_file(&id)));
     storage.will_process(files.values().sum());
     let mut checked = CheckSummary { files: 0, bytes: 0 };
 
@@ -108,13 +112,16 @@ pub fn read_back(
         // Verify the trees from the root (depth 0) down, which marks their chunks. Then verify
         // those chunks.
         check.tree(&tree, 0)?;
-        check.chunks(&mut files)?;
+        check.chunks(&mut files, journal)?;
     }
 
     // Verify the files of the sample that the check of the snapshot has not already read.
     for (name, length) in files {
         read_whole(storage, &name, length, &mut |_| ())?;
         checked.bytes += length;
+        if let Some(id) = id_of(&name) {
+            journal.add_file(&id);
+        }
     }
     Ok(checked)
 }
@@ -156,55 +163,61 @@ impl Check<'_, '_> {
         Ok(())
     }
 
-    /// Verifies the chunks that are marked as needed, one pack (a repository file with many chunks)
-    /// at a time.
+    /// Verifies the chunks that are marked as needed, unless `journal` lists them as verified.
+    /// Reads one pack (a repository file with many chunks) at a time.
     ///
     /// `files` lists the repository files that must be verified as a whole. If a chunk's pack is
     /// among them, one read does both checks, and the pack is removed from `files`.
-    fn chunks(self, files: &mut BTreeMap<String, u64>) -> Result<(), Error> {
+    fn chunks(
+        self,
+        files: &mut BTreeMap<String, u64>,
+        journal: &mut VerificationJournal,
+    ) -> Result<(), Error> {
         let Check { mut repository, needed, checked } = self;
         repository.release_buffers();
 
-        // Sort the chunks by their stored location, so that most requests fetch several chunks.
-        let mut order: Vec<u32> = (0..)
-            .zip(needed)
-            .filter_map(|(position, kind)| (kind == Some(BlobKind::Data)).then_some(position))
-            .collect();
-        order.sort_unstable_by_key(|position| repository.index.order(*position as usize));
-
-        // Announce the amount of work. The packs in `files` have already been announced.
-        for position in &order {
-            let (pack, blob) = repository.locate(*position as usize)?;
+        // Find the index positions of the chunks to read, and announce the amount of work. The
+        // packs in `files` have already been announced.
+        let mut positions = Vec::new();
+        for (position, _) in (0u32..).zip(needed).filter(|(_, kind)| *kind == Some(BlobKind::Data))
+        {
+            let (pack, blob) = repository.locate(position as usize)?;
+            if journal.has_chunk(&pack, blob.offset) {
+                continue;
+            }
+            positions.push(position);
             checked.bytes += blob.plain_length();
             if !files.contains_key(&pack_name(&pack)) {
                 repository.storage.will_process(blob.length.into());
             }
         }
+        // Sort the chunks by their stored location, so that most requests fetch several chunks.
+        positions.sort_unstable_by_key(|position| repository.index.order(*position as usize));
 
-        // Verify the chunks, one pack at a time.
-        let mut remaining = &order[..];
+        let mut remaining = &positions[..];
         while let Some(first) = remaining.first() {
             let (pack, _) = repository.locate(*first as usize)?;
             let is_in_pack = |position: &&u32| {
-                repository
-                    .index
-                    .at(**position as usize)
-                    .is_some_and(|(its_pack, _)| its_pack == pack)
+                let location = repository.index.at(**position as usize);
+                location.is_some_and(|(its_pack, _)| its_pack == pack)
             };
-            let positions;
-            (positions, remaining) =
+            let in_pack;
+            (in_pack, remaining) =
                 remaining.split_at(remaining.iter().take_while(is_in_pack).count());
 
-            if let Some((name, length)) = files.remove_entry(&pack_name(&pack)) {
+            let whole_file = files.remove_entry(&pack_name(&pack));
+            if let Some((name, length)) = &whole_file {
                 repository.release_buffers();
-                read_pack(&mut repository, &name, length, positions)?;
-                continue;
+                read_pack(&mut repository, name, *length, in_pack)?;
+                journal.add_file(&pack);
             }
-
-            for position in positions.iter().map(|position| *position as usize) {
-                let (_, blob) = repository.locate(position)?;
-                repository.stream(pack, &[blob], Prefetch::Chunks, &mut |_| ())?;
-                repository.storage.has_processed(blob.length.into());
+            for position in in_pack {
+                let (_, blob) = repository.locate(*position as usize)?;
+                if whole_file.is_none() {
+                    repository.stream(pack, &[blob], Prefetch::Chunks, &mut |_| ())?;
+                    repository.storage.has_processed(blob.length.into());
+                }
+                journal.add_chunk(&pack, blob.offset);
             }
         }
         Ok(())

@@ -83,7 +83,8 @@ pub fn copy(
     }
 
     // Read the folders while the services run, then once more while they are paused.
-    let packs = Packs::new(spool, secret.key())?;
+    let mut packs = Packs::new(spool, secret.key())?;
+    packs.index_early();
     let chunker = Chunker::new(secret.chunk_seed());
     let held = HeldChanges::new(spool, sources.iter().map(|top| top.folder.as_fd()))?;
     let mut copy = Copy {

@@ -26,6 +26,7 @@ mod error;
 mod finish;
 mod format;
 mod index;
+mod journal;
 mod merge;
 mod packs;
 mod parent;
@@ -54,6 +55,7 @@ use std::{
 pub use check::{CheckSample, check, read_back};
 pub use copy::copy;
 pub use error::Error;
+pub use journal::VerificationJournal;
 pub use place::{FolderStorage, RepositoryStorage, is_name};
 pub use prune::{ExpiredSnapshots, THINNABLE_TAG, prune};
 pub use restore::{

@@ -28,9 +28,9 @@ use zstd::{bulk::Compressor, zstd_safe::compress_bound};
 
 /// A pack is finished when it reaches this size, or has `INDEX_BLOBS` blobs.
 const PACK_BYTES: u64 = 16 << 20;
-/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded
-/// since the last one. After a crash, the next backup reuses all data that is listed in an index
-/// file.
+/// A new index file is written at the latest when this many blobs (or `INDEX_PACKS` packs) have
+/// been uploaded since the last one. After an interruption, the next backup reuses all data that is
+/// listed in an index file.
 const INDEX_BLOBS: usize = 16_384;
 const INDEX_PACKS: usize = 32;
 /// Positions in `Packs::open`.
@@ -52,6 +52,8 @@ pub(crate) struct Packs<'a> {
     waiting: Vec<(File, u64, IndexPack)>,
     /// Packs that are uploaded, but not listed in an index file yet.
     unlisted: IndexFile,
+    /// How many packs the next index file waits for. It doubles with each file, up to `INDEX_PACKS`.
+    packs_per_index: usize,
     /// Bytes written to the repository, or waiting to be uploaded.
     pub new_bytes: u64,
 }
@@ -110,8 +112,15 @@ impl<'a> Packs<'a> {
             waiting,
             // Collects the uploaded packs that no index file lists yet.
             unlisted: IndexFile::default(),
+            packs_per_index: INDEX_PACKS,
             new_bytes: 0,
         })
+    }
+
+    /// Writes the next index files after 1, 2, 4, … packs, so that a backup on a slow link keeps
+    /// its progress even if it is interrupted early.
+    pub(crate) fn index_early(&mut self) {
+        self.packs_per_index = 1;
     }
 
     /// Adds a blob (a chunk or a tree) to the open pack, unless the repository already has it, and
@@ -386,7 +395,8 @@ impl<'a> Packs<'a> {
         }
 
         let blobs: usize = self.unlisted.packs.iter().map(|pack| pack.blobs.len()).sum();
-        if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= INDEX_PACKS {
+        if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= self.packs_per_index {
+            self.packs_per_index = INDEX_PACKS.min(2 * self.packs_per_index);
             self.list(storage)
         } else {
             Ok(())
@@ -398,6 +408,8 @@ impl<'a> Packs<'a> {
     pub(crate) fn flush(&mut self, repository: &mut Repository<'_>) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
+        // The last packs are listed below, so they need no index file of their own.
+        self.packs_per_index = INDEX_PACKS;
         self.upload(repository.storage)?;
         for group in merge::due(&repository.index_files) {
             merge::absorb(repository, &group, &mut self.unlisted)?;

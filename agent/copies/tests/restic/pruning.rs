@@ -35,6 +35,25 @@ impl RepositoryStorage for Dying {
     }
 }
 
+#[test]
+fn a_backup_that_is_always_interrupted_after_two_uploads_keeps_its_progress() {
+    let around = tempfile::tempdir().expect("a temporary folder");
+    let (data, folder) = prepared(around.path());
+    fs::write(data.join("photos"), noise(1, 50_000_000)).expect("the disk works");
+    let attempt = |changes_left| {
+        let mut dying = Dying { folder: folder.clone(), changes_left };
+        copy(&mut dying, &SECRET, &[("data", &data)], &options(around.path()), &mut |_| Ok(()))
+    };
+
+    // Two uploads are a pack of 16 MiB and the index file that lists it.
+    for _ in 0..2 {
+        attempt(2).expect_err("it is interrupted");
+    }
+    let last = attempt(usize::MAX).expect("a copy");
+    assert!(last.new_bytes < 17_000_000, "{}", last.new_bytes);
+    check(&mut folder.clone(), &SECRET, &last.snapshot).expect("the backup is whole");
+}
+
 const FILE_BYTES: usize = 200 << 10;
 
 /// Each night changes one file wholly, and adds one that stays. So its pack is partly needed by all

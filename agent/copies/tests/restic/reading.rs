@@ -8,7 +8,7 @@ use crate::{
 };
 use disco_copies::{
     CheckSample, Error, FolderStorage, RepositoryStorage, RestoreSummary, UnfinishedRestore,
-    create, read_back,
+    VerificationJournal, create, read_back,
 };
 use proptest::{collection::vec, prelude::any};
 use rustix::{
@@ -377,7 +377,8 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
     let (name, length) = packs.max_by_key(|(_, length)| *length).expect("a pack");
     let read = |snapshot: Option<&str>, first: u16, count, written| {
         let mut place = metered(&folder, u32::MAX);
-        read_back(&mut place, &SECRET, snapshot, Some(&CheckSample { first, count, written }))
+        let sample = CheckSample { first, count, written };
+        read_back(&mut place, &SECRET, snapshot, Some(&sample), &mut Default::default())
             .map(|_| place.bytes)
     };
     let written = || vec![(name.clone(), length)];
@@ -409,6 +410,50 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
 }
 
 #[test]
+fn attempts_at_one_backup_continue_its_read_back_and_the_next_backup_reads_everything() {
+    const DAY_MS: u64 = 86_400_000;
+    let scene = Scene::new();
+    scene.write("photos", 0, &noise(1, 24_000_000));
+    let (mut folder, snapshot) = scene.copy(0);
+    let path = scene.around.path().join("journal");
+    let packs = folder.list("data").expect("a list");
+    let read = |snapshot: &str, parent, now_ms, reads, sample: Option<CheckSample>| {
+        let mut journal = VerificationJournal::open(&path, parent, now_ms).expect("the disk works");
+        let mut place = metered(&folder, reads);
+        read_back(&mut place, &SECRET, Some(snapshot), sample.as_ref(), &mut journal)
+            .map(|_| place.bytes)
+    };
+
+    // Each attempt is interrupted after four reads, which is too few for the whole backup.
+    let interrupted = (0..30).take_while(|_| read(&snapshot, None, 0, 4, None).is_err()).count();
+    assert!((1..30).contains(&interrupted), "{interrupted}");
+
+    // If the result is lost, the next attempt reads only the data that has changed meanwhile.
+    scene.write("ledger", 0, b"new entry");
+    let (_, snapshot) = scene.copy(0);
+    let bytes = read(&snapshot, None, DAY_MS - 1, u32::MAX, None).expect("it is sound");
+    assert!(bytes < 10_000, "{bytes}");
+    let all_files = || Some(CheckSample { first: 0, count: 1 << 16, written: Vec::new() });
+    let [first, second] =
+        [0, 1].map(|_| read(&snapshot, None, 0, u32::MAX, all_files()).expect("it is sound"));
+    assert!(first > 24_000_000 && second < 10_000, "{first}, {second}");
+
+    // Later damage is found by the next backup, after a day, and if the journal is cut short.
+    let (name, _) = packs.iter().max_by_key(|(_, length)| *length).expect("a pack");
+    let pack = File::options().write(true).open(folder.0.join(name)).expect("a pack");
+    pack.write_all_at(b"damage", 5_000_000).expect("the disk works");
+    let journal = fs::read(&path).expect("the disk works");
+    for (parent, now_ms, cut) in [(Some("ab12"), 0, 0), (None, DAY_MS, 0), (None, 0, 3)] {
+        fs::write(&path, &journal[..journal.len() - cut]).expect("the disk works");
+        // The second attempt shows that damaged data is not recorded as verified.
+        for _ in 0..2 {
+            let found = read(&snapshot, parent, now_ms, u32::MAX, None);
+            assert!(matches!(found, Err(Error::Damaged { .. })), "{found:?}");
+        }
+    }
+}
+
+#[test]
 fn progress_ends_at_what_was_announced() {
     let scene = Scene::new();
     scene.write("a", 0, &noise(1, 3_000_000));
@@ -424,7 +469,8 @@ fn progress_ends_at_what_was_announced() {
 
     for share in [None, Some(CheckSample { first: 0, count: 1 << 16, written: Vec::new() })] {
         let mut place = metered(&folder, u32::MAX);
-        read_back(&mut place, &SECRET, Some(&snapshot), share.as_ref()).expect("it is sound");
+        read_back(&mut place, &SECRET, Some(&snapshot), share.as_ref(), &mut Default::default())
+            .expect("it is sound");
         assert!(
             place.announced > 3_000_000 && place.processed == place.announced,
             "{} of {}",

@@ -14,9 +14,14 @@ use super::{
 use crate::{
     copies::process::{PAUSE, RESUME, YES, enter_group},
     error::{RunnerError, cannot},
-    storage::{BACKUP_LOCK, auxiliary_path, loop_volume, measure_volume, owners},
+    storage::{
+        BACKUP_LOCK, VERIFICATION_JOURNAL, auxiliary_path, loop_volume, measure_volume, owners,
+    },
 };
-use disco_copies::{CheckSample, CopyOptions, RepositorySecret, RepositoryStorage, THINNABLE_TAG};
+use disco_copies::{
+    CheckSample, CopyOptions, RepositorySecret, RepositoryStorage, THINNABLE_TAG,
+    VerificationJournal,
+};
 use disco_model::{
     base::limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
     services::runner::VolumeData,
@@ -148,8 +153,13 @@ fn back_up_or_restore(
         }
         (Some(snapshot), None) => restore_volume(order, snapshot, path, repository, &secret),
         (None, bind_mount) => {
+            // The journal only saves time, so a full disk must not fail the backup.
+            let journal_path = auxiliary_path(path, VERIFICATION_JOURNAL);
+            let parent = order.parent_snapshot.as_deref();
+            let journal =
+                VerificationJournal::open(&journal_path, parent, order.at_ms).unwrap_or_default();
             let source = BackupSource::open(path, bind_mount)?;
-            back_up(order, &source, parent_folder, repository, &secret, runner)
+            back_up(order, &source, parent_folder, repository, &secret, journal, runner)
         }
     }
 }
@@ -203,14 +213,15 @@ impl BackupSource {
 }
 
 /// Backs up `source` into `repository`, verifies the new snapshot, and returns its description.
-/// Temporary files go into `temporary_folder`. `runner` is the socket over which the volume's
-/// services are paused.
+/// Temporary files go into `temporary_folder`. `journal` lists the data that earlier attempts have
+/// verified. `runner` is the socket over which the volume's services are paused.
 fn back_up(
     order: &BackupProcessRequest,
     source: &BackupSource,
     temporary_folder: &Path,
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
+    journal: VerificationJournal,
     runner: &mut UnixStream,
 ) -> Result<BackupOutcome, RunnerError> {
     let free_bytes = File::open(temporary_folder)
@@ -245,7 +256,7 @@ fn back_up(
 
     // Read data back from the repository. The order decides how much: it may ask for the whole
     // snapshot, or for a sample of the repository's pack files.
-    let could_read_back = verify_backup(order, &backup.snapshot, repository, secret)?;
+    let could_read_back = verify_backup(order, &backup.snapshot, repository, secret, journal)?;
 
     // The backup holds the data as it was during the pause, so it is dated to that moment.
     let pause_offset_ms = paused_at.unwrap_or_default().as_millis() as u64;
@@ -336,6 +347,7 @@ fn verify_backup(
     snapshot: &str,
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
+    mut journal: VerificationJournal,
 ) -> Result<bool, RunnerError> {
     let snapshot_to_read = order.verifies_whole_snapshot.then_some(snapshot);
     let sample = order.sample_to_verify.map(|(first, count)| CheckSample {
@@ -344,7 +356,13 @@ fn verify_backup(
         written: std::mem::take(&mut repository.written),
     });
     repository.begin_progress_stage(BackupStage::Checking);
-    match disco_copies::read_back(repository, secret, snapshot_to_read, sample.as_ref()) {
+    match disco_copies::read_back(
+        repository,
+        secret,
+        snapshot_to_read,
+        sample.as_ref(),
+        &mut journal,
+    ) {
         Ok(_) => Ok(true),
         // The storage has failed. For example, a bucket that has reached its daily download limit
         // still accepts uploads.

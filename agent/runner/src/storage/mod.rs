@@ -29,6 +29,6 @@ pub(crate) use inspection::check_present;
 pub(crate) use inspection::measure_volume;
 pub(crate) use paths::BACKUP_LOCK;
 pub use paths::delete;
-pub(crate) use paths::{SKIPPED_FILES_LIST, auxiliary_path};
+pub(crate) use paths::{SKIPPED_FILES_LIST, VERIFICATION_JOURNAL, auxiliary_path};
 pub use resize::prepare;
 pub(crate) use resize::{is_stop_requested, prepare_unfinished};

@@ -11,6 +11,8 @@ use std::{
 
 /// Extension of the lock file that a process holds while it copies the volume.
 pub(crate) const BACKUP_LOCK: &str = "lock";
+/// Extension of the file that lists the data that the current backup has read back and verified.
+pub(crate) const VERIFICATION_JOURNAL: &str = "verified";
 /// Extension of the list of the files that a restore from a damaged copy has left out.
 pub(crate) const SKIPPED_FILES_LIST: &str = "lost";
 /// Extension of the folder in which the node notes what it has brought into the volume from beside
@@ -81,6 +83,7 @@ pub fn delete(path: &Path) -> io::Result<()> {
         MOUNT_POINT,
         SIZE_LOCK,
         BACKUP_LOCK,
+        VERIFICATION_JOURNAL,
         SKIPPED_FILES_LIST,
         NOTES,
         DRBD_METADATA,
@@ -117,6 +120,7 @@ mod tests {
         }
         for extension in [
             BACKUP_LOCK,
+            VERIFICATION_JOURNAL,
             SIZE_LOCK,
             TEMPORARY_VOLUME,
             GROWING_MARKER,
