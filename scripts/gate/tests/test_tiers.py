@@ -66,7 +66,7 @@ class Build(unittest.TestCase):
 class Changes(unittest.TestCase):
     def test_a_file_gets_the_tests_of_its_subject(self):
         for file, wanted, unwanted in (
-            ("agent/core/src/logic/state/volumes/mirrors.rs", "data/mirrors restic sim", "network/visitors machines"),
+            ("agent/core/src/logic/state/volumes/mirrors/mod.rs", "data/mirrors restic sim", "network/visitors machines"),
             ("agent/net/src/ingress/mod.rs", "network/visitors network/edge", "sim restic"),
             ("ctl/compose/src/lib.rs", "compose/parity", "data/mirrors"),
             ("agent/spec/src/fields.rs", "projects/ship", "data/mirrors"),

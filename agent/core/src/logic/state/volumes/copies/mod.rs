@@ -1,0 +1,115 @@
+//! Backups of volumes. As in restic, backups are stored in a repository, which is on another node,
+//! in an S3 bucket, or in a folder. A volume has one repository for each location that it has used.
+//! Each volume and each repository has a number as its ID.
+
+// Details of the behaviour, as users see it:
+//
+// A single mounted file is backed up as a folder that contains only that file. Disco writes to a
+// host folder only when the whole cluster is restored. `backup: false` on a bind mount clears the
+// status note that it has no backup.
+//
+// Each project has its own `keep` and `rate`. A project created by release 88f832cc or earlier
+// switches to the first project's destination at the next apply of the first project.
+//
+// If a different disk is mounted at a backup folder's path, the old backups count as damaged, and
+// a new repository begins. If that disk is full, the backup fails, and its oldest backups are
+// deleted to make space for the next attempt. A deploy certificate needs the permission `node` to
+// choose a folder.
+//
+// - Disk space. The first backup in a repository must fit into half of the target node's free disk
+//   space. Later backups leave a tenth of the disk free (at most 10 GiB). If the node is full and
+//   cannot free any space, the next attempt uses another node. `disco volume backup --to n3`
+//   chooses the node. The nodes of the provider `local` share one disk, so their backups do not
+//   survive a failure of that disk.
+// - Backups are incremental. Only changes are transferred, at up to 20 MiB a second, through the
+//   leader. The data is encrypted on the volume's node. Only managers, and nodes that have held
+//   the volume, can decrypt it.
+// - Concurrency. Each node takes part in one nightly backup at a time, and only one nightly backup
+//   at a time goes to S3. Restores, standbys, backups before an update, and backups with an
+//   `every` of at most 15 minutes do not wait in this queue.
+// - A backup continues if you interrupt `disco`.
+//
+// Each backup first checks that the repository's files exist and have the right length. Afterwards
+// it verifies the new data and a part of the older data. After damage, the status has a note for a
+// week, and the damaged repository stays for `keep`.
+//
+// If `verify` is a week or less, a volume of up to 64 MiB is verified in full every day, and a
+// volume of up to 512 MiB at each `disco volume backup`. A volume's earlier repositories are not
+// verified.
+//
+// A bucket may accept a backup but refuse the download, for example because of a daily limit. Such
+// a backup is still valid for a restore. `disco volume copies` marks this backup and later backups
+// as not verified, `disco status` shows a note, and no earlier backup is deleted. This state
+// clears when `disco volume backup` has read a whole backup, or after a `verify` period without
+// such a failure.
+//
+// A folder on one node cannot receive the backups of other nodes.
+
+mod locations;
+mod requests;
+mod results;
+
+use crate::logic::state::State;
+use disco_model::volumes::{
+    copies::{BackupRecord, Repository},
+    volume::VolumeRecord,
+};
+
+/// Why a backup is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BackupCause {
+    User,
+    Schedule,
+    /// An update is about to change the data, or the volume has got other data.
+    Change,
+}
+
+impl State {
+    /// All repositories, by their numbers.
+    pub fn repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
+        self.volumes
+            .iter()
+            .flat_map(|volumes| &volumes.repositories)
+            .map(|(number, repository)| (*number, repository))
+    }
+
+    pub fn repository(&self, number: u64) -> Option<&Repository> {
+        self.volumes.as_ref()?.repositories.get(&number)
+    }
+
+    /// The repositories with backups of this volume.
+    pub fn repositories_of(&self, volume: u64) -> impl Iterator<Item = (u64, &Repository)> {
+        self.repositories()
+            .filter(move |(_, repository)| repository.volume == volume && !repository.is_obsolete)
+    }
+
+    pub fn volume_by_number(&self, number: u64) -> Option<(&str, &VolumeRecord)> {
+        self.volumes().find(|(_, volume)| volume.number == number)
+    }
+
+    /// The newest backup of the data that the volume has now, and the number of its repository.
+    pub(crate) fn current_backup(&self, volume: u64) -> Option<(u64, &BackupRecord)> {
+        self.repositories_of(volume)
+            .filter_map(|(number, repository)| Some((number, repository.current()?)))
+            .max_by_key(|(_, backup)| backup.at_ms)
+    }
+
+    /// The repositories that are not being deleted.
+    pub(super) fn active_repositories_mut(&mut self) -> impl Iterator<Item = &mut Repository> {
+        self.volumes
+            .iter_mut()
+            .flat_map(|volumes| volumes.repositories.values_mut())
+            .filter(|repository| !repository.is_obsolete)
+    }
+
+    pub(in crate::logic) fn repository_mut(&mut self, number: u64) -> Option<&mut Repository> {
+        self.volumes.as_mut()?.repositories.get_mut(&number)
+    }
+
+    /// Marks a volume's repositories for deletion.
+    pub(super) fn delete_repositories_of(&mut self, volume: u64) {
+        self.active_repositories_mut()
+            .filter(|repository| repository.volume == volume)
+            .for_each(|repository| repository.is_obsolete = true);
+    }
+}

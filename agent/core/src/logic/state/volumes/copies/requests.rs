@@ -1,0 +1,303 @@
+//! Requests backups of volumes, by marking a repository (restic's store of backups) as due.
+//!
+//! The volumes of services that call each other form a *group*, and are backed up one by one.
+//!
+//! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
+
+use super::BackupCause;
+use crate::logic::{
+    kinds,
+    state::{State, apply::CommandOutcome, events::bounded},
+};
+use disco_model::{
+    base::{codec::fingerprint, ids::NodeId, limits::NAME_BYTES_MAX},
+    refusal::RefusalReason,
+    volumes::{
+        copies::{Repository, RepositoryLocation},
+        volume::VolumeRecord,
+    },
+};
+
+impl State {
+    /// Requests a backup of the volume `name` and of the other volumes in its group, so that a
+    /// database and the files that it refers to are saved at about the same time. The leader then
+    /// tells the volumes' nodes to make the backups.
+    ///
+    /// `node` is the node that should store this volume's backup; with `None`, the cluster chooses
+    /// the location. Refuses if the volume cannot be backed up, or if no location is available.
+    pub(in crate::logic::state::volumes) fn request_backup(
+        &mut self,
+        name: &str,
+        node: Option<NodeId>,
+        cause: BackupCause,
+    ) -> CommandOutcome {
+        let short_name = bounded(name, NAME_BYTES_MAX);
+        let is_bind_mount = name.starts_with('/');
+        // Backups of bind mounts came in the same release as the backup history.
+        let supports_bind_mounts = self.allows(kinds::HISTORY);
+        if is_bind_mount && !supports_bind_mounts {
+            return CommandOutcome::refused(
+                "invalid",
+                format!("{short_name} is a bind mount: the cluster backs up only volumes"),
+            );
+        }
+        let Some(volume) = self.volume(name).cloned() else {
+            return CommandOutcome::because(RefusalReason::NoVolume {
+                volume: short_name.to_owned(),
+            });
+        };
+        // While a user migrates a project between Docker and Disco, the current data may be in
+        // Docker. A backup of Disco's volume would then look recent, but hold old data.
+        let outdated_volumes = self.volumes_outdated_by_docker();
+        if outdated_volumes.contains(name) {
+            let reason =
+                format!("Docker has newer data than volume {short_name}, so it gets no backup");
+            return CommandOutcome::refused("invalid", reason);
+        }
+        let location = match self.location_for_request(name, &volume, node) {
+            Ok(location) => location,
+            Err(refusal) => return refusal,
+        };
+
+        // If this backup may be thinned out later, `round_ms` is the time of the schedule's run.
+        // The whole group gets the same value, so that thinning keeps or deletes its backups
+        // together.
+        let round_ms = if cause == BackupCause::Schedule { self.new_round(name) } else { None };
+        let mut group = self.backup_group_of(name);
+        group.retain(|(member, _)| !outdated_volumes.contains(member));
+        let first_volume = group.first().map_or(volume.number, |(_, first)| first.number);
+
+        // Each request names its group, by the group's first volume, and its position in the group.
+        // These determine the order in which the backups run.
+        let is_automatic = cause != BackupCause::User;
+        let position = group.iter().position(|(member, _)| member == name).unwrap_or(0);
+        let group_position = (first_volume, position as u32);
+        self.mark_backup_due(name, &volume, location, is_automatic, group_position, round_ms);
+        for (position, (member, record)) in (0..).zip(&group) {
+            if member != name {
+                self.request_backup_of_member(member, record, (first_volume, position), round_ms);
+            }
+        }
+        CommandOutcome::Done
+    }
+
+    /// Returns where a requested backup of the volume `name` is stored: on `requested_node` if the
+    /// user has named one, or else where the cluster chooses.
+    ///
+    /// # Errors
+    /// The requested node is unsuitable, no location is available, or there are too many
+    /// repositories.
+    fn location_for_request(
+        &self,
+        name: &str,
+        volume: &VolumeRecord,
+        requested_node: Option<NodeId>,
+    ) -> Result<RepositoryLocation, CommandOutcome> {
+        let short_name = bounded(name, NAME_BYTES_MAX);
+        let location = if let Some(node) = requested_node {
+            if node == volume.node {
+                let reason = format!(
+                    "volume {short_name} itself is on this node: a backup must be on another one"
+                );
+                return Err(CommandOutcome::refused("invalid", reason));
+            }
+            let is_ready = self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node));
+            if !is_ready {
+                return Err(CommandOutcome::refused("stale", format!("node {node} is not ready")));
+            }
+            RepositoryLocation::Node(node)
+        } else {
+            // Use the project's bucket or folder, or else another node. Only as a last resort does
+            // the cluster choose the volume's own disk, which still protects against a bad update.
+            let configured_location = self.configured_backup_location(name);
+            let Some(location) = self.backup_location_or_own_node(configured_location, volume)
+            else {
+                let reason =
+                    format!("no other node is ready to get a backup of volume {short_name}");
+                return Err(CommandOutcome::refused("no_place", reason));
+            };
+            location
+        };
+
+        // The volume needs a repository there, and the cluster limits how many can be created.
+        let exists_or_can_be_created = self.has_repository_for(volume, &location);
+        if !exists_or_can_be_created {
+            let repositories_max = self.capacity().repositories;
+            let reason =
+                format!("there are backups in {repositories_max} places, the most a cluster keeps");
+            return Err(CommandOutcome::refused("limit", reason));
+        }
+        Ok(location)
+    }
+
+    /// Requests a backup of the volume `name` because another volume of its group is being backed
+    /// up. Does nothing if a user has already requested one, or if there is nowhere to store it.
+    ///
+    /// `group_position` holds the number of the group's first volume, and this volume's index in
+    /// the order of backups. `round_ms` is set if the backup may be thinned out later. It is the
+    /// same for the whole group, so that the group's backups are kept or deleted together.
+    fn request_backup_of_member(
+        &mut self,
+        name: &str,
+        volume: &VolumeRecord,
+        group_position: (u64, u32),
+        round_ms: Option<u64>,
+    ) {
+        let has_manual_request = self
+            .repositories_of(volume.number)
+            .any(|(_, repository)| repository.is_due && !repository.is_automatic);
+        let configured_location = self.configured_backup_location(name);
+        let Some(location) = self.backup_location_or_own_node(configured_location, volume) else {
+            return;
+        };
+        // `has_repository_for` is true if the location has a repository for the volume, or if the
+        // cluster's limit allows creating one.
+        if !has_manual_request && self.has_repository_for(volume, &location) {
+            let is_automatic = true;
+            self.mark_backup_due(name, volume, location, is_automatic, group_position, round_ms);
+        }
+    }
+
+    /// Returns the number of the repository at `location` that still accepts backups of the volume,
+    /// if there is one.
+    pub(in crate::logic::state::volumes) fn writable_repository(
+        &self,
+        volume: &VolumeRecord,
+        location: &RepositoryLocation,
+    ) -> Option<u64> {
+        self.repositories_of(volume.number)
+            .filter(|(_, repository)| {
+                repository.location == *location && self.accepts_more_backups(repository)
+            })
+            .map(|(number, _)| number)
+            .last()
+    }
+
+    /// Whether new backups may be added to this repository. If not, the next backup begins a new
+    /// one.
+    fn accepts_more_backups(&self, repository: &Repository) -> bool {
+        let is_from_before_cluster_restore = repository.origin.is_some();
+        let is_damaged = repository.damaged_ms.is_some();
+        let is_of_earlier_volume_with_same_name = repository.is_displaced.is_some();
+        if is_from_before_cluster_restore || is_damaged || is_of_earlier_volume_with_same_name {
+            return false;
+        }
+        if self.allows(kinds::PRUNING) {
+            return true;
+        }
+
+        // Without pruning, old backups can be deleted only with their whole repository. So a new
+        // repository begins after each retention period.
+        let retention_ms = self.backup_retention_ms(&repository.name);
+        self.stamp_ms < repository.created_ms.saturating_add(retention_ms)
+    }
+
+    /// Whether `location` has a repository for the volume's next backup, or the limit allows
+    /// creating one.
+    pub(crate) fn has_repository_for(
+        &self,
+        volume: &VolumeRecord,
+        location: &RepositoryLocation,
+    ) -> bool {
+        let repositories_max = self.capacity().repositories;
+        self.writable_repository(volume, location).is_some()
+            || self.repositories().count() < repositories_max
+    }
+
+    /// Marks a backup of the volume as due in its repository at `location`, which is created if
+    /// necessary. `is_automatic` is false if a user has asked for the backup.
+    ///
+    /// `group_position` orders the backups of a group: it holds the group's first volume, and this
+    /// volume's index. `round_ms` is set if the backup may be thinned out later, and is the time of
+    /// the scheduled run (the "round") that requests it.
+    pub(super) fn mark_backup_due(
+        &mut self,
+        name: &str,
+        volume: &VolumeRecord,
+        location: RepositoryLocation,
+        is_automatic: bool,
+        group_position: (u64, u32),
+        round_ms: Option<u64>,
+    ) {
+        // `may_join_round` exempts the backup from thinning in two cases. One is that a backup
+        // which must be kept, such as a user's, is already due, so this one serves both requests.
+        // The other is that the state already tracks the maximum number of backups for thinning.
+        let may_delete_early = round_ms.is_some() && self.may_join_round(volume.number);
+        let now = self.stamp_ms;
+        let existing = self.writable_repository(volume, &location);
+        // Failures are counted for the volume, so the count carries over to another repository.
+        let failures = self.last_attempted_repository(volume).map_or(0, |last| last.failures);
+        let new = self.new_repository(name, volume.number, location);
+
+        let volumes = self.volumes.get_or_insert_default();
+        let number = existing.unwrap_or_else(|| {
+            volumes.last += 1;
+            volumes.last
+        });
+
+        // Cancel pending backups into the volume's other repositories, because their nodes may be
+        // lost or full. Those that have no backup yet are deleted.
+        for (_, other) in volumes
+            .repositories
+            .iter_mut()
+            .filter(|(other, repository)| repository.volume == volume.number && **other != number)
+        {
+            other.is_due = false;
+            other.is_obsolete |= other.newest.is_none();
+        }
+
+        let repository = volumes.repositories.entry(number).or_insert(new);
+        repository.is_due = true;
+        repository.changed_ms = now;
+        repository.is_automatic = is_automatic;
+        repository.failures = failures;
+        repository.is_full = false;
+        repository.group_position = group_position;
+        repository.due_round_ms = if may_delete_early { round_ms } else { None };
+        repository.problem.clear();
+    }
+
+    /// Returns the record for a new, empty repository at `location`, for the volume with this
+    /// `name` and the number `volume`.
+    fn new_repository(&self, name: &str, volume: u64, location: RepositoryLocation) -> Repository {
+        let repository_name = self.name_for_new_repository(name, volume);
+
+        // Repositories with the same name have the same password, which the user may have saved
+        // already.
+        let is_password_saved = self
+            .repositories()
+            .filter(|(_, repository)| repository.name == repository_name)
+            .find_map(|(_, repository)| repository.is_password_saved);
+
+        // The volume's name is recorded separately only if it differs from the repository's.
+        let owner = if repository_name == name { None } else { Some(name.to_owned()) };
+        Repository {
+            is_password_saved,
+            owner,
+            ..Repository::new(volume, &repository_name, location, self.stamp_ms)
+        }
+    }
+
+    /// Returns the name for a new repository of the volume `name`, which is usually the volume's
+    /// own name.
+    fn name_for_new_repository(&self, name: &str, volume: u64) -> String {
+        // A volume's name includes its project, but a bind mount's name is just its path, which may
+        // also have characters that S3 object names cannot. Use the project and a hash of the path
+        // instead.
+        if name.starts_with('/') {
+            let hashed_name = format!("folder.{:x}", fingerprint(name.as_bytes()));
+            return self.project_of_volume(name).full_name(&hashed_name);
+        }
+
+        // The password is derived from the repository's name, so a renamed volume keeps using the
+        // name of its current repository. Renaming a volume stores its new name in the repository's
+        // `owner`, so that field shows whether there was a rename.
+        if let Some((number, _)) = self.current_backup(volume)
+            && let Some(current) = self.repository(number)
+            && current.owner.is_some()
+        {
+            return current.name.clone();
+        }
+        name.to_owned()
+    }
+}

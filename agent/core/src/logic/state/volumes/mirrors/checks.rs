@@ -1,0 +1,107 @@
+//! Checks that volumes can be mirrored as a project's configuration asks. A mirror is a live copy
+//! of a volume that DRBD keeps on a second node.
+
+use crate::logic::state::State;
+use disco_model::{
+    base::units::size, cluster::node::NodeRecord, projects::script::Declaration,
+    volumes::mirror_support::check_support,
+};
+
+impl State {
+    /// Checks that a project's new configuration, `declaration`, does not resize a volume that has
+    /// yet to be proved identical to its mirror. Resizing rebuilds the mirror, which would
+    /// overwrite what may be the only undamaged copy.
+    ///
+    /// This runs when a change is planned, and not when its log entry is applied. Earlier releases
+    /// accept such an entry, and all managers must compute the same state.
+    ///
+    /// # Errors
+    /// Returns a message that names the volume.
+    pub(crate) fn check_sizes_of_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
+        // `backups` holds all options of volumes, including their sizes and mirrors.
+        let Some(options) = &declaration.backups else { return Ok(()) };
+        for (name, bytes) in
+            options.sizes.iter().filter(|(name, _)| options.for_volume(name).mirrors.is_some())
+        {
+            // The size is new if it is neither the mirror's actual size (`record.bytes`), nor the
+            // one in the configuration that is in effect (`size_of`).
+            if let Some(volume) = self.volume(name)
+                && let Some(record) = self.mirror(volume.number)
+                && self.needs_mirror_comparison(record)
+                && record.bytes != *bytes
+                && self.size_of(name) != Some(*bytes)
+            {
+                let reason = self.reason_mirror_cannot_change(volume.number);
+                return Err(format!("volume `{name}` cannot change its size yet: {reason}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the node of the volume `number` can begin to mirror it now.
+    ///
+    /// # Errors
+    /// Returns the reason, for example that the volume is moving or the node does not support
+    /// mirrors.
+    pub(crate) fn check_can_start_mirroring(&self, number: u64) -> Result<(), String> {
+        let (name, volume) = self.volume_by_number(number).ok_or("it was removed")?;
+        if self.moving().is_some_and(|moving| moving.has(name)) {
+            return Err("the volume is being moved to another node".into());
+        }
+        check_support(self.nodes.get(&volume.node).ok_or("its node was removed")?)
+    }
+
+    /// Checks that the node's disk can hold `bytes` more, beside the declared sizes of its volumes
+    /// and mirrors. `is_new` selects the volumes that `bytes` already includes, so that they are
+    /// not counted twice.
+    ///
+    /// # Errors
+    /// Returns a message that says how much space is missing.
+    pub(crate) fn check_room_for_mirror(
+        &self,
+        node: &NodeRecord,
+        bytes: u64,
+        is_new: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
+        let others = self.volumes_on(node.id).chain(self.mirrors_on(node.id));
+        let reserved_bytes: u64 =
+            others.filter(|name| !is_new(name)).flat_map(|it| self.size_of(it)).sum();
+        let disk_bytes = node.offer().allocatable.disk.unwrap_or(u64::MAX);
+        let missing_bytes = (reserved_bytes + bytes).saturating_sub(disk_bytes);
+        if missing_bytes > 0 {
+            return Err(format!("the disk of {} lacks {}", node.name, size(missing_bytes)));
+        }
+        Ok(())
+    }
+
+    /// Checks that no service of the declaration mixes volumes with and without a mirror. After a
+    /// failover, such a service would have its data on two nodes. The volumes must already have
+    /// their full names.
+    ///
+    /// # Errors
+    /// Returns a message that names each such service.
+    pub(crate) fn check_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
+        let Some(backups) = &declaration.backups else { return Ok(()) };
+        let has_mirror = |name: &&str| backups.for_volume(name).mirrors.is_some();
+        let mut mixed = Vec::new();
+        for (service, spec) in &declaration.services {
+            let unmirrored: Vec<&str> = self
+                .node_bound_data(spec)
+                .filter(|name| !has_mirror(name) && !spec.is_on_each_node(name))
+                .collect();
+            if let Some(mirrored) = spec.stateful_mounts().find(has_mirror)
+                && !unmirrored.is_empty()
+            {
+                mixed.push(format!(
+                    "service `{service}` could not follow the mirror of volume `{mirrored}` without `{}`",
+                    unmirrored.join("`, `")
+                ));
+            }
+        }
+        if mixed.is_empty() {
+            return Ok(());
+        }
+        Err(mixed.join("; ")
+            + ": give all volumes `mirrors`, and turn written bind mounts into volumes")
+    }
+}
