@@ -163,14 +163,18 @@ pub enum Autostart {
 
 pub(super) const SERVICES: Operand = may_have("SERVICE...");
 const UP_YES: Flag = Flag {
-    help: "agree to the plan, and remove orphans unless services are named; refusals, and what \
-           needs its own flag or answer, still stop it",
+    help: "agree to the changes, and remove orphans unless you name services; this overrides no \
+           refusal, and no question that needs its own flag or answer",
     ..YES
 };
 pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that it depends on");
 pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
-pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a terminal gets bars");
-const QUIET: Flag = Flag { short: Some('q'), ..switch("quiet", "accepted") };
+pub(super) const QUIET_PULL: Flag =
+    switch("quiet-pull", "has no effect: progress bars appear only on a terminal");
+const QUIET: Flag = Flag {
+    short: Some('q'),
+    ..switch("quiet", "has no effect; accepted for compatibility with Compose")
+};
 const TIMEOUT: Flag = Flag {
     short: Some('t'),
     ..valued("timeout", "SECONDS", "kill a task after this time, instead of its stop_grace_period")
@@ -222,10 +226,19 @@ const ACCEPT: Flag = Flag {
         "overwrite",
         "loss",
     ],
-    ..valued("accept", "WHAT...", "move although this would differ afterwards")
+    ..valued(
+        "accept",
+        "WHAT...",
+        "move from or to Docker despite a reported difference of this kind",
+    )
 };
-const DOCKER_NODE: Flag = valued("node", "NODE", "for a move: the node beside Docker");
-const SSH: Flag = valued("ssh", "USER@HOST", "for a move: the login there, if hosts.js has none");
+const DOCKER_NODE: Flag =
+    valued("node", "NODE", "for a move from or to Docker: the node on Docker's machine");
+const SSH: Flag = valued(
+    "ssh",
+    "USER@HOST",
+    "for a move from or to Docker: the SSH login for Docker's machine, if hosts.js has none",
+);
 
 /// `switch`: the flag that asks for the move.
 fn docker_args(w: &ParsedArguments, switch: &str) -> Result<DockerArgs, Failure> {
@@ -352,18 +365,18 @@ pub const SPECS: &[Spec] = &[
                 )
             },
             switch("no-recreate", "only add and start services; those that exist stay as they are"),
-            switch("no-build", "run the last build, or else the `image` beside `build`"),
+            switch("no-build", "do not build; run the last built image, or else the service's `image`"),
             Flag {
                 choices: &["always", "missing", "never"],
-                ..valued("pull", "WHEN", "when tags are looked up, in place of each pull_policy")
+                ..valued("pull", "WHEN", "when to look for newer images; overrides the pull_policy of each service")
             },
-            valued("scale", "SERVICE=N...", "this number of tasks, until the next `up`"),
+            valued("scale", "SERVICE=N...", "run N tasks of SERVICE, until the next `disco up`"),
             valued(
                 "exit-code-from",
                 "SERVICE",
                 "follow the logs until this service exits, stop all, and exit with its code",
             ),
-            switch("abort-on-container-exit", "the same for the first service that exits"),
+            switch("abort-on-container-exit", "like --exit-code-from, for whichever service exits first"),
             Flag { short: Some('w'), ..switch("watch", "send each edit to the services") },
             switch(
                 "build",
@@ -371,8 +384,8 @@ pub const SPECS: &[Spec] = &[
             ),
             switch("remove-orphans", "remove the services that the Compose file no longer has"),
             switch("from-docker", "take the stack over from Docker, with its data and images"),
-            valued("docker-project", "NAME", "for a move: its name in Docker, if that differs"),
-            valued("keep-path", "PATH...", "for a move: mount the server's files, and upload none"),
+            valued("docker-project", "NAME", "with --from-docker: the project's name in Docker, if that differs"),
+            valued("keep-path", "PATH...", "with --from-docker: keep mounting the server's files at this path, instead of uploading yours"),
             ACCEPT,
             DOCKER_NODE,
             SSH,
@@ -380,9 +393,9 @@ pub const SPECS: &[Spec] = &[
             NO_COLOR,
         ],
         summary: "run this folder's services, and start a node if needed",
-        about: "If the current folder has only a Compose file or a Dockerfile, the command writes a cluster.js for it, and runs it on a
-node on this machine. If the folder has a client.js, the script that describes a cluster, the command first creates that cluster
-unless it exists.
+        about: "If the current folder has only a Compose file or a Dockerfile, the command runs it on a node on this machine. For that,
+it writes a cluster.js, the script that declares a project's services. If the folder has a client.js, the script that describes a
+cluster's machines, the command first creates that cluster unless it exists.
 
 `disco up` deploys your changes like `disco apply`, but asks for no confirmation if they only add or update services without
 losing data. If you name services, the other services stay as they are.
@@ -420,7 +433,7 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
             YES,
         ],
         summary: "build images, which `disco up` then runs",
-        about: "The images go to the cluster. No service changes.",
+        about: "The built images are stored in the cluster. Running services keep their current images until you deploy again.",
         parse: |w| {
             let no_cache = w.switch("no-cache");
             let pull = w.switch("pull");
@@ -447,7 +460,7 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
             switch("profiles", "print the names of the profiles"),
         ],
         summary: "check the Compose files, and print them as one",
-        about: "Variables are replaced, so the output may contain passwords. It needs no cluster.",
+        about: "The command needs no cluster. It replaces variables with their values, so the output may contain passwords.",
         parse: |w| {
             let section = ["services", "volumes", "networks"]
                 .into_iter()
@@ -474,7 +487,7 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
             Flag { short: Some('s'), ..switch("stop", "also remove running services") },
             Flag {
                 short: Some('v'),
-                ..switch("volumes", "accepted: only `down -v` removes volumes")
+                ..switch("volumes", "has no effect: only `disco down -v` removes volumes")
             },
         ],
         summary: "remove stopped and exited services",
@@ -492,8 +505,8 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
         operands: &[SERVICES],
         flags: &[Flag { short: Some('s'), ..valued("signal", "SIGNAL", "default: KILL") }],
         summary: "send a signal to services",
-        about: "After KILL, they stay stopped. A task that exits on another signal starts again as \
-                its `restart` says.",
+        about: "After the default signal, KILL, the services stay stopped. If a task exits because of another signal, the service's
+`restart` policy decides whether it starts again.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Kill {
                 services: w.rest(0),
@@ -504,10 +517,12 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
     Spec {
         words: &["autostart"],
         operands: &[],
-        flags: &[switch("off", "undo it"), switch("now", "only start the node, as the unit does")],
+        flags: &[switch("off", "no longer start the node at boot"), switch("now", "only start the node, as the unit does")],
         summary: "start this machine's node at boot",
-        about: "Installs a systemd unit: of the system for root, and otherwise of your user, who \
-                may then linger.",
+        about: "Use this command so that the services on this machine start again after a reboot. It installs a systemd unit.
+
+If you run it as root, the unit is a system unit. Otherwise it is a user unit, and the command also runs `loginctl enable-linger`,
+so that the node runs while you are not logged in.",
         parse: |w| {
             Ok(Command::Autostart(if w.switch("off") {
                 Autostart::Off
@@ -535,14 +550,16 @@ On a terminal, `disco up` ends by following the logs. Ctrl-C leaves the services
                 "remove-orphans",
                 "with -f: also remove the services that are not in those files",
             ),
-            switch("to-docker", "undo `up --from-docker`, with what was written since"),
+            switch("to-docker", "move the stack back to Docker, with the data written since `up --from-docker`"),
             ACCEPT,
             DOCKER_NODE,
             SSH,
         ],
         summary: "remove services, and keep their volumes",
-        about: "What containers have written outside of volumes is deleted; `disco stop` keeps it. Asks first if a service does not come from
-this folder's Compose files. `disco up` brings the services back. The nodes keep running until `disco destroy`.",
+        about: "The command deletes the services' containers, and with them all files that they have written outside of volumes. To keep
+those files, use `disco stop` instead. You are asked to confirm if a service does not come from this folder's Compose files.
+
+`disco up` brings the services back. The nodes keep running until you run `disco destroy`.",
         parse: |w| {
             let args = docker_args(w, "to-docker")?;
             if w.switch("to-docker") {
@@ -610,8 +627,8 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[NO_WAIT, TIMEOUT],
         summary: "stop services, and keep all their files",
-        about: "A service stops before its dependencies. It stays stopped until `disco \
-                start`, `disco up` or `disco apply`.",
+        about: "Each service stops before the services that it depends on. It stays stopped until you run `disco start`, `disco up` or
+`disco apply`.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Stop {
                 timeout: seconds(w, "timeout")?,
@@ -638,8 +655,11 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[NO_WAIT, TIMEOUT],
         summary: "restart services, a few tasks at a time",
-        about: "Containers keep their files, and get the mounted files that you have edited. Other \
-                changes need `disco up`. A service with a schedule runs only if you name it.",
+        about: "The containers keep their files. If you have edited a file that a service mounts from your project folder, the service
+gets the new version. All other changes, such as a new image or variable, need `disco up`.
+
+Without SERVICE, the command leaves out jobs that run on a schedule, unless they are stopped. To run such a job now, name it as
+SERVICE.",
         parse: |w| {
             Ok(Command::Everyday(EverydayCommand::Restart {
                 timeout: seconds(w, "timeout")?,
@@ -653,7 +673,8 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[SERVICES],
         flags: &[Flag { short: Some('q'), ..switch("quiet", "print only failures") }],
         summary: "look for newer images, which `disco up` then runs",
-        about: "No service changes. A node fetches an image when it needs it.",
+        about: "The command looks up which image each tag, like `nginx:1`, points to now. Running services keep their current images
+until you deploy again. A node downloads an image only when it needs it.",
         parse: |w| Ok(Command::Pull { services: w.rest(0), is_quiet: w.switch("quiet") }),
     },
     Spec {
@@ -672,7 +693,8 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         operands: &[],
         flags: &[],
         summary: "list the tasks of all projects on this machine, from any folder",
-        about: "Root also sees those of other users. The exit status is 1 if a node here cannot be asked.",
+        about: "Run as root, the command also lists the tasks of other users. The exit status is 1 if a node on this machine does not
+answer.",
         parse: |_| Ok(Command::Ls),
     },
 ];

@@ -121,7 +121,7 @@ pub const SPECS: &[Spec] = &[
             ARCH,
         ],
         summary: "write the files of a new project, to run locally or on your servers",
-        about: "The command writes client.js, which creates the cluster, and cluster.js, which declares its services. It also writes the
+        about: "The command writes two scripts: client.js creates the cluster, and cluster.js declares its services. It also writes the
 files that they import, disco.d.ts and .gitignore. Existing files are changed only with --host.
 
 If you name a Compose file in the current folder, the new cluster.js declares that file's services (docs/reference/compose.md). If
@@ -134,8 +134,9 @@ same for machines in those clouds.
 If you have run the project on your own machine with `disco up` before, --host adapts the existing cluster.js for the server. The
 services on your own machine stay, and `disco --local` manages them from then on.
 
-With --image, the command writes the files for a machine image whose machines form a cluster: a new CA, a join token, a disco.toml
-and a copy of the project. Run it again to update that copy (docs/reference/node-images.md).",
+Use --image if you want to build a machine image, so that all machines that boot from it form a cluster. The command then writes
+the files to put into that image: a new certificate authority, a join token, a disco.toml and a copy of the project. After you
+change the project, run the command again to update the copy (docs/reference/node-images.md).",
         parse: |w| {
             if let Some(args) = host_args(w)? {
                 return Ok(Command::InitHost(args));
@@ -167,9 +168,11 @@ and a copy of the project. Run it again to update that copy (docs/reference/node
         operands: &[may_have("COMPOSE_FILE"), may_have("ARGUMENT...")],
         flags: &[FILE, ENV_FILE, EJECT],
         summary: "add the services of a Compose file to cluster.js",
-        about: "cluster.js then imports the file, so later changes to the file take effect, too. \
-                Run `disco apply` afterwards.
-`disco add docker run -d -p 8080:80 nginx` writes that container as a new Compose file, also in an empty folder.",
+        about: "The command makes cluster.js import the Compose file, so later edits of that file take effect too. Run `disco apply`
+afterwards to start the services.
+
+You can also give a `docker run` command instead of a file, as in `disco add docker run -d -p 8080:80 nginx`. Disco then writes a
+new Compose file for that container. This also works in an empty folder.",
         parse: |w| {
             let docker_run = w.rest(0);
             if super::is_docker_line(&docker_run) {
@@ -231,8 +234,10 @@ with the cluster's id.",
         operands: &[],
         flags: &[],
         summary: "check this machine, the account and the hosts, or the cluster's nodes",
-        about: "Changes nothing. Each finding has a code and a remedy (docs/reference/doctor.md), and the output holds no secret, so it can go into
-a bug report. The exit status is 1 if there is an error, and 0 if there are at most warnings.",
+        about: "Run this command to find out why something does not work. It changes nothing, and gives a code and a remedy for each
+finding (docs/reference/doctor.md). The output contains no secrets, so you can put it into a bug report.
+
+The exit status is 1 if a check finds an error. Warnings alone leave it at 0.",
         parse: |_| Ok(Command::Doctor),
     },
     Spec {
@@ -240,10 +245,13 @@ a bug report. The exit status is 1 if there is an error, and 0 if there are at m
         operands: &[],
         flags: &[SHARE, SEND_FILES, SEND_VAR, REMOVE_VAR],
         summary: "show what `disco apply` would change",
-        about: "The leader runs configure(cluster) of this folder's cluster.js without changing anything.
-The exit status is 0 if nothing would change, 2 if something would, and 1 if the script fails or no node answers.
-Before the first bootstrap, it shows what client.js would create and, on aws, the monthly price. On aws, it also shows what
-others have changed in the cluster's AWS resources.",
+        about: "Use this command to review your edits before you deploy them. The cluster runs the function configure(cluster) of this
+folder's cluster.js as a trial, which changes nothing.
+
+If the cluster does not exist yet, the command shows what `disco bootstrap` would create from client.js. On AWS, that includes the
+monthly price. For an existing cluster on AWS, the command also shows what others have changed in the cluster's AWS resources.
+
+The exit status is 0 if nothing would change, 2 if something would, and 1 if the script fails or no node answers.",
         parse: |_| Ok(Command::Plan),
     },
     Spec {
@@ -255,7 +263,7 @@ others have changed in the cluster's AWS resources.",
                 "rollback",
                 "bring back the version that was in force before, or VERSION of `disco history`",
             ),
-            switch("overwrite", "let changed files replace a service's own, which its volume keeps"),
+            switch("overwrite", "upload your edited files even if the service has changed them too; its versions are saved in the volume"),
             SHARE,
             SEND_FILES,
             SEND_VAR,
@@ -263,8 +271,10 @@ others have changed in the cluster's AWS resources.",
             NO_WAIT,
         ],
         summary: "send cluster.js and its modules to the cluster, and apply it",
-        about: "Shows the plan and asks, then waits until each service of the project runs as declared or has failed. The exit status is 1 if a
-service has failed or the script fails; a failed script changes nothing. If you interrupt the wait, the cluster continues.",
+        about: "Use this command to deploy your edits. It shows what will change, and asks for confirmation. It then waits until each
+service of the project runs as declared or has failed. If you interrupt the wait, the cluster still completes the change.
+
+The exit status is 1 if a service has failed, or if cluster.js fails. A cluster.js that fails changes nothing.",
         parse: |w| {
             let has_variables = !w.values("send-var").is_empty() || !w.values("remove-var").is_empty();
             if has_variables && w.switch("rollback") {
@@ -296,8 +306,8 @@ service has failed or the script fails; a failed script changes nothing. If you 
         operands: &[],
         flags: &[STALE],
         summary: "list the versions that were applied",
-        about: "A version has the modules, files, images and Compose secrets of one apply. `disco \
-                apply --rollback VERSION` brings it back.",
+        about: "A version records what one `disco apply` deployed: cluster.js and its modules, the uploaded files, the images and the
+Compose secrets. To return to a version, run `disco apply --rollback VERSION`.",
         parse: |w| Ok(Command::History { stale: w.switch("stale") }),
     },
     Spec {
@@ -323,9 +333,14 @@ give it as `./list`.",
             valued("endpoint", "URL", "the address of a bucket that is not at AWS"),
             valued("region", "REGION", "the bucket's region"),
             valued("cluster", "ID", "which cluster, if the place has several"),
-            valued("at", "TIME", "take services and secrets from the last daily backup up to TIME, like 3d, with the passphrase of that time; the data is the newest"),
+            valued(
+                "at",
+                "TIME",
+                "restore services and secrets from the last daily backup up to TIME, like 3d; \
+                 needs that backup's passphrase, and volumes still get their newest data",
+            ),
             switch("drill", "only try it, in a cluster that is cut off from the world (docs/guides/drill.md)"),
-            switch("as-is", "take the services of a file, although its place has a newer one"),
+            switch("as-is", "if PLACE is a file: restore its services, even if its bucket or folder has a newer backup"),
             YES,
         ],
         summary: "create a new cluster from its backups",

@@ -43,7 +43,7 @@ FILE is an archive from `docker save` or `podman save`, or an OCI layout. Withou
         operands: &[],
         flags: &[STALE],
         summary: "list the images that were pushed to the cluster",
-        about: "Images from registries are not in this list.",
+        about: "Images that come from a registry are not listed.",
         parse: |w| Ok(Command::Image(ImageCommand::Ls { stale: w.switch("stale") })),
     },
     Spec {
@@ -58,12 +58,15 @@ FILE is an archive from `docker save` or `podman save`, or an OCI layout. Withou
         words: &["image", "prune"],
         operands: &[],
         flags: &[
-            Flag { short: Some('a'), ..switch("all", "also those of `disco image push`") },
+            Flag { short: Some('a'), ..switch("all", "also remove unused images that came from `disco image push`") },
             Flag { short: Some('f'), ..switch("force", "the same as --yes") },
             YES,
         ],
         summary: "remove the built images that no service uses",
-        about: "It concerns all projects. A rollback cannot bring such an image back. Nodes delete unused images of registries by themselves.",
+        about: "The command cleans up all projects of the cluster, not only the current one. A rollback cannot bring back an image that
+it has removed.
+
+Images from registries need no pruning, because the nodes delete the unused ones by themselves.",
         parse: |w| {
             let yes = w.switch("force") || w.switch("yes");
             Ok(Command::Image(ImageCommand::Prune { all: w.switch("all"), yes }))

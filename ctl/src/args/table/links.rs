@@ -35,8 +35,11 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("NAME")],
         flags: &[STALE],
         summary: "list all tasks and Docker's containers, with ports and links",
-        about: "Shows the containers of the nodes that have `docker` in their disco.toml. NAME is a service, a task or a container.
-Exits with 1 if such a node or its Docker does not answer.",
+        about: "Use this command if Docker runs beside Disco, to see the containers of both in one list. Docker's containers appear only
+for nodes that have the setting `docker` in their disco.toml. The exit status is 1 if one of those nodes, or its Docker, does not
+answer.
+
+To see only one service, task or container, give its name as NAME.",
         parse: |w| {
             Ok(Command::List { name: w.operand(0).map(str::to_owned), stale: w.switch("stale") })
         },
@@ -46,8 +49,8 @@ Exits with 1 if such a node or its Docker does not answer.",
         operands: &[],
         flags: &[],
         summary: "list the links between services",
-        about: "For each node and link, shows the connection count of the node's tasks. `public` \
-                stands for the clients of a public port.",
+        about: "A link lets one service call another. For each link and each node, the command shows how many connections are open, how
+many were opened, and how many have failed. In the column FROM, `public` stands for the clients of a public port.",
         parse: |_| Ok(Command::Link(LinkCommand::Ls)),
     },
     Spec {
@@ -55,12 +58,14 @@ Exits with 1 if such a node or its Docker does not answer.",
         operands: &[may_have("SERVICE")],
         flags: &[TO, IMAGE, NAME, NO_WAIT],
         summary: "let a service call other services, until the next `disco apply`",
-        about: "For example, `disco link add web --to db=postgres` replaces the tasks of the service `web`. The new tasks reach the
-service `postgres` under the name `db`, and have the variables DB_HOST and DB_PORT. To keep a link permanently, declare it in
-cluster.js with `links`.
+        about: "For example, after `disco link add web --to db=postgres`, the service `web` reaches the service `postgres` under the
+host name `db`. Its tasks are replaced, so that they get the variables DB_HOST and DB_PORT. You may leave out the word `add`.
 
-To start a new service with links, give --image and --name in place of SERVICE. The target of such a link may also be a container
-that Docker runs on one of the nodes. You may leave out the word `add`.",
+To keep a link permanently, declare it in cluster.js with `links`.
+
+For a quick test, the command can also start a new service that has the link. For example,
+`disco link add --to db=postgres:5432 --image adminer --name admin` starts the service `admin` from the image `adminer`. In this
+form, --to may also name a container that Docker runs on one of the nodes.",
         parse: |w| {
             change(w, w.values("to").iter().map(|text| link(text)).collect::<Result<_, _>>()?)
         },
@@ -70,7 +75,8 @@ that Docker runs on one of the nodes. You may leave out the word `add`.",
         operands: &[needs("SERVICE"), needs("NAME")],
         flags: &[NO_WAIT],
         summary: "remove a link of a service, until the next `disco apply`",
-        about: "Replaces the tasks of SERVICE.",
+        about: "NAME is the host name under which SERVICE uses the link, like `db`. If the removal changes the variables of SERVICE,
+such as DB_HOST, its tasks are replaced.",
         parse: |w| change(w, vec![LinkChange { name: w.required(1), ..LinkChange::default() }]),
     },
     Spec {
@@ -78,8 +84,8 @@ that Docker runs on one of the nodes. You may leave out the word `add`.",
         operands: &[needs("SERVICE"), needs("TARGET")],
         flags: &[],
         summary: "say why a service cannot reach another one",
-        about: "For each node that runs SERVICE, shows whether TARGET accepts connections, on \
-                which ports, and what failed last.",
+        about: "For each node that runs SERVICE, the command shows whether TARGET accepts connections, on which ports, and the last
+failure.",
         parse: |w| {
             Ok(Command::Link(LinkCommand::Why { service: w.required(0), target: w.required(1) }))
         },
@@ -89,9 +95,11 @@ that Docker runs on one of the nodes. You may leave out the word `add`.",
         operands: &[needs("SERVICE"), needs("PORT")],
         flags: &[],
         summary: "make a port of a service reachable at 127.0.0.1 on this machine",
-        about: "For example, `disco forward db 5432` lets programs on this machine connect to 127.0.0.1:5432, and
-`disco forward db 5432:6000` to 127.0.0.1:6000 (port 6000 of this machine). Other machines cannot use these ports.
-SERVICE may also be one task, like db.3. Ctrl-C quits.",
+        about: "Use this command to reach a service that has no public port, such as a database. It runs until you press Ctrl-C. Only
+programs on this machine can use the forwarded port.
+
+For example, `disco forward db 5432` makes port 5432 of the service `db` available at 127.0.0.1:5432. To use another local port,
+like 6000, write `disco forward db 5432:6000`. To reach one particular task, give it as SERVICE, like db.3.",
         parse: forward,
     },
 ];

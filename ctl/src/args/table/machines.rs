@@ -151,8 +151,10 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("N")],
         flags: &[YES],
         summary: "set how many nodes the cluster keeps",
-        about: "Waits until this number of nodes is ready. The cluster terminates surplus machines, except nodes that a person started.
-`disco scale web=3` is `disco service scale web 3`.",
+        about: "The cluster launches or terminates machines to reach N nodes, and the command waits until that many are ready. Nodes
+that you started yourself are never terminated.
+
+To set the number of tasks of a service instead, write `disco scale web=3`, which is short for `disco service scale web 3`.",
         parse: |w| {
             let text = w.required(0);
             match text.parse::<u32>() {
@@ -172,8 +174,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("NODE")],
         flags: &[],
         summary: "print the id of a node",
-        about: "Without NODE, asks the node that is installed on this machine, or the one at \
-                --socket.",
+        about: "Without NODE, the command prints the id of the node that is installed on this machine, or of the node at --socket.",
         parse: |w| Ok(Command::NodeId(w.operand(0).map(str::to_owned))),
     },
     Spec {
@@ -188,9 +189,9 @@ pub const SPECS: &[Spec] = &[
         words: &["node", "df"],
         operands: &[may_have("NODE")],
         flags: &[],
-        summary: "show what takes the disks of nodes",
-        about: "It counts volumes, the containers' own files, images, backups of volumes and \
-                logs, which can take a while.",
+        summary: "show what uses the disk space of nodes",
+        about: "The command measures volumes, the files that containers have written, images, backups of volumes and logs. This can take
+a while.",
         parse: |w| Ok(Command::Node(NodeCommand::Df { node: w.operand(0).map(str::to_owned) })),
     },
     Spec {
@@ -247,8 +248,8 @@ command exits when the services run again.",
         operands: &[needs("NODE")],
         flags: &[],
         summary: "make a node a manager permanently",
-        about: "The node replaces another manager, which becomes a worker. The exit status is 1 if no manager can be replaced. Usually the
-cluster chooses its managers by itself; use this command only to override its choice.",
+        about: "Usually the cluster chooses its managers by itself, so use this command only to override its choice. NODE replaces one
+of the current managers, which becomes a worker. The exit status is 1 if no manager can be replaced.",
         parse: |w| {
             Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Manager }))
         },
@@ -258,8 +259,7 @@ cluster chooses its managers by itself; use this command only to override its ch
         operands: &[needs("NODE")],
         flags: &[],
         summary: "make a node a worker permanently",
-        about: "Another node becomes a manager instead. The exit status is 1 if no other node can \
-                become one.",
+        about: "Another node becomes a manager in place of NODE. The exit status is 1 if no other node can become one.",
         parse: |w| {
             Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Worker }))
         },
@@ -269,9 +269,11 @@ cluster chooses its managers by itself; use this command only to override its ch
         operands: &[needs("NODE")],
         flags: &[YES],
         summary: "restore all volumes of a lost node from their backups",
-        about: "The command shows the age of each backup, asks once, and waits until the services run on other nodes. The restored volumes
-lack what was written after their backups; that data stays on the lost node. Volumes that services use together are restored only
-if all of them can be.
+        about: "Use this command if a node with volumes has failed. It shows the age of each volume's backup, asks once for
+confirmation, and waits until the services run on other nodes.
+
+The restored volumes lack what was written after their backups; that data stays on the lost node. Volumes that services use
+together are restored only if all of them can be.
 
 The exit status is 1 if a volume could not be restored, or if a service fails to start. Disco reruns database migrations that are
 newer than the backups, and the status is also 1 if the last attempt at such a migration fails.",
@@ -282,10 +284,10 @@ newer than the backups, and the status is also 1 if the last attempt at such a m
     Spec {
         words: &["node", "rm"],
         operands: &[needs("NODE")],
-        flags: &[valued("abandon", "PATH...", "give up its files of this bind mount or volume"), YES],
+        flags: &[valued("abandon", "PATH...", "remove the node although its files in this bind mount or volume will be lost"), YES],
         summary: "remove a node from the cluster permanently",
-        about: "From then on, all nodes refuse its certificate. If a provider made its instance, \
-                the cluster terminates the instance.",
+        about: "The removed node cannot come back, because all other nodes refuse its certificate from then on. If a provider such as
+AWS created the node's machine, the cluster also terminates that machine.",
         parse: |w| Ok(Command::Node(NodeCommand::Rm { node: w.required(0), abandoned: w.values("abandon").to_vec(), yes: w.switch("yes") })),
     },
     Spec {
@@ -297,8 +299,14 @@ newer than the backups, and the status is also 1 if the last attempt at such a m
             "the cluster's name, to confirm that the lost managers will never come back",
         )],
         summary: "continue after most managers were lost permanently",
-        about: "The manager with the newest log continues alone. The lost managers are removed, and data that only they had is lost.
-Asks you to confirm that they are lost, unless the provider confirms it. If some managers are only stopped, start them instead.",
+        about: "A cluster needs a majority of its managers to make changes. Use this command if so many managers are gone for good that
+no majority is left. If some of them are only stopped, start them instead.
+
+The remaining manager with the newest state continues alone. The lost managers are removed from the cluster, and changes that only
+they had stored are lost.
+
+The command asks you to confirm that the missing managers will never come back, unless the provider reports that their machines
+are gone.",
         parse: |w| Ok(Command::Recover { consent: w.value("consent").map(str::to_owned) }),
     },
     Spec {
@@ -334,14 +342,18 @@ Asks you to confirm that they are lost, unless the provider confirms it. If some
             ),
         ],
         summary: "give an administrator's certificate to another person or folder",
-        about: "With `-` as DIR, prints one line for `disco connect` on another machine.
-Otherwise writes an administrator's certificate, its key and the nodes' addresses into DIR/.disco. Hand the folder to a colleague,
-or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a password. Run this command again if a
-folder's certificate became invalid through `disco ca rotate`, or expired after 6 to 12 months without use.
-On a manager, --socket DATA_DIR/control.sock needs no certificate.
+        about: "Use this command to let a colleague, another machine or a CI job use the cluster. It writes a new certificate, its key
+and the nodes' addresses into DIR/.disco. Whoever has that folder can control the cluster, as in `disco --dir DIR status`, so keep
+it as secret as a password.
 
-A deploy certificate lets CI deploy ordinary containers in one project. --allow adds the permissions below. Be careful with
-`run`, `processes`, `node`, `builds` and `cluster`, because each is enough to take over the whole cluster:
+With `-` as DIR, the command prints the credentials as one line of text instead. Give that line to `disco connect` on the other
+machine.
+
+A certificate expires after 6 to 12 months without use, and `disco ca rotate` makes it invalid. In both cases, issue a new one. If
+no valid certificate is left, run the command on a manager with --socket DATA_DIR/control.sock, which needs no certificate.
+
+With --deploy, the certificate only lets a CI job deploy ordinary containers in one project. --allow adds the permissions
+below. Be careful with `run`, `processes`, `node`, `builds` and `cluster`, because each is enough to take over the whole cluster:
   run        use run() and ENV in cluster.js, and fetch() the leader's own addresses
   processes  declare services that run directly on a node, without an image
   node       give containers access to the node, like its folders, devices or network, or make them `privileged`
@@ -355,10 +367,14 @@ A deploy certificate lets CI deploy ordinary containers in one project. --allow 
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "revoke an administrator's certificate",
-        about: "Every node in contact with a majority refuses it within seconds, even on open connections. Asks first if it is this
-folder's certificate, or the last one. NAME is a name from `disco ca ls`. A certificate issued by an earlier
-release appears in that list only after its next use. Until then, identify it by the 16 digits that
-`openssl x509 -noout -subject -in admin.crt` prints after `admin`.",
+        about: "NAME is an administrator that `disco ca ls` lists. Within seconds, every node that can reach a majority of the managers
+refuses the certificate, even on connections that are already open.
+
+The command asks for confirmation if you could lock yourself out: if the certificate is that of the current folder, or the last
+one.
+
+A certificate from an earlier release of Disco appears in `disco ca ls` only after its next use. To revoke it before then, run
+`openssl x509 -noout -subject -in admin.crt`, and give the 16 digits after `admin` as NAME.",
         parse: |w| Ok(Command::Ca(CaCommand::Revoke { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
@@ -372,10 +388,14 @@ release appears in that list only after its next use. Until then, identify it by
             ),
             YES,
         ],
-        summary: "replace the cluster's certificate authority without an interruption",
-        about: "Use this if somebody else may have the authority's key, for example after a manager was removed or a disk was
-stolen. Every node and this folder get new certificates before the cluster drops the old authority. After an interruption,
-run the command again. Existing join tokens become invalid.",
+        summary: "replace the cluster's certificate authority without downtime",
+        about: "Use this command if somebody else may have the authority's key, for example after a manager was removed or a disk was
+stolen.
+
+Every node and the current folder get new certificates before the cluster stops trusting the old authority. Existing join tokens
+become invalid, and other administrators need new certificates from `disco ca issue`.
+
+If the command is interrupted, run it again to complete the replacement.",
         parse: |w| {
             let wait_ms = w.value("wait").map_or(Ok(60_000), units::duration)?;
             Ok(Command::Ca(CaCommand::Rotate {
@@ -402,12 +422,18 @@ run the command again. Existing join tokens become invalid.",
             ),
             YES,
         ],
-        summary: "replace discod on every node without an interruption",
-        about: "BINARY is a discod program, one for each architecture of the nodes. Without BINARY, installs the program that
-`disco bootstrap` would install. The nodes try it one after the other, the leader last; tasks keep running. A node returns to
-its previous program if the new one crashes, hangs, finds no leader or computes a different state. Then the upgrade stops; run
-it again to continue. For an hour after the last node is upgraded, `--back` is possible, because the cluster does not use new
-features yet. --finish skips the rest of that hour.",
+        summary: "replace discod on every node without downtime",
+        about: "The command installs a new release of discod, the program that runs on each node. The nodes switch one after the other,
+the leader last, and their tasks keep running.
+
+BINARY is the new discod. If the nodes have different processor architectures, give one for each. Without BINARY, the command uses
+the program that `disco bootstrap` would install.
+
+A node returns to its previous program if the new one crashes, hangs, finds no leader or computes a different cluster state. The
+upgrade then stops. To continue it, run the command again.
+
+For an hour after the last node is upgraded, the cluster uses no new features, so that you can still return to the old release
+with --back. To use the new features at once, run `disco upgrade --finish`.",
         parse: upgrade,
     },
     Spec {
@@ -415,7 +441,8 @@ features yet. --finish skips the rest of that hour.",
         operands: &[],
         flags: &[STALE],
         summary: "list the instances",
-        about: "If the cluster does not answer, shows what the provider reports.",
+        about: "An instance is a machine that a provider, such as AWS, has created for the cluster. If the cluster does not answer, the
+command shows what the provider reports.",
         parse: |w| Ok(Command::Instance(InstanceCommand::Ls { stale: w.switch("stale") })),
     },
     Spec {
@@ -438,10 +465,12 @@ features yet. --finish skips the rest of that hour.",
         words: &["instance", "replace"],
         operands: &[super::may_have("INSTANCE...")],
         flags: &[YES],
-        summary: "replace instances one by one, with their volumes",
-        about: "Without a name, it replaces all. For each, the cluster has one machine more for a \
-                while.\nTo change the type, the location, the image or the disk, edit client.js \
-                and run `disco bootstrap` first.",
+        summary: "replace instances one by one, and move their data to other nodes",
+        about: "Use this command to move the cluster to machines of another type, location, image or disk. First edit client.js and run
+`disco bootstrap`, so that new machines get the new settings. Without INSTANCE, all instances are replaced.
+
+For each instance, the cluster first launches a new machine. It then moves the tasks and volumes off the old machine, and
+terminates it. Services with volumes stop while their data moves.",
         parse: |w| {
             Ok(Command::Instance(InstanceCommand::Replace { ids: w.rest(0), yes: w.switch("yes") }))
         },
@@ -451,7 +480,7 @@ features yet. --finish skips the rest of that hour.",
         operands: &[needs("INSTANCE")],
         flags: &[YES],
         summary: "terminate an instance and delete its data",
-        about: "The cluster launches another one if it then has too few nodes.",
+        about: "If the cluster then has too few nodes, it launches a new instance.",
         parse: |w| instance(w, InstanceDesired::Terminated),
     },
     Spec {
@@ -469,7 +498,8 @@ features yet. --finish skips the rest of that hour.",
             ),
         ],
         summary: "create a join token, and show it once",
-        about: "",
+        about: "A new node needs a join token to enter the cluster. Copy the token when it is printed, because no command shows it
+again.",
         parse: token_create,
     },
     Spec {
@@ -485,8 +515,8 @@ features yet. --finish skips the rest of that hour.",
         operands: &[needs("TOKEN")],
         flags: &[],
         summary: "replace a token with a new, similar one",
-        about: "Prints the new token, which has the same role, lifetime and remaining uses. Revokes the old one.
-Nodes that joined with it stay.",
+        about: "The command revokes the old token, and prints a new one with the same role, lifetime and remaining uses. Nodes that have
+joined with the old token stay in the cluster.",
         parse: |w| Ok(Command::Token(TokenCommand::Rotate(w.required(0)))),
     },
     Spec {

@@ -231,8 +231,8 @@ pub(super) const YES: Flag = Flag {
     short: Some('y'),
     ..switch(
         "yes",
-        "agree to what the command shows; refusals, and what needs its own flag or answer, \
-         still stop it",
+        "do not ask for confirmation; this overrides no refusal, and no question that needs its \
+         own flag or answer",
     )
 };
 pub(super) const FOLLOW: Flag = Flag {
@@ -244,15 +244,24 @@ pub(super) const FOLLOW: Flag = Flag {
     help: "keep printing new entries",
 };
 pub(super) const PROFILE: Flag =
-    valued("profile", "NAME...", "also the services with this profile");
+    valued("profile", "NAME...", "also include the services with this profile");
 pub(super) const SHARE: Flag =
     valued("share", "NAME...", "let staging and production share this volume, path or host name");
-const SEND_FILES: Flag =
-    valued("send-files", "PATH...", "upload it in spite of a local run or a move from Docker");
-const SEND_VAR: Flag =
-    valued("send-var", "NAME...", "send this variable, although the cluster has a newer value");
-const REMOVE_VAR: Flag =
-    valued("remove-var", "NAME...", "remove this stored variable, which the folder lacks");
+const SEND_FILES: Flag = valued(
+    "send-files",
+    "PATH...",
+    "upload this path even if a local run wrote its files, or a move from Docker left it on the server",
+);
+const SEND_VAR: Flag = valued(
+    "send-var",
+    "NAME...",
+    "send your value of this variable, even if the cluster has a newer one",
+);
+const REMOVE_VAR: Flag = valued(
+    "remove-var",
+    "NAME...",
+    "remove this variable from the cluster, if your folder no longer sets it",
+);
 const OTHERS: &[Spec] = &[
     Spec {
         words: &["version"],
@@ -267,7 +276,7 @@ const OTHERS: &[Spec] = &[
         operands: &[],
         flags: &[],
         summary: "print the manual page, as roff",
-        about: "`disco man | man -l -` shows it.",
+        about: "To read the page, run `disco man | man -l -`.",
         parse: |_| Ok(Command::Manual),
     },
     Spec {
@@ -275,9 +284,11 @@ const OTHERS: &[Spec] = &[
         operands: &[needs("SHELL")],
         flags: &[],
         summary: "print the completion script for bash, zsh or fish",
-        about: "bash: `disco completions bash > ~/.local/share/bash-completion/completions/disco`.
-zsh: `disco completions zsh > DIR/_disco`, where DIR is a folder in `$fpath`.
-fish: `disco completions fish > ~/.config/fish/completions/disco.fish`.",
+        about: "For bash, run `disco completions bash > ~/.local/share/bash-completion/completions/disco`.
+
+For zsh, run `disco completions zsh > DIR/_disco`, where DIR is a folder in `$fpath`.
+
+For fish, run `disco completions fish > ~/.config/fish/completions/disco.fish`.",
         parse: |w| match w.required(0).as_str() {
             "bash" => Ok(Command::Completions(Shell::Bash)),
             "zsh" => Ok(Command::Completions(Shell::Zsh)),
@@ -337,8 +348,8 @@ pub const COMPOSE: &[Flag] = &[
         ..valued("project-name", "NAME", "run the Compose file as this project")
     },
     valued("project-directory", "D", "the same as --dir"),
-    valued("progress", "HOW", "accepted: only a terminal gets bars"),
-    valued("ansi", "WHEN", "accepted: NO_COLOR turns colours off"),
+    valued("progress", "HOW", "has no effect: progress bars appear only on a terminal"),
+    valued("ansi", "WHEN", "has no effect: set NO_COLOR to turn colours off"),
 ];
 
 /// All commands. `help.rs` puts them into groups.

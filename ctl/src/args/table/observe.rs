@@ -13,8 +13,10 @@ pub const SPECS: &[Spec] = &[
             switch("no-open", "only print the address, and open no browser"),
         ],
         summary: "show your projects and the cluster in your browser",
-        about: "Shows each project with its deploys, services, logs and graphs, and the nodes. The page comes from this machine, and only
-programs that know the printed address can read it. Nothing on it changes the cluster: it shows commands to copy. Ctrl-C quits.",
+        about: "The page shows the nodes, and each project with its deploys, services, logs and graphs. It cannot change the cluster;
+instead, it shows commands that you can copy.
+
+`disco ui` serves the page from this machine until you press Ctrl-C. Only programs that know the printed address can read it.",
         parse: |w| match w.value("port").map_or(Ok(0), str::parse) {
             Ok(port) => Ok(Command::Ui { port, open: !w.switch("no-open") }),
             Err(_) => Err(Failure::error("--port must be a number up to 65535")),
@@ -36,8 +38,8 @@ programs that know the printed address can read it. Nothing on it changes the cl
             ),
         ],
         summary: "print the cluster's metrics for Prometheus",
-        about: "With --listen, Prometheus can read them at http://ADDRESS/metrics. Anyone who can \
-                reach the address can read them, too.",
+        about: "With --listen, the command keeps running, and Prometheus can scrape the metrics at http://ADDRESS/metrics. Anyone else
+who can reach that address can read them too.",
         parse: metrics,
     },
 ];

@@ -33,8 +33,9 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("FILE")],
         flags: &[],
         summary: "connect this folder to a running cluster",
-        about: "FILE contains the line that `disco ca issue -` printed. With `-`, reads the line \
-                from standard input.",
+        about: "Use this command to manage a cluster from another machine, or from a CI job. First, an administrator runs
+`disco ca issue -`, which prints credentials as one line of text. FILE is a file that contains this line, or `-` to read it from
+standard input.",
         parse: |w| Ok(Command::Connect(w.required(0))),
     },
     Spec {
@@ -46,9 +47,12 @@ pub const SPECS: &[Spec] = &[
             switch("unpin", "follow the branch or tag again, after --commit or a rollback"),
             switch("no-wait", "do not wait for the result"),
         ],
-        summary: "show or choose the commit of a project that comes from git",
-        about: "The project's repository is set by a call of cluster.deploy(), in the cluster.js of the project that created the cluster.
-The exit status is 1 if the last commit has failed to deploy, or if the cluster cannot get new commits.",
+        summary: "show or choose which git commit of a project is deployed",
+        about: "The cluster can follow a git repository, and deploy each new commit by itself. To set this up, call cluster.deploy() in
+the cluster.js of the folder from which you created the cluster.
+
+Without flags, the command shows the newest commit and the one that runs. The exit status is 1 if the last commit has failed to
+deploy, or if the cluster cannot fetch new commits.",
         parse: deploy,
     },
     Spec {
@@ -56,8 +60,8 @@ The exit status is 1 if the last commit has failed to deploy, or if the cluster 
         operands: &[],
         flags: &[STALE],
         summary: "list the projects that share the cluster",
-        about: "`/` is the first project. It belongs to the folder that created the cluster. That \
-                folder's cluster.js names no project.",
+        about: "The project of the folder from which you created the cluster has no name. It is called the first project, and is listed
+as `/`.",
         parse: |w| Ok(Command::Project(ProjectCommand::Ls { stale: w.switch("stale") })),
     },
     Spec {
@@ -84,8 +88,10 @@ version number that `disco history` lists, by default the one that is deployed n
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "remove a project with its services and its entries in the key-value store",
-        about: "The project's folder on your machine and its volumes stay. Its secrets stay as long as the volumes or their backups exist.
-Running `disco apply` in the folder creates the project again, but does not bring back the entries that you had set by hand in the
+        about: "The project's volumes and its folder on your machine are not deleted. Its secrets stay as long as the volumes or their
+backups exist.
+
+To create the project again, run `disco apply` in its folder. That does not bring back the entries that you had set by hand in the
 key-value store.",
         parse: |w| {
             Ok(Command::Project(ProjectCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
@@ -96,7 +102,8 @@ key-value store.",
         operands: &[],
         flags: &[],
         summary: "list the hooks and timers of cluster.js, with their last and next runs",
-        about: "`disco logs cluster.js` shows what they have printed.",
+        about: "Hooks and timers are functions in cluster.js that the cluster calls on an event or on a schedule. To see what they have
+printed, run `disco logs cluster.js`.",
         parse: |_| Ok(Command::Hook(HookCommand::Ls)),
     },
     Spec {

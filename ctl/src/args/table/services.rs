@@ -138,11 +138,11 @@ const NO_TERMINAL: Flag = Flag {
 };
 const INTERACTIVE: Flag = Flag {
     short: Some('i'),
-    ..switch("interactive", "accepted: the program always gets your input")
+    ..switch("interactive", "has no effect: the program always gets your input")
 };
 const TTY: Flag = Flag {
     short: Some('t'),
-    ..switch("tty", "accepted: the program gets a terminal if `disco` runs in one")
+    ..switch("tty", "has no effect: the program gets a terminal if `disco` runs in one")
 };
 
 pub const SPECS: &[Spec] = &[
@@ -164,8 +164,9 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("SERVICE")],
         flags: &[STALE],
         summary: "show a service, its variables, mounts, check and tasks",
-        about: "SERVICE is the name of a service in this folder's project. For a service of another project, add the project as a prefix:
-`blog/web`. `/web` is a service of the first project (the folder that created the cluster). This applies to all commands for services.",
+        about: "SERVICE is the name of a service in the current folder's project. In every command, you can name a service of another
+project with a prefix: `blog/web` is the service `web` of the project `blog`. For the project that created the cluster, write
+`/web`.",
         parse: |w| {
             Ok(Command::Service(ServiceCommand::Inspect {
                 name: w.required(0),
@@ -177,9 +178,8 @@ pub const SPECS: &[Spec] = &[
         words: &["service", "scale"],
         operands: &[needs("SERVICE"), needs("N")],
         flags: &[NO_WAIT],
-        summary: "set how many tasks a service runs, until the next apply",
-        about: "Waits until this number of tasks runs. `disco status` marks the service as scaled \
-                by hand.",
+        summary: "set how many tasks a service runs, until the next `disco apply`",
+        about: "The command waits until N tasks run. `disco status` then marks the service as scaled by hand.",
         parse: |w| {
             Ok(Command::Service(ServiceCommand::Scale {
                 name: w.required(0),
@@ -193,8 +193,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("SERVICE")],
         flags: &[NO_WAIT],
         summary: "replace a service's tasks, a few at a time",
-        about: "Stops if a new task does not keep running. A container starts again on its node, \
-                and keeps its files.",
+        about: "Each container starts again on its node, and keeps its files. If a restarted task does not keep running, the remaining
+tasks are not restarted.",
         parse: |w| {
             Ok(Command::Service(ServiceCommand::Restart {
                 name: w.required(0),
@@ -216,13 +216,15 @@ image has a newer version, and changes nothing else. `disco apply` does the same
         operands: &[needs("SERVICE")],
         flags: &[],
         summary: "accept that a service no longer listens on a published port",
-        about: "A new task must listen on the published TCP ports on which its predecessor listened.", parse: |w| Ok(Command::Service(ServiceCommand::Accept { name: w.required(0) })),
+        about: "During an update, Disco waits until the new task listens on every published TCP port that the old task listened on. If
+such a port stays closed, the update stops at its deadline. Run this command if the new version has closed the port on purpose.",
+        parse: |w| Ok(Command::Service(ServiceCommand::Accept { name: w.required(0) })),
     },
     Spec {
         words: &["service", "rollback"],
         operands: &[needs("SERVICE")],
         flags: &[NO_WAIT],
-        summary: "run a service's previous version again, until the next apply",
+        summary: "run a service's previous version again, until the next `disco apply`",
         about: "",
         parse: |w| {
             Ok(Command::Service(ServiceCommand::Rollback {
@@ -265,11 +267,17 @@ image has a newer version, and changes nothing else. `disco apply` does the same
             switch("build", "show how the project's commits were built and deployed instead"),
         ],
         summary: "print the output of services, from all nodes",
-        about: "Without SERVICE, shows all services of the project. The lines of each service are in order of time.
-The logs of replaced tasks are among them, for up to 30 days. `disco logs cluster.js` shows what hooks have printed.
-Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
-could not be read. With -f, the command exits when the service is removed. With --requests, a line has the method, the path
-without its query, the status, and the time until the answer began.",
+        about: "Without SERVICE, the command shows all services of the project. `disco logs cluster.js` shows what the hooks in
+cluster.js have printed.
+
+Each line begins with its task and node, like `web.3@n2 | …`. The lines of each service are in order of time, and include the
+output of replaced tasks for up to 30 days.
+
+With --requests, each line describes one HTTP request: its method, its path without the query, its status, and the time until the
+response began.
+
+With -f, the command runs until you interrupt it or the service is removed. Without -f, the exit status is 1 if a part of the logs
+could not be read.",
         parse: logs,
     },
     Spec {
@@ -294,10 +302,14 @@ without its query, the status, and the time until the answer began.",
             },
         ],
         summary: "run a program in the environment of a task (default: a shell)",
-        about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
-environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` exits with the program's exit code.
-What the program starts in the background stays until the task stops. A program of --detach also ends when its node is upgraded.
-Flags of `disco` go before TASK.",
+        about: "TASK is one task, like web.3, or a service, like web, for any of its tasks. Put the flags of `disco` before TASK,
+because everything after it belongs to the program.
+
+The program runs on the task's node, with the task's user, working folder and variables. If `disco` runs in a terminal, the
+program gets a terminal too. `disco` exits with the program's exit code.
+
+Processes that the program starts in the background keep running until the task stops. A program that you start with --detach also
+ends when Disco is upgraded on its node.",
         parse: exec,
     },
     Spec {
@@ -308,12 +320,15 @@ Flags of `disco` go before TASK.",
             valued("until", "TIME", "end the history before TIME"),
         ],
         summary: "show how much memory and processor time nodes and tasks use",
-        about: "For public services, it also shows the requests from outside, and how many of them were answered with a
-status of 500 or above. 100% is one processor. In a terminal, the display is updated until you press Ctrl-C. Otherwise `disco top`
-measures for two seconds and prints the result once.
+        about: "Processor time is given in percent, where 100% is one fully used processor. For public services, the command also shows
+the requests from outside, and how many of them got a status of 500 or above.
 
-With --since, it shows charts of the past instead, for all services or for SERVICE: CPU, memory, requests, errors and latency, with
-the times of their peaks, deploys and restarts. The nodes keep seven days, by the minute. The exit code is 1 if a node cannot be read.",
+In a terminal, the display is updated until you press Ctrl-C. Otherwise `disco top` measures for two seconds, and prints the
+result once.
+
+With --since, the command shows charts of the past instead, for SERVICE or for all services. They cover CPU, memory, requests,
+errors and latency, and give the times of peaks, deploys and restarts. The nodes keep one value per minute for seven days. The
+exit status is 1 if a node's history cannot be read.",
         parse: top,
     },
     Spec {
@@ -364,11 +379,11 @@ cluster.",
                 ..valued(
                     "volume",
                     "SOURCE:PATH...",
-                    "one more mount, for a service of a Compose file",
+                    "add a mount; only for a service of a Compose file",
                 )
             },
-            valued("entrypoint", "PROGRAM", "instead of the service's entrypoint and command"),
-            switch("privileged", "with all privileges on the node"),
+            valued("entrypoint", "PROGRAM", "run this program instead of the service's entrypoint and command"),
+            switch("privileged", "give the task all privileges on the node"),
             Flag {
                 short: Some('P'),
                 ..switch("service-ports", "open the public ports of the service")
@@ -380,9 +395,9 @@ cluster.",
             Flag { short: Some('d'), ..switch("detach", "print the name of the run, and leave it running") },
             NO_DEPS,
             YES,
-            switch("rm", "accepted: the task is always removed"),
+            switch("rm", "has no effect: the task is always removed"),
             switch("build", "build even if no source has changed"),
-            switch("remove-orphans", "accepted"),
+            switch("remove-orphans", "has no effect; accepted for compatibility with Compose"),
             super::SHARE,
             QUIET_PULL,
         ],
@@ -402,19 +417,23 @@ SERVICE depends on are started. Existing tasks of SERVICE stay as they are.",
         operands: &[needs("EXPR")],
         flags: &[],
         summary: "evaluate an expression against the live cluster",
-        about: "The leader evaluates EXPR, for example `disco eval 'cluster.nodes()'`. EXPR can use `cluster` and everything that cluster.js
-exports. If the result is a promise, `disco` waits for its value. An EXPR that begins with a dash goes after `--`.",
+        about: "Use this command to query or change the cluster with JavaScript, as in `disco eval 'cluster.nodes()'`. The expression
+runs on the cluster's leader, and can use `cluster` and everything that cluster.js exports. If the result is a promise, `disco`
+waits for its value.
+
+If EXPR begins with a dash, put `--` before it.",
         parse: |w| Ok(Command::Eval(w.required(0))),
     },
     Spec {
         words: &["repl"],
         operands: &[],
         flags: &[],
-        summary: "evaluate line by line, with history and completion",
-        about: "Each line is an expression as for `disco eval`, or declares variables for the next lines, like
-`let nodes = await cluster.nodes()`. Changes inside a value (`nodes.pop()`) are not kept.
-Without a terminal, `disco` reads lines from standard input. The history does not keep a line that begins with a space.
-Ctrl-D quits.",
+        summary: "evaluate JavaScript against the live cluster, line by line",
+        about: "The command opens a prompt with history and completion, which Ctrl-D closes. A line that begins with a space is not
+saved in the history. Without a terminal, the lines are read from standard input.
+
+Each line is an expression, as for `disco eval`. A line can also declare variables for later lines, like
+`let nodes = await cluster.nodes()`. Later lines do not see changes that you make inside such a value, as with `nodes.pop()`.",
         parse: |_| Ok(Command::Repl),
     },
 ];

@@ -38,8 +38,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("KEY")],
         flags: &[switch("raw", "print only the value's bytes, without a trailing newline"), STALE],
         summary: "print a key's value",
-        about: "Keys belong to a project; this applies to all `kv` commands. The exit status is 1 \
-                if the key does not exist.",
+        about: "The cluster has a key-value store, in which each project has its own keys. All `kv` commands use the keys of the current
+project. The exit status is 1 if the key does not exist.",
         parse: |w| {
             Ok(Command::Kv(KvCommand::Get {
                 key: w.required(0),
@@ -53,8 +53,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("KEY"), needs("VALUE")],
         flags: &[],
         summary: "set a key",
-        about: "If VALUE is `-`, reads the value from standard input. A VALUE that begins with a \
-                dash goes after `--`.",
+        about: "If VALUE is `-`, the value is read from standard input. If VALUE begins with a dash, put `--` before it.",
         parse: |w| {
             Ok(Command::Kv(KvCommand::Set {
                 key: w.required(0),
@@ -121,8 +120,9 @@ value.",
         words: &["secret", "rollback"],
         operands: &[needs("NAME...")],
         flags: &[NO_WAIT],
-        summary: "give secrets the values that `disco secret set` has replaced",
-        about: "A second rollback takes the first one back.",
+        summary: "return secrets to their previous values",
+        about: "Use this command to undo `disco secret set`. The cluster keeps one previous value of each secret, so a second rollback
+undoes the first.",
         parse: |w| {
             Ok(Command::Secret(SecretCommand::Rollback {
                 names: w.rest(0),

@@ -166,11 +166,14 @@ Docker volume. To read files of other users, run the command as root.",
         operands: &[needs("NAME"), needs("TO")],
         flags: &[BACKUP, AT, SNAPSHOT],
         summary: "write all files of a volume or of a backup into a new folder or an archive",
-        about: "disco volume export data ./data
-disco volume export data - > data.tar
+        about: "disco volume export data ./data          # write the volume `data` into a new local folder
+disco volume export data - > data.tar    # write it as a tar archive
 
-`disco volume import` takes both. A folder keeps owners and extended attributes only if you run this as root.
-Services are not paused: stop a database first, or export its backup.",
+Services keep running during an export, so the files of a database may not be consistent. Stop the database first, or export its
+backup with --backup.
+
+An export to a folder keeps owners and extended attributes only if you run the command as root. `disco volume import` can read
+both the folder and the archive.",
         parse: |w| {
             let backup = BackupChoice::if_asked(w)?;
             Ok(Command::Export { name: w.required(0), to: w.required(1), backup })
@@ -181,8 +184,8 @@ Services are not paused: stop a database first, or export its backup.",
         operands: &[needs("NAME"), may_have("PATH")],
         flags: &[BACKUP, AT, SNAPSHOT],
         summary: "list the files of a volume or of a backup",
-        about: "Lists all files below PATH. `disco cp NAME@backup:PATH .` fetches one from a \
-                backup.",
+        about: "With PATH, the command lists only the files below that path. To fetch one file from the newest backup, run
+`disco cp NAME@backup:PATH .`.",
         parse: |w| {
             let path = w.operands.get(1).cloned().unwrap_or_default();
             Ok(Command::ListFiles { name: w.required(0), path, backup: BackupChoice::if_asked(w)? })
@@ -193,14 +196,16 @@ Services are not paused: stop a database first, or export its backup.",
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "put a volume into the trash; its data is deleted after 7 days",
-        about: "A service that uses the volume restarts with an empty one. To undo the removal, run `disco volume restore`, which works as
-long as the volume's data or backups exist.
+        about: "A service that uses the volume restarts with an empty one. To undo the removal, run `disco volume restore`, which works
+as long as the volume's data or backups exist.
 
 To delete the data of a volume in the trash at once, give its name as NAME.NUMBER, as `disco volume ls` shows it.
 
-To protect your data, the cluster never removes a node or terminates its machine until you have removed the node's volumes. The
-exception is a volume on an AWS disk of its own (the option `disk`): it does not keep its machine from being terminated, and AWS
-charges for the disk until its data is deleted.",
+Volumes also matter when you scale down: to protect your data, the cluster does not remove a node by itself while a volume is
+stored on it.
+
+A volume with the option `disk` is stored on a separate AWS disk, so the cluster may terminate its machine. AWS charges for that
+disk until the volume's data is deleted, also while the volume is in the trash.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") }))
         },
@@ -331,9 +336,13 @@ configuration and run `disco apply`. If another volume is already called NEW, th
         words: &["volume", "forget"],
         operands: &[needs("NAME")],
         flags: &[YES],
-        summary: "delete old backups of a volume before their time",
-        about: "Of a removed volume, all backups are deleted. Any other is backed up first, and \
-                keeps the repository with that backup.",
+        summary: "delete old backups of a volume before they expire",
+        about: "If you have removed the volume, the command deletes all its backups. It asks for confirmation, because this cannot be
+undone.
+
+If the volume still exists, the command deletes only whole repositories. A repository holds the volume's backups at one
+destination, such as a node or a bucket. The command first makes a new backup, keeps the repository with the newest intact backup,
+and deletes the older repositories.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") }))
         },
@@ -343,18 +352,20 @@ configuration and run `disco apply`. If another volume is already called NEW, th
         operands: &[may_have("NAME")],
         flags: &[],
         summary: "list the backups of a volume, or of all volumes, the oldest first",
-        about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this \
-                machine's time zone.\n`disco volume backups` is the same command.",
+        about: "The times are in this machine's time zone. To restore one of the backups, run `disco volume restore NAME --at TIME`.
+
+`disco volume backups` is another name for this command.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.operand(0).map(str::to_owned) })),
     },
     Spec {
         words: &["volume", "password"],
         operands: &[needs("NAME")],
-        flags: &[switch("saved", "you keep it outside of the cluster: clear the problem")],
+        flags: &[switch("saved", "confirm that you have saved the password elsewhere, so that `disco status` stops warning")],
         summary: "show the password of a volume's backups, for the program `restic`",
-        about: "The backups are in the folder copies/NUMBER in the data dir of the node that \
-                keeps them, or in a bucket.\nThe password stays the same for all later backups of \
-                the volume. See docs/reference/backups.md.",
+        about: "With this password, restic can read the volume's backups even if the cluster is lost (docs/reference/backups.md). You
+need to save it only once, because it stays the same for all later backups of the volume.
+
+The backups are either in a bucket, or on the node that stores them, in the folder copies/NUMBER of its data directory.",
         parse: |w| {
             let saved = w.switch("saved");
             Ok(Command::Volume(VolumeCommand::Password { name: w.required(0), saved }))
@@ -363,7 +374,7 @@ configuration and run `disco apply`. If another volume is already called NEW, th
     Spec {
         words: &["volume", "accept"],
         operands: &[may_have("NAME")],
-        flags: &[switch("failover", "all volumes that `on_loss` has restored, in place of NAME")],
+        flags: &[switch("failover", "in place of NAME: all volumes that an automatic failover (`on_loss`) has restored")],
         summary: "acknowledge that a volume has lost data",
         about: "When a volume loses data, `disco status` reports a problem until you run this command. Backups that were kept longer
 because of the loss then expire as usual. If an automatic failover (the option `on_loss`) has put the volume's former data into
@@ -391,10 +402,11 @@ copies as they are.",
             ),
         ],
         summary: "back up a volume now, to another node or to the bucket in cluster.js",
-        about: "The services that use the volume are paused for a moment, so that the saved files \
-                are consistent.\nLater backups only transfer what has changed. The volumes of \
-                linked services are backed up too.\nWithout this command, each volume is backed \
-                up every night. NAME may be a bind mount, like /mnt/photos.",
+        about: "Disco backs up each volume every night by default. Use this command for an extra backup, for example before a risky
+change. NAME may also be the path of a bind mount, like /mnt/photos.
+
+The services that use the volume are paused for a moment, so that the saved files are consistent. The volumes of linked services,
+such as an application's database, are backed up too. After the first backup, only changes are transferred.",
         parse: |w| {
             Ok(Command::Volume(VolumeCommand::Backup {
                 name: w.required(0),
