@@ -59,9 +59,11 @@ impl State {
         Some(Image { name: name.into(), digest: Some(self.images.as_ref()?.get(name)?.digest) })
     }
 
-    /// Returns what a client needs to know to plan builds on nodes, above all the CPU architectures
-    /// for which each of the `local_images` must be built. `declared` holds the services that the
-    /// project is about to deploy. The caller adds the client's permissions to the result.
+    /// Returns what a client needs to plan builds on nodes, above all the CPU architectures for
+    /// which each image must be built. The caller adds the client's permissions to the result.
+    ///
+    /// `declared` holds the services that the project is about to deploy. `local_images` names the
+    /// images to build, relative to the project.
     pub(crate) fn planned_builds(
         &self,
         project: &ProjectName,
@@ -77,6 +79,7 @@ impl State {
         };
         // Only the cluster's first project can set build options. The others use the stored ones.
         let options = if project.is_first() { &declared.builds } else { &self.script.builds };
+        // `BUILDER` is the name of the builder image, which may not have been pushed yet.
         let builder_architectures =
             self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned());
         PlannedBuilds {
@@ -84,6 +87,7 @@ impl State {
             needed_architectures: local_images.iter().map(with_architectures).collect(),
             node_architectures: self.architectures_of_nodes(&|_| true),
             builder_architectures: builder_architectures.unwrap_or_default(),
+            // Whether one of the project's own services runs in the builder image.
             runs_builder: declared.services.values().any(|spec| uses_image(spec, BUILDER)),
             ..PlannedBuilds::default()
         }
@@ -192,15 +196,17 @@ impl State {
             .into_iter()
             .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
             .chain(user_namespace.map(|mode| ("BUILD_USER_NAMESPACE".into(), mode.into())));
-        // If the spec has no memory limit, the node overwrites `BUILD_MEMORY` with its free memory
-        // when the build starts. (A node with older software does not, and the value above
-        // applies.) Until the managers run a release with this feature, the spec always has a
-        // limit.
-        let may_use_free_memory = self.allows(kinds::MEMORY_OPTIONS);
+        // Without a memory limit in the spec, the node sets `BUILD_MEMORY` to its free memory.
+        let memory_limit = if self.allows(kinds::MEMORY_OPTIONS) {
+            options.memory
+        } else {
+            // Until the cluster's upgrade is finished, always set a limit, as older releases do.
+            Some(memory)
+        };
         ServiceSpec {
             command: vec![program.into()],
             env: env.collect(),
-            memory: if may_use_free_memory { options.memory } else { Some(memory) },
+            memory: memory_limit,
             // Reserve nothing, so that a node whose memory is all reserved can still build. If
             // memory does run out, the build is what gets killed.
             reserve: Some(Reservation::default()),

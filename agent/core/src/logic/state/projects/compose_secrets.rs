@@ -56,24 +56,14 @@ impl State {
     ) -> SecretChanges {
         let mut changes = SecretChanges::default();
         for (name, secret) in secrets_of_version(version) {
-            // Note which stacks have secrets, so that their volumes are tracked afterwards.
             changes.stacks.insert(secret.stack.clone());
-            // `secret` is the incoming value from `version`, and `stored` is the cluster's current
-            // one.
             let Some(stored) = self.secret(project, name) else {
                 changes.set.insert(name.clone(), secret.clone());
                 continue;
             };
-            // Equal values encrypt to the same bytes.
+            // Both values are encrypted, and equal values encrypt to the same bytes.
             let has_same_value = stored.sealed == **secret.value;
-            // Suppose that the current value is `postgres://app:${PASSWORD}@db`, and that the user
-            // has overridden the variable with `disco secret set PASSWORD`. A value from an old
-            // Disco release does not record where its variables are (`composition`). Rolling back
-            // to it would bring back the old password, so keep the current value.
-            if is_rollback
-                && secret.composition.is_none()
-                && self.has_overridden_variable(project, stored)
-            {
+            if is_rollback && self.would_lose_override(project, stored, secret) {
                 changes.not_rolled_back.push(name.clone());
                 continue;
             }
@@ -120,6 +110,21 @@ impl State {
         self.check_secret_bytes(sizes.sum())
     }
 
+    /// Whether replacing the `stored` secret by `incoming` would undo a `disco secret set`.
+    ///
+    /// Suppose that `stored` is `postgres://app:${PASSWORD}@db`, and the user has set `PASSWORD`.
+    /// To insert that password, Disco needs the variable's position in the value, its
+    /// `composition`. A secret that an old Disco release has stored has no `composition`, so it
+    /// would bring back the old password.
+    fn would_lose_override(
+        &self,
+        project: &ProjectName,
+        stored: &SecretRecord,
+        incoming: &StackSecret<minicbor::bytes::ByteVec>,
+    ) -> bool {
+        incoming.composition.is_none() && self.has_overridden_variable(project, stored)
+    }
+
     /// Stores a version's secrets, and replaces the tasks that use changed values. Call it after
     /// the version's service specs have been stored, so that a service which changes anyway is not
     /// replaced twice.
@@ -140,8 +145,8 @@ impl State {
             };
             self.store_secret(SecretName::new(project.clone(), &name), record);
         }
-        // A service can be configured to restart whenever another one does. A user has made this
-        // change, so restart such dependents even if they are still initializing a new volume.
+        // Replace the tasks. All services whose option `restart.with` names a replaced service
+        // restart too.
         self.replace_tasks_using_secrets(project, &changed, InitializingDependents::Restart);
 
         // Remember each stack's volumes, so that its secrets are kept as long as they have data.
@@ -225,7 +230,8 @@ impl State {
             return BTreeSet::new();
         }
         // A version that deploys only some services, like `disco up web`, has only their secrets.
-        // The others may still be needed.
+        // The others may still be needed. (Versions from old Disco releases have no `effect`, the
+        // record of what they changed, and count as complete.)
         let is_partial = deployed.effect.is_some() && !deployed.scope().only.is_empty();
         if is_partial {
             return BTreeSet::new();
@@ -240,7 +246,8 @@ impl State {
             is_stack_deployed || !self.is_secret_needed_by_data(project, record)
         });
 
-        // Keep the secrets of every stored service spec, because a rollback may need them.
+        // Keep the secrets of every stored service spec, because a rollback may need them. This
+        // includes those that only the ingress uses, such as a site's password for visitors.
         for spec in self.services_of(project).flat_map(|service| service.specs.values()) {
             for name in spec.secrets().chain(spec.secrets_for_visitors()) {
                 obsolete.remove(name);

@@ -227,7 +227,7 @@ impl State {
     ) -> CommandOutcome {
         let running_version = self.script_of(project).and_then(|script| script.deployed());
         let running_number = running_version.and_then(|version| version.number);
-        let is_running_a_commit = running_version.is_some_and(|version| version.commit.is_some());
+        let is_deployed_from_git = running_version.is_some_and(|version| version.commit.is_some());
         // Note where the cluster's event log stands. If the attempt fails, the later events show
         // whether an election or a lost node has disturbed it.
         let first_event = self.next_event;
@@ -238,12 +238,10 @@ impl State {
             return superseded_refusal();
         }
 
-        // Remember the running version as the one to roll back to if the attempt fails. It
-        // qualifies if a user has deployed it by hand, or if a commit is on record as deployed
-        // successfully. Otherwise it is not known to work.
-        let has_successful_commit = record.deployed.is_some();
-        let is_safe_fallback = !is_running_a_commit || has_successful_commit;
-        if record.fallback.is_none() && is_safe_fallback {
+        // If the attempt fails, the project falls back to the version that is running now. But if
+        // that version came from git, and no commit has succeeded yet, it is not known to work.
+        let is_unproven = is_deployed_from_git && record.deployed.is_none();
+        if record.fallback.is_none() && !is_unproven {
             record.fallback = running_number;
         }
         // Count how often this commit has been begun without finishing.
@@ -252,8 +250,7 @@ impl State {
             _ => 1,
         };
         record.current_attempt = Some(DeployAttempt { index, commit, tries, first_event });
-        // Reset two fields that describe the time since the last attempt began: the commit that
-        // needs no further attempt, and whether a user has deployed by hand.
+        // Forget the previous attempt's outcome, and any deploy that a user has made since.
         record.settled_commit = None;
         record.has_manual_apply = false;
         if tries > TRIES_MAX {

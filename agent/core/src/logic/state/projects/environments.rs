@@ -1,11 +1,8 @@
 //! Keeps the environments of one app, such as production and staging, from sharing resources.
 //!
-//! Each environment is a project. For example, `shop-test` is a staging environment of `shop` if
-//! both come from the same Compose file or git repository. A *claim* is a project's use of a public
-//! host name, a host path, or another project's volume.
-//!
-//! An environment gets no new claim that overlaps with a claim of another, unless a user explicitly
-//! shares it. This holds in both directions, because either environment may be deployed first.
+//! Each *environment* is a project: `shop-test` may be a staging copy of `shop`. A *claim* is a
+//! project's use of a public host name, a host path, or another project's volume. Two environments
+//! may claim the same thing only if a user explicitly shares it.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -93,64 +90,78 @@ impl State {
         let services = services.iter().collect();
         // The version's `scope` holds the options of its deploy command, such as `--share`.
         let declared = Environment { project: project.clone(), scope: version.scope(), services };
-        // Find the production project of which this one is a staging copy, if any. One sign of that
-        // is having mostly the same service names and images. The new version may rename all
-        // services, so if it shows no match, try the services that are deployed now.
+        // If this project is a staging copy, find its production project. Judge by the new version
+        // first. That may have renamed all services, so judge by the deployed ones next.
         let production =
             self.production_of(&declared).or_else(|| self.production_of_project(project));
         let other_environments = self.claims_of_other_environments(&declared, production.as_ref());
 
+        // The project keeps its present claims. A version that has run before also gets back the
+        // claims that it had then.
         let mut existing_claims = self.claims_of(project);
         existing_claims.extend(version.claims.iter().flatten().cloned());
 
-        // A user shares a claim with `--share`, or with the option `share` of `cluster.deploy()`. A
-        // git commit cannot grant that to itself.
-        let mut shared =
-            if version.commit.is_none() { declared.scope.shared } else { BTreeSet::new() };
-        // A project that is deployed from git has a helper service, which holds those options.
-        if let Some((_, source)) = self.deploy_service_of(project) {
-            shared.extend(source.share.iter().flatten().cloned());
-        }
         ClaimRules {
             production,
             other_environments,
             existing_claims,
-            explicitly_shared: shared,
+            explicitly_shared: self.explicit_shares(project, version, declared.scope.shared),
             is_from_git: self.deploy_service_of(project).is_some(),
         }
     }
 
-    /// Returns the other environments of the app to which `own` belongs, each with the claims that
-    /// it reserves. `production` is the app's production project, or `None` if that is `own`
-    /// itself.
+    /// Returns the names that a user has allowed the project to share with other environments,
+    /// either with `--share` (`requested`) or with the option `share` of `cluster.deploy()`.
+    fn explicit_shares(
+        &self,
+        project: &ProjectName,
+        version: &ModuleSet,
+        requested: BTreeSet<String>,
+    ) -> BTreeSet<String> {
+        // A git commit cannot give itself this permission.
+        let is_git_commit = version.commit.is_some();
+        let mut shared = if is_git_commit { BTreeSet::new() } else { requested };
+        if let Some((_, deploy_options)) = self.deploy_service_of(project) {
+            shared.extend(deploy_options.share.iter().flatten().cloned());
+        }
+        shared
+    }
+
+    /// Returns the other environments of an app, each with the claims that it reserves.
+    ///
+    /// `declared` is the environment that is being deployed, with its new services. `production` is
+    /// the app's production project, or `None` if that is `declared` itself.
     fn claims_of_other_environments(
         &self,
-        own: &Environment,
+        declared: &Environment,
         production: Option<&ProjectName>,
     ) -> Vec<(ProjectName, BTreeSet<Claim>)> {
-        let deployed_production = self.environment(production.unwrap_or(&own.project));
+        // A staging copy may resemble either the new services, or those that production runs now.
+        let running_production = self.environment(production.unwrap_or(&declared.project));
+        let is_staging_copy = |other: &Environment| {
+            self.is_staging_of(other, declared) || self.is_staging_of(other, &running_production)
+        };
         let stagings = self.possible_stagings().filter(|other| {
             let other = self.environment(other);
-            other.project != own.project
-                && (self.is_staging_of(&other, own)
-                    || self.is_staging_of(&other, &deployed_production))
+            other.project != declared.project && is_staging_copy(&other)
         });
         let others = production.into_iter().chain(stagings);
         others.map(|other| (other.clone(), self.reserved_by(other))).collect()
     }
 
-    /// Checks that the `services` of the version `set` use no public host, host path or volume of
-    /// another environment of the same app, such as production, unless that is explicitly shared.
+    /// Checks that the `services` of a new `version` of the project use no public host, host path
+    /// or volume of another environment, unless that is explicitly shared. Production is checked
+    /// against staging too, because either may be deployed first.
     ///
     /// # Errors
     /// Returns a message that lists the conflicts, and says how to separate or share them.
     pub(super) fn check_separation(
         &self,
         project: &ProjectName,
-        set: &ModuleSet,
+        version: &ModuleSet,
         services: &BTreeMap<String, ServiceSpec>,
     ) -> Result<(), String> {
-        let separation = self.claim_rules(project, set, services);
+        let separation = self.claim_rules(project, version, services);
         let claims: BTreeSet<Claim> =
             services.values().flat_map(|spec| Claim::all_for_service(project, spec)).collect();
         let mut refused = Vec::new();
@@ -158,17 +169,18 @@ impl State {
             if let Some(holder) = separation.holder(claim) {
                 refused.push((claim, holder));
             } else if let Some(production) = &separation.production
-                && self.will_production_claim(production, project, set, claim)
+                && self.will_production_claim(production, project, version, claim)
             {
                 // Production is not deployed yet, but will need the same host, path or volume.
                 refused.push((claim, production));
             }
         }
-        let Some((last, _)) = refused.last() else { return Ok(()) };
+        let Some((last_claim, _)) = refused.last() else { return Ok(()) };
         let conflicts = refused
             .iter()
             .map(|(claim, holder)| format!("{claim} of {}", project_in_message(holder)));
-        let means = match last {
+        // The message has only one piece of advice, which fits the conflict that it lists last.
+        let means = match last_claim {
             Claim::Host(_) if separation.is_from_git => {
                 "`public` in its cluster.deploy(), a variable"
             }
@@ -224,12 +236,12 @@ impl State {
         self.deployed_version_of(production).is_none() && !may_be_specific_to_staging
     }
 
-    /// Saves the project's claims, so that they outlast its services. Then `disco down`, which
-    /// removes the services, does not release the claims, and a rollback gets them back. Call this
-    /// before services are removed or replaced.
+    /// Saves the project's claims in the record of its running version. Call this before services
+    /// are removed or replaced. `next` is the version that is about to be deployed, if any.
     ///
-    /// Each deploy stores a version of the project (a `ModuleSet`), and the claims are saved in the
-    /// one that is running. `next` is the version that is about to replace it, if any.
+    /// Claims normally follow from the services. Saving them has two effects: they stay reserved
+    /// after `disco down` has removed the services, and a later rollback to this version may use
+    /// them again.
     pub(super) fn remember_claims(&mut self, project: &ProjectName, next: Option<&ModuleSet>) {
         let claims = self.claims_of(project);
         // All managers must compute the same state, so nothing is stored until the whole cluster is

@@ -1,8 +1,8 @@
 //! Remembers which digest each image tag stands for in a project.
 //!
-//! With Docker Compose, a tag like `postgres:16` keeps its digest in the local image store until it
-//! is pulled again. To behave alike, Disco takes the digest from the services that use the tag. It
-//! stores a digest separately only if they do not show it, as after `disco pull` or `disco down`.
+//! Under Docker, a tag like `postgres:16` keeps its digest until it is pulled again. Disco normally
+//! finds that digest in the spec of a service that uses the tag. After `disco pull` or
+//! `disco down`, no spec may contain the digest, so it is stored separately.
 
 use crate::logic::{
     kinds,

@@ -59,13 +59,11 @@ impl State {
     fn service_matches_version(&self, name: &str, version: &ModuleSet) -> bool {
         let project = ProjectName::from_full_name(name);
         let spec = self.services.get(name).map(|service| service.spec());
-        // A partial deploy, like `disco up web`, leaves the other services untouched, and saves
-        // their full specs in its version. A service that is missing there may have been removed by
-        // the deploy, or may not have existed. So first ask whether the deploy's options leave this
-        // name alone.
+        // A partial deploy, like `disco up web`, saves the full specs of the services that it
+        // skips. If it has skipped this service, compare with the saved spec.
         if let Some(untouched) = &version.untouched {
-            let may_be_left_untouched = version.scope().keeps_undeclared(&project.short_name(name));
-            if may_be_left_untouched && spec == untouched.services.get(name) {
+            let could_be_skipped = version.scope().keeps_undeclared(&project.short_name(name));
+            if could_be_skipped && spec == untouched.services.get(name) {
                 return true;
             }
         }

@@ -174,6 +174,8 @@ impl State {
         permissions: Permissions,
     ) -> Result<(), String> {
         let current = self.services.get(name).map(|service| service.spec());
+        // A service may stand for an address outside the cluster. Keeping the address that it
+        // already has needs no permission.
         let current_external_address = current.and_then(|current| current.external.as_deref());
         permissions.check_service(name, spec, current_external_address)?;
 
@@ -188,8 +190,8 @@ impl State {
             }
         }
 
-        // A new public name on a host that another project serves could take that project's
-        // traffic.
+        // If another project serves `shop.example`, a new public name like `shop.example/api` could
+        // take that project's traffic.
         let short_name = project.short_name(name);
         for new in public_names(spec) {
             let has_it_already = current.into_iter().flat_map(public_names).any(|old| old == new);
@@ -241,8 +243,10 @@ impl State {
     }
 
     /// Checks that a deploy certificate for `project` may restart the service `name`, or run
-    /// programs in it. It may only if it could have deployed that service itself. If `permissions`
-    /// is `None`, the service only has to be one of the project's ordinary services.
+    /// programs in it. The service must belong to the project, and must not be an image build.
+    ///
+    /// If the certificate is limited to certain `permissions`, these must also suffice to deploy
+    /// the service. `None` means that there is no such limit.
     pub(crate) fn check_may_operate(
         &self,
         project: &ProjectName,
@@ -255,8 +259,8 @@ impl State {
             // Image builds run as services that only the cluster itself can create.
             let is_image_build = self.running_specs(name).any(|spec| spec.builds_on.is_some());
             if !project.owns(name) || is_image_build {
-                let needs_administrator_message = only_deploys(project);
-                return Err(needs_administrator_message);
+                // The message says that this needs an administrator's login.
+                return Err(only_deploys(project));
             }
             if let Some(permissions) = permissions {
                 for spec in self.running_specs(name) {

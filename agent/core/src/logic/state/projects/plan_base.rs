@@ -13,12 +13,14 @@ use disco_model::{
 };
 
 impl State {
-    /// Returns a fingerprint of everything in the project that an apply replaces. A plan records
-    /// it, and is refused as stale if it differs when the plan is applied. It omits what changes
-    /// automatically, like tasks and autoscaled replicas.
+    /// Returns a fingerprint of the state on which a plan is based: everything in the project that
+    /// an apply replaces. If the fingerprint has changed when the plan is applied, the plan is
+    /// refused. What changes automatically, like tasks and autoscaled replicas, is left out.
     ///
-    /// All managers must compute the same value, so a change here must wait for a finished upgrade.
+    /// Managers with different Disco releases must compute the same value. So any edit of this
+    /// function may take effect only after an upgrade is finished.
     pub(crate) fn plan_base(&self, project: &ProjectName) -> u64 {
+        // Hash the version numbers, the Compose variables and the project's options.
         let version = self.script_of(project).and_then(|script| {
             let current = script.current()?;
             let options = (&script.keys, &script.backups, &script.builds);
@@ -37,11 +39,11 @@ impl State {
             services.push((&service.name, service.spec(), manual_replicas, is_stopped));
         }
 
-        // An apply affects the secrets that come from Compose files or can override their
-        // variables.
         let mut secrets = Vec::new();
         for (key, secret) in self.secrets.iter().flatten() {
-            let is_affected = secret.stack().is_some() || secret.override_set_ms.is_some();
+            let is_from_compose = secret.stack().is_some();
+            let can_override_compose_variable = secret.override_set_ms.is_some();
+            let is_affected = is_from_compose || can_override_compose_variable;
             if key.project == *project && is_affected {
                 secrets.push((&key.name, &secret.sealed));
             }

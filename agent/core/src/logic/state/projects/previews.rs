@@ -312,22 +312,24 @@ impl State {
     /// Parks a preview to make way for a newer branch: removes its services and versions, but keeps
     /// its volumes and secrets, so that it can return with its data.
     fn park_preview(&mut self, project: &ProjectName) {
-        let own_services = self.services_of(project).map(|service| service.name.clone());
-        let services: Vec<_> = own_services.chain([service_of(project)]).collect();
+        let app_services = self.services_of(project).map(|service| service.name.clone());
+        let deploy_service = service_of(project);
+        let services: Vec<_> = app_services.chain([deploy_service]).collect();
         self.remove_services(&services);
-        let Some(ProjectRecord { script, preview: Some(mark), .. }) =
+        let Some(ProjectRecord { script, preview: Some(preview), .. }) =
             self.projects.as_mut().and_then(|projects| projects.get_mut(project))
         else {
             return;
         };
         // Forget the stored versions, or the leader would run the script and recreate the services.
+        // Keep only the settings that concern the volumes, which stay.
         *script = ScriptRecord {
             backups: script.backups.take(),
             local_volumes: script.local_volumes.take(),
             ..ScriptRecord::default()
         };
-        mark.is_parked = Some(true);
-        let branch = mark.branch.clone();
+        preview.is_parked = Some(true);
+        let branch = preview.branch.clone();
         self.event("preview.removed", project.name(), &branch);
     }
 
@@ -504,28 +506,30 @@ impl State {
         })
     }
 
-    /// Checks the `declaration`, which lists the services that `project` wants to run, against two
-    /// rules. No project may take the name of an existing preview. And a preview's own services
-    /// must stay within its permissions, and away from production's external addresses.
+    /// Refuses a `cluster.deploy()` for a project whose name an existing preview has taken.
+    fn check_takes_no_preview_name(&self, declaration: &Declaration) -> Result<(), String> {
+        for (preview, _) in self.previews() {
+            // Each `cluster.deploy()` declares a deploy service that is named after its project.
+            if declaration.services.contains_key(&service_of(preview)) {
+                // This call always fails, with a message that names the preview's branch.
+                let advice = "so that name is taken: choose another one, or delete the branch";
+                return self.check_is_no_preview(preview, advice);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the services that `project` declares against the rules for previews. No project may
+    /// take a preview's name. A preview's own services must stay within its permissions, and away
+    /// from production's external addresses.
     pub(super) fn check_previews(
         &self,
         project: &ProjectName,
         declaration: &Declaration,
     ) -> Result<(), String> {
-        // First rule. Suppose that the preview `shop-fix` exists, and the script calls
-        // `cluster.deploy()` for a project of that name. Deploy services are named after their
-        // projects, so the declaration then contains the name of the preview's deploy service.
-        for (preview, _) in self.previews() {
-            let deploy_service_name = service_of(preview);
-            if declaration.services.contains_key(&deploy_service_name) {
-                // Refuse. `check_is_no_preview` builds the error, which says what branch has the
-                // name.
-                let advice = "so that name is taken: choose another one, or delete the branch";
-                return self.check_is_no_preview(preview, advice);
-            }
-        }
+        self.check_takes_no_preview_name(declaration)?;
 
-        // The second rule applies only if this project is a preview itself.
+        // The rest applies only if this project is a preview itself.
         let Some(preview) = self.preview_info(project) else { return Ok(()) };
         let Some((_, deploy_options)) = self.deploy_service_of(project) else { return Ok(()) };
         for (name, spec) in &declaration.services {
@@ -682,6 +686,40 @@ fn variables_for_preview(variables: &BTreeMap<String, String>) -> BTreeMap<Strin
     for_preview
 }
 
+/// Derives the `cluster.deploy()` options of the preview `project` from those of `production`.
+/// Returns `None` if production has no previews.
+fn deploy_source_of_preview(
+    production: &DeploySource,
+    project: &ProjectName,
+    preview: &PreviewInfo,
+) -> Option<DeploySource> {
+    let options = production.previews.as_deref()?;
+    let wildcard_domain = &options.public;
+
+    // The preview `shop-fix` of the project `shop` has the label `fix` in its host names.
+    let label = project.name().get(production.project.len() + 1..)?;
+    let site = PreviewSite {
+        label: label.into(),
+        public: wildcard_domain.clone(),
+        sleep_ms: options.sleep_ms,
+        has_password: options.password.is_some(),
+    };
+    Some(DeploySource {
+        project: project.name().into(),
+        // Follow this one branch, even if production follows git tags.
+        branch: preview.branch.clone(),
+        tag: None,
+        allow: Permission::Builds.as_str().into(),
+        // Share no hosts, paths or volumes with the app's other environments.
+        share: None,
+        public: Some(wildcard_domain.clone()),
+        // The project is a preview itself, and creates no further previews.
+        preview: Some(site.into()),
+        previews: None,
+        ..production.clone()
+    })
+}
+
 /// Returns the spec of the service that deploys the preview `project`, derived from `parent`, the
 /// service that deploys production. Returns `None` if `parent` has no previews.
 ///
@@ -693,33 +731,7 @@ fn deploy_spec(
     project: &ProjectName,
     preview: &PreviewInfo,
 ) -> Option<ServiceSpec> {
-    // These are production's arguments to `cluster.deploy()`, and their section on previews.
-    let source = parent.deploy.as_deref()?;
-    let options = source.previews.as_deref()?;
-
-    // A preview's project is named `PARENT-LABEL`, and the label is part of its host names.
-    let label = project.name().get(source.project.len() + 1..)?;
-    // Describe how visitors reach this one preview.
-    let site = PreviewSite {
-        label: label.into(),
-        public: options.public.clone(),
-        sleep_ms: options.sleep_ms,
-        has_password: options.password.is_some(),
-    };
-    let source = DeploySource {
-        project: project.name().into(),
-        branch: preview.branch.clone(),
-        allow: Permission::Builds.as_str().into(),
-        tag: None,
-        share: None,
-        // The deployed app is served under the previews' wildcard domain.
-        public: Some(options.public.clone()),
-        // The project creates no further previews for other branches.
-        previews: None,
-        // These settings make the project itself a preview.
-        preview: Some(site.into()),
-        ..source.clone()
-    };
+    let source = deploy_source_of_preview(parent.deploy.as_deref()?, project, preview)?;
     Some(ServiceSpec {
         // Drop production's variables and secrets, except for the git login. Those that the user
         // has declared for previews take their place.

@@ -21,10 +21,9 @@ use disco_model::{
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 impl State {
-    /// Returns the id of the project's current version, which is a Raft log index, if applying
-    /// `new` would change nothing. `declared` is what the script of `new` has produced.
-    /// `evaluation` is the encrypted record of that run of the script, which is stored with a
-    /// version.
+    /// Returns the id of the project's current version, if applying the version `new` would change
+    /// nothing. `declared` is what the script of `new` has produced. `evaluation` is the same run's
+    /// result in encrypted form, of which only the fingerprint is compared.
     ///
     /// Comparing the specs is not enough, because an apply also starts stopped services and undoes
     /// manual changes. So this applies the version to a copy of the state, and compares.
@@ -37,7 +36,7 @@ impl State {
     ) -> Option<u64> {
         let script = self.script_of(project)?;
         let current = script.current()?;
-        let index = script.version;
+        let current_id = script.version;
         let fingerprint = |evaluation: &SealedEvaluation| evaluation.fingerprint;
         let has_same_result =
             current.evaluation.as_deref().map(fingerprint) == evaluation.map(fingerprint);
@@ -61,20 +60,32 @@ impl State {
             ..ProjectVersion::default()
         };
         let mut trial = Box::new(self.clone());
-        // Pretend that the trial happens at the log index of the current version. That index is
-        // also a version's id, so the trial gets the same id, and the two states can be equal.
-        let version_id = index;
-        // If this id were recorded as applied already, `declare` would take the trial for a mere
-        // rerun of the script. So record an impossible id.
-        trial.script_mut(project)?.applied = u64::MAX;
-        if trial.store_version(project, index, version) != CommandOutcome::Done
-            || trial.declare(project, index, version_id, declared.clone()) != CommandOutcome::Done
-        {
-            return None;
-        }
+        // Reuse the current version's id, or the two states could never be equal.
+        trial.simulate_apply(project, current_id, version, declared)?;
         // Ignore what only records that an apply took place, such as new entries in the event log.
         trial.reset_apply_bookkeeping(self, project, current)?;
-        (*trial == *self).then_some(index)
+        (*trial == *self).then_some(current_id)
+    }
+
+    /// Stores `version` under the id `version_id`, and applies the services that it has `declared`.
+    /// Returns `None` if either step is refused. Call it only on a copy of the state.
+    fn simulate_apply(
+        &mut self,
+        project: &ProjectName,
+        version_id: u64,
+        version: ProjectVersion,
+        declared: &Declaration,
+    ) -> Option<()> {
+        // `applied` is the id of the last applied version. Overwrite it with an impossible id, so
+        // that `declare` treats `version_id` as new.
+        self.script_mut(project)?.applied = u64::MAX;
+        // A version's id is the Raft log index at which it is stored.
+        let log_index = version_id;
+        if self.store_version(project, log_index, version) != CommandOutcome::Done {
+            return None;
+        }
+        let outcome = self.declare(project, log_index, version_id, declared.clone());
+        (outcome == CommandOutcome::Done).then_some(())
     }
 
     /// Erases the traces of a trial apply from this copy of the state, so that it can be compared

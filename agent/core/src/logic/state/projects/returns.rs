@@ -1,12 +1,8 @@
 //! Decides which version of a project a rollback restores, and which services it changes.
 //!
 //! Each `disco apply` stores a *version* (a `ModuleSet`) in the project's record (`ScriptRecord`).
-//! The version's script declares the desired services. Its first deploy records its `effect`: which
-//! services it changed, and a fingerprint (hash) of each one's spec. A version whose update fails
-//! is marked as failed, so that later rollbacks skip it.
-//!
-//! A rollback need not cover all services. For example, `disco up web` deploys only the service
-//! `web`, so rolling it back leaves the others alone.
+//! A version's *effect* records which services its first deploy changed, and a fingerprint (hash)
+//! of each service's spec. Rollbacks skip the versions that are marked as failed.
 
 use super::{compose_secrets::SecretChanges, version_diff::has_other_content};
 use crate::logic::{kinds, state::State};
@@ -44,16 +40,14 @@ impl State {
         };
         let was_deployed_before = version.was_deployed.is_some();
         if was_deployed_before {
-            // A user has applied the same version a second time. If its rollouts had finished, this
-            // only undoes manual changes, such as scaling. Set a flag, so that a failure now does
-            // not cause a rollback of a version that has already worked.
+            // The user has applied this version again. If its first deploy had finished, the
+            // version has already worked. The flag keeps a failure from rolling it back now.
             if !self.is_apply_rolling_out(project) {
                 effect.is_applied_again = true;
             }
         } else {
-            // These services are about to get new specs, after which nothing shows whether their
-            // old specs worked. So if an old spec is failing, mark the versions that contain it as
-            // failed now.
+            // The old specs of these services are about to be replaced. This is the last chance to
+            // check whether they have failed, which the call below does.
             for name in effect.changed.keys() {
                 self.mark_versions_failed_for(name);
             }
@@ -74,9 +68,8 @@ impl State {
         })
     }
 
-    /// Computes what `version` does when it is first deployed: which services it changes, and
-    /// fingerprints of all that it declares. Rollbacks use these to find a version that differs,
-    /// and to limit themselves to the changed services.
+    /// Computes the effect of `version`, which has none recorded yet. Rollbacks use the effect to
+    /// find a version that differs, and to limit themselves to the changed services.
     fn effect_of(
         &self,
         project: &ProjectName,
@@ -101,22 +94,21 @@ impl State {
         let options_fingerprint = fingerprint_of(&(keys, settings, backups, builds));
         let changed = self.services_changed_by(project, declaration, secrets);
 
-        // If a deploy of selected services, like `disco up web`, declares nothing new, it has only
-        // started those services.
+        // Recognize a deploy of selected services that declares nothing new.
         let is_partial = !selection.only.is_empty();
         let declares_nothing_new = match previous_effect {
             Some(previous) => {
                 previous.services == fingerprints && previous.rest == options_fingerprint
             }
-            // The previous version has recorded no fingerprints, so check instead that no service
-            // changes. That test is valid only on this version's first deploy: once it is running,
-            // it would always pass.
+            // There are no fingerprints to compare, so check that no service changes. That proves
+            // nothing if this version has already been deployed.
             None => changed.is_empty() && version.was_deployed.is_none(),
         };
         VersionEffect {
             changed,
             services: fingerprints,
             rest: options_fingerprint,
+            // Such a deploy has merely started the selected services.
             only_starts: is_partial && declares_nothing_new,
             // This is set later if a user applies the same version a second time.
             is_applied_again: false,
@@ -136,12 +128,11 @@ impl State {
         declaration: &Declaration,
         secrets: &SecretChanges,
     ) -> BTreeMap<String, u64> {
-        // Start with the old fingerprints. Drop those of the services that this deploy removes
-        // unless it declares them. A deploy of the whole project normally drops them all.
+        // Carry over the fingerprints of the services that stay even if this deploy omits them,
+        // like `db`. A deploy of the whole project normally carries over none.
         let mut fingerprints =
             previous_effect.map(|effect| effect.services.clone()).unwrap_or_default();
-        let may_be_skipped = |name: &str| selection.keeps_undeclared(&project.short_name(name));
-        fingerprints.retain(|name, _| may_be_skipped(name));
+        fingerprints.retain(|name, _| selection.keeps_undeclared(&project.short_name(name)));
 
         // Then hash each service in the declaration. It also lists the skipped ones, like `db`,
         // flagged as untouched. Those keep their old fingerprint if they have one.
@@ -229,10 +220,9 @@ impl State {
         changed
     }
 
-    /// If the current spec of the service `name` has never worked, marks the project's versions
-    /// with that spec as failed, so that a rollback skips them. This includes a version that a user
-    /// corrects while its rollout is still running. Call it before the service is changed or
-    /// removed.
+    /// If the latest update of the service `name` has failed or is failing, marks the project
+    /// versions with that spec as failed, so that rollbacks skip them. Call it before the service
+    /// is changed or removed.
     pub(super) fn mark_versions_failed_for(&mut self, name: &str) {
         let project = &ProjectName::from_full_name(name);
         let Some(service) = self.services.get(name) else { return };
@@ -240,22 +230,23 @@ impl State {
             return;
         }
 
-        // Collect the deployed version and its direct predecessors with the same spec, newest
-        // first.
         let Some(script) = self.script_of(project) else { return };
         let Some(deployed) = script.deployed() else { return };
         let Some(fingerprint) = recorded_fingerprint(deployed, name) else { return };
-        let with_spec: Vec<_> = script
+        // Walk back from the deployed version for as long as the service's spec is the same.
+        let same_spec_versions: Vec<_> = script
             .lineage(deployed)
             .take_while(|version| recorded_fingerprint(version, name) == Some(fingerprint))
             .collect();
-        let Some(oldest) = with_spec.last() else { return };
+        let Some(oldest) = same_spec_versions.last() else { return };
 
-        // If the service was newly added, mark only the version that added it. The later ones may
-        // have updated other services successfully.
-        let failed =
-            if adds_service(script, oldest, name) { &[*oldest][..] } else { &with_spec[..] };
-        let failed_numbers: Vec<_> = failed.iter().map(|version| version.number).collect();
+        let failed_numbers: Vec<_> = if adds_service(script, oldest, name) {
+            // Mark only the version that added the service. The later ones may have updated other
+            // services successfully.
+            vec![oldest.number]
+        } else {
+            same_spec_versions.iter().map(|version| version.number).collect()
+        };
 
         // Mark nothing if the failure has another cause, such as a change that a user made by hand.
         let Some(reason) = self.failure_caused_by(script, oldest, service, fingerprint) else {
@@ -285,9 +276,7 @@ impl State {
         if let Some(recorded) = &version.failure {
             return Some(recorded.clone());
         }
-        // The version is to blame if its deploy began the failed update. It is also to blame if an
-        // earlier deploy broke the service, and this one has kept the broken spec. It is not if it
-        // merely starts a spec again that worked before `disco down`.
+        // The version is to blame if it began the failed update, or has kept a broken spec.
         let is_to_blame = started_update(version, service)
             || self.redeclares_failing_spec(script, version, service, fingerprint);
         if !is_to_blame {
@@ -298,15 +287,11 @@ impl State {
         Some(format!("service {}: it was never ready", project.short_name(&service.name)))
     }
 
-    /// Whether `version` has kept a broken spec that `service` got from an earlier update. Such a
-    /// version counts as failed too, although its own deploy did not touch the service.
+    /// Whether `version` has kept a broken spec that the failing `service` got from an earlier
+    /// update. `fingerprint` is the hash of the service's spec in `version`.
     ///
-    /// Suppose that version 2 gives a database a broken image, and the automatic rollback leaves
-    /// the database on it. Version 3 then declares the same image again, so this is true for
-    /// version 3.
-    ///
-    /// The caller has checked that the service is failing. `fingerprint` is the hash of the
-    /// service's spec in `version`.
+    /// For example, version 2 gives a database a broken image, and version 3 changes only other
+    /// services. Version 3 then counts as failed too.
     fn redeclares_failing_spec(
         &self,
         script: &ScriptRecord,
@@ -314,28 +299,15 @@ impl State {
         service: &ServiceRecord,
         fingerprint: u64,
     ) -> bool {
-        let name = &service.name;
-        // The broken spec must have replaced another one: a new service that never worked does not
-        // count. Normally the service still remembers the last spec that was rolled out completely.
-        let has_earlier_spec = service.last_completed.is_some();
-        // After `disco down`, the service has lost that memory. So also accept this evidence from
-        // the project's history: the service existed before `version`, and some version with the
-        // same spec is marked as failed.
-        let has_failed_with_spec = |stored: &ModuleSet| {
-            stored.failure.is_some() && recorded_fingerprint(stored, name) == Some(fingerprint)
-        };
-        let existed_before = !adds_service(script, version, name);
-        let versions_show_failed_update =
-            existed_before && script.versions.iter().any(has_failed_with_spec);
-        let is_from_update = has_earlier_spec || versions_show_failed_update;
-
-        let left_service_unchanged =
-            version.effect.as_ref().is_some_and(|effect| !effect.changed.contains_key(name));
-        if !is_from_update || !left_service_unchanged {
+        if !got_spec_from_update(script, version, service, fingerprint) {
+            return false;
+        }
+        let Some(effect) = &version.effect else { return false };
+        if effect.changed.contains_key(&service.name) {
             return false;
         }
         // The service must still have the spec that the version has declared.
-        let project = ProjectName::from_full_name(name);
+        let project = ProjectName::from_full_name(&service.name);
         self.service_fingerprint(&project, service.spec(), &SecretChanges::default()) == fingerprint
     }
 
@@ -390,12 +362,12 @@ impl State {
         last_working_version(script, current)
     }
 
-    /// Returns the services that a user's rollback may change, as the keys of a map, or `None` if
-    /// it may change all. `target` is the number of the version to restore; versions from old Disco
-    /// releases have none.
+    /// Returns the services that a user's rollback to the version number `target` may change. For
+    /// example, a rollback of `disco up web` covers `web`, and any other service that this command
+    /// has changed.
     ///
-    /// For example, a rollback of `disco up web` covers `web` and any other service that this
-    /// command has changed.
+    /// Returns `None` if the rollback covers all services, which is also the default when a record
+    /// is missing. `target` is `None` for a version from an old Disco release.
     pub(crate) fn rollback_scope(
         &self,
         project: &ProjectName,
@@ -420,8 +392,8 @@ impl State {
         // Collect the services that the deploys after `target` have selected or changed. If one of
         // them deployed the whole project, return `None`.
         let names = services_of_reverted_applies(project, script, target)?;
-        // The map's values can hold a service's earlier state, such as its manual scaling. Only
-        // automatic rollbacks restore that, so leave them empty.
+        // Automatic rollbacks use the same type to restore each service's earlier state, such as
+        // its manual scaling. A user's rollback needs only the names.
         Some(names.into_iter().map(|name| (name, PriorService::default())).collect())
     }
 
@@ -464,8 +436,9 @@ impl State {
 
     /// Edits the `declaration` and the `secrets` of the version that a rollback restores, so that
     /// only the services in `scope` change. The project's other services keep their current specs.
-    /// `scope` has the earlier state of each service; `None` means that the rollback covers all
-    /// services.
+    ///
+    /// `scope` maps each service to roll back to its state before the reverted apply. `None` means
+    /// all services.
     pub(crate) fn limit_to_rollback_scope(
         &self,
         project: &ProjectName,
@@ -486,8 +459,8 @@ impl State {
                 outside_scope.push(service);
                 continue;
             };
-            // Prefer the spec that the service really had before the apply to the one that was
-            // declared.
+            // The service may have run with another spec than the declared one. Restore what it
+            // ran.
             if let Some(spec) = prior_spec(service, prior) {
                 declaration.services.insert(name.clone(), spec.clone());
             }
@@ -509,22 +482,21 @@ impl State {
         }
     }
 
-    /// Rolls the service `name` back to `spec`. `prior` is its state before the reverted apply,
-    /// from which a manually set number of replicas is restored. A service that was stopped then is
-    /// stopped again, unless the rollback keeps its image.
+    /// Rolls the service `name` back to `spec`. `prior` says how the service was scaled before the
+    /// reverted apply, and whether it was stopped.
+    ///
+    /// If the service was stopped and the rollback changes its image, it is stopped again. The user
+    /// may have migrated its data during the stop, and the old image could damage that data.
     pub(super) fn restore_service_for_rollback(
         &mut self,
         name: &str,
         spec: ServiceSpec,
         prior: PriorService,
     ) {
-        // A user who has stopped a database and then deployed a new image may have migrated its
-        // data in between. The old image could damage that data, so it must not start by itself.
-        // With the same image there is no such risk.
-        let stays_stopped = prior.was_stopped
-            && self.services.get(name).is_none_or(|service| {
-                service.spec().image_fingerprint() != spec.image_fingerprint()
-            });
+        let keeps_image = |service: &ServiceRecord| {
+            service.spec().image_fingerprint() == spec.image_fingerprint()
+        };
+        let stays_stopped = prior.was_stopped && !self.services.get(name).is_some_and(keeps_image);
         self.return_to_spec(name.to_owned(), spec);
         if let Some(replicas) = prior.manual_replicas {
             self.service_scale(name, replicas);
@@ -574,7 +546,8 @@ fn services_of_reverted_applies(
         names.extend(selected_services.iter().map(|name| project.full_name(name)));
         names.extend(version.effect.as_ref()?.changed.keys().cloned());
     }
-    // A rollback to the deployed version reverts no apply, but undoes all manual changes.
+    // No apply is reverted, so `target` is the deployed version. Such a rollback serves to undo
+    // manual changes, which any service may have.
     if names.is_empty() {
         return None;
     }
@@ -590,6 +563,27 @@ fn recorded_fingerprint(version: &ModuleSet, service: &str) -> Option<u64> {
 fn adds_service(script: &ScriptRecord, version: &ModuleSet, service: &str) -> bool {
     let predecessor = script.lineage(version).nth(1);
     predecessor.is_none_or(|predecessor| recorded_fingerprint(predecessor, service).is_none())
+}
+
+/// Whether the failing `service` got its spec from an update, as opposed to being a new service
+/// that has never worked. `fingerprint` is the hash of that spec in `version`.
+fn got_spec_from_update(
+    script: &ScriptRecord,
+    version: &ModuleSet,
+    service: &ServiceRecord,
+    fingerprint: u64,
+) -> bool {
+    let has_worked_before = service.last_completed.is_some();
+    if has_worked_before {
+        return true;
+    }
+    // `disco down` deletes the service's record, so consult the project's history too.
+    let name = &service.name;
+    let has_failed_with_spec = |stored: &ModuleSet| {
+        stored.failure.is_some() && recorded_fingerprint(stored, name) == Some(fingerprint)
+    };
+    let existed_before = !adds_service(script, version, name);
+    existed_before && script.versions.iter().any(has_failed_with_spec)
 }
 
 /// Whether the first apply of `version` has started the service's latest update.

@@ -1,12 +1,8 @@
 //! Handles partial deploys, and the networks and volumes that projects share.
 //!
-//! Each deploy of a project stores its files as a *version* (a `ModuleSet`). Running them produces
-//! a `Declaration`, the list of desired services. `version.scope()` has the deploy's other details:
-//! which services it selects, as in `disco up web`, and which networks and volumes the Compose file
-//! calls `external`. Those may belong to other projects.
-//!
-//! Production and staging are separate projects, called *environments* of one app. `ClaimRules`
-//! keeps one from using the other's volumes by accident.
+//! Each deploy of a project stores a *version* (a `ModuleSet`). The version's *scope* says which
+//! services the deploy selects, as in `disco up web`, and which networks and volumes the Compose
+//! file calls `external`. Those may belong to other projects.
 
 use super::environments::{ClaimRules, project_in_message};
 use crate::logic::{kinds, state::State};
@@ -44,14 +40,7 @@ impl State {
         let skipped = self.untouched_services(project, version, &scope, declaration);
         declaration.services.extend(skipped.clone());
         declaration.apply_volume_defaults(project);
-        // A dry run does not store its version, which therefore has the id 0.
-        let is_dry_run = version.version == 0;
-        // Add the cluster's backup bucket, the files that are already uploaded, and the folders
-        // that services share.
-        self.complete_declaration(project, declaration, is_dry_run);
-        // When a node copies uploaded files into a volume, it may also delete files there. `disco
-        // restart` asks for no confirmation, so flag its uploads to forbid that.
-        self.mark_restart_uploads(project, version, declaration);
+        self.complete_storage(project, version, declaration);
         self.assign_public_names(project, version, &scope, declaration);
         // Drop the options that Disco did not have when the version was stored. Otherwise an
         // upgrade of Disco would change the specs, and restart the services.
@@ -82,6 +71,23 @@ impl State {
         }
     }
 
+    /// Adds to `declaration` the cluster's backup bucket, the files that are already uploaded, and
+    /// the folders that services share.
+    fn complete_storage(
+        &self,
+        project: &ProjectName,
+        version: &ModuleSet,
+        declaration: &mut Declaration,
+    ) {
+        // A dry run does not store its version, which therefore has the id 0.
+        let is_dry_run = version.version == 0;
+        self.complete_declaration(project, declaration, is_dry_run);
+        // Uploading a folder can delete files in a volume. `disco restart` must not do so, because
+        // it asks the user for no confirmation. If `version` comes from that command, mark its
+        // uploads as not allowed to delete.
+        self.mark_restart_uploads(project, version, declaration);
+    }
+
     /// Replaces the host names under which the services in `declaration` are served to the public,
     /// if the project is deployed from git.
     ///
@@ -96,21 +102,21 @@ impl State {
         declaration: &mut Declaration,
     ) {
         if let Some(preview_settings) = self.preview_site(project) {
-            // Rewrite the services so that they do not take production's host names and ports.
-            // Disco tells the app its own URL in the variable `DEPLOY_URL`. If the app's files use
-            // that variable, its site must get exactly that name.
+            // Move the services from production's host names and ports to the preview's. An app
+            // that reads its own URL from the variable `DEPLOY_URL` is served at that URL.
             preview_settings.confine(declaration, scope.uses_deploy_url);
             return;
         }
         let Some(configured_host) = self.deploy_public_name(project) else { return };
-        // `kind` identifies the Disco release that stored the version. Before the release named
-        // `ENVIRONMENTS`, the configured host applied only to git commits, not to deploys by hand.
-        // Versions from that time keep that behavior.
-        let is_from_earlier_release = version.kind < Some(kinds::ENVIRONMENTS);
-        if version.commit.is_some() || !is_from_earlier_release {
-            // For example, with the host `shop.test`, `api.example.org` becomes `api.shop.test`.
-            move_site(&mut declaration.services, &configured_host);
+        // Old Disco releases applied the configured host only to git commits. A manual deploy that
+        // such a release has stored keeps its host names.
+        let is_from_old_release = version.kind < Some(kinds::ENVIRONMENTS);
+        let is_manual_deploy = version.commit.is_none();
+        if is_from_old_release && is_manual_deploy {
+            return;
         }
+        // For example, with the host `shop.test`, `api.example.org` becomes `api.shop.test`.
+        move_site(&mut declaration.services, &configured_host);
     }
 
     /// Returns the existing services that deploying `version` leaves as they are, with their specs.
@@ -137,16 +143,17 @@ impl State {
         untouched.map(|service| (service.name.clone(), service.spec().clone())).collect()
     }
 
-    /// Stores in the project's current version the specs and Compose secrets of the services that
-    /// it leaves unchanged, so that a rollback to it can restore them too. Call it when a new
-    /// version takes effect, before its secrets are set.
+    /// Saves the specs and Compose secrets of the services that a partial deploy skips. They go
+    /// into the project's current version, so that a rollback to that version can restore those
+    /// services too. Call this when the version takes effect, before its secrets are set.
     pub(super) fn record_untouched(&mut self, project: &ProjectName, declaration: &Declaration) {
         let Some(names) = &declaration.untouched else { return };
         let services: BTreeMap<_, _> = names
             .iter()
             .filter_map(|name| Some((name.clone(), declaration.services.get(name)?.clone())))
             .collect();
-        let stack_secret = |name: &str| {
+        // Only a secret from a Compose file has a `stack`. Other secrets are not saved.
+        let compose_secret = |name: &str| {
             let stored = self.secret(project, name)?;
             Some((
                 name.to_owned(),
@@ -158,10 +165,11 @@ impl State {
             ))
         };
         let secrets =
-            services.values().flat_map(ServiceSpec::secrets).filter_map(stack_secret).collect();
-        let Some(script) = self.script_mut(project) else { return };
-        if let Some(set) = script.versions.iter_mut().find(|set| set.version == script.version) {
-            set.untouched = Some(Box::new(UntouchedServices { services, secrets }));
+            services.values().flat_map(ServiceSpec::secrets).filter_map(compose_secret).collect();
+        let Some(record) = self.script_mut(project) else { return };
+        let current_id = record.version;
+        if let Some(current) = record.versions.iter_mut().find(|it| it.version == current_id) {
+            current.untouched = Some(Box::new(UntouchedServices { services, secrets }));
         }
     }
 
@@ -316,17 +324,16 @@ impl State {
 
     /// Returns the volumes of other projects that the external `volume` may be connected to.
     ///
-    /// Suppose that `volume` is `shop-test/data`, and that `shop/data` and `blog/data` exist. The
-    /// first belongs to the same app's production, and is the result if a user has allowed sharing
-    /// it. Otherwise the result is `blog/data`.
+    /// Suppose that the staging project `shop-test` asks for the external volume `data`. If the
+    /// user has allowed it to share production's `shop/data`, that is the result. Otherwise the
+    /// result is the volumes named `data` of unrelated apps, like `blog/data`.
     fn shareable_volumes_named_like(
         &self,
         volume: &str,
         environment_rules: &ClaimRules,
     ) -> Vec<&str> {
-        // Split the volumes with the same name into those of this app's other environments and the
-        // rest. `substitutes_empty_volume` is true for the former, because by default the project
-        // gets an empty volume in their place.
+        // In place of a volume of the same app, a project gets an empty one by default. So that
+        // rule tells which volumes belong to the same app.
         let is_of_same_app = |name: &&str| environment_rules.substitutes_empty_volume(name);
         let (mut of_same_app, mut of_other_apps): (Vec<_>, Vec<_>) =
             self.volumes_with_same_docker_name(volume).into_iter().partition(is_of_same_app);

@@ -1,10 +1,8 @@
-//! Applies what a project's script, cluster.js, declares.
+//! Validates and applies what a project's script, cluster.js, declares.
 //!
-//! A deploy has two steps. First, `disco apply` stores a *version* of the project's files (a
-//! `ModuleSet`). Then the leader runs its script, and writes the resulting `Declaration` of
-//! services and options to the Raft log. This file validates that declaration and applies it. It
-//! also stores the script's errors, and the progress of its *hooks*, which are callbacks such as
-//! `leader()`.
+//! `disco apply` stores a *version* of the project's files (a `ModuleSet`). The leader then runs
+//! the script, and writes the resulting `Declaration` of services and options to the Raft log. This
+//! file also stores the script's errors, and the progress of its callbacks, such as `leader()`.
 
 use super::{compose_secrets::SecretChanges, records::no_project};
 use crate::logic::{
@@ -301,9 +299,33 @@ impl State {
         skipped: &BTreeSet<String>,
         cause: &DeclarationCause,
     ) {
-        // An update normally creates fresh containers. But if the version comes from `disco
-        // restart`, each container must keep the files that it has written, as under Docker.
-        // `restarted` collects the services that are marked for that.
+        let restarted = self.set_declared_specs(version, services, skipped, cause);
+        // A new deploy also starts the services that a user had stopped.
+        self.start_deployed_services(project, skipped, cause);
+        // Let updates that wait for a volume's backup continue, if it is done or will not come.
+        self.check_update_backups();
+        self.set_stack_secrets(project, secrets);
+
+        // `disco restart` keeps each container's files, but a changed secret may just have cleared
+        // the mark for that. Set it again. Older releases lack this step.
+        if self.allows(kinds::SAFE_RESTARTS) {
+            for name in &restarted {
+                self.keep_containers(name);
+            }
+        }
+    }
+
+    /// Creates, updates or rolls back each of the `services` that is not `skipped`.
+    ///
+    /// If `version` comes from `disco restart`, marks the containers to keep the files that they
+    /// have written, as under Docker. Returns the services for which it has done so.
+    fn set_declared_specs(
+        &mut self,
+        version: &ModuleSet,
+        services: BTreeMap<String, ServiceSpec>,
+        skipped: &BTreeSet<String>,
+        cause: &DeclarationCause,
+    ) -> Vec<String> {
         let keeps_containers = cause.is_new_version && self.restarts_existing_containers(version);
         let mut restarted = Vec::new();
         for (name, mut spec) in services.into_iter().filter(|(name, _)| !skipped.contains(name)) {
@@ -325,22 +347,7 @@ impl State {
                 restarted.push(name);
             }
         }
-        // A new deploy also starts the services that a user had stopped.
-        self.start_deployed_services(project, skipped, cause);
-        // Before a new image runs on a volume, its update may wait for a backup of that volume. End
-        // the wait if the backup is done, or will not come.
-        self.check_update_backups();
-
-        // Store the secrets from Compose files, and update the services that use changed ones.
-        self.set_stack_secrets(project, secrets);
-        // A changed secret has begun another update, so mark the containers to keep their files
-        // again. All managers must compute the same state, so this is off until the whole cluster
-        // is upgraded to a release that does it.
-        if self.allows(kinds::SAFE_RESTARTS) {
-            for name in &restarted {
-                self.keep_containers(name);
-            }
-        }
+        restarted
     }
 
     /// Whether `version` comes from `disco restart`, which restarts the existing containers instead
@@ -552,11 +559,11 @@ impl State {
         }
         // A dry run does not store its version, which therefore has the id 0.
         let is_dry_run = version.version == 0;
-        // Services that share a volume must be able to run on one node. A mount like `./data` may
-        // become a volume too, depending on what is at that path on the user's machine. The client
-        // reports that only after a first dry run has listed the paths, so that run skips the
-        // check.
-        let are_volumes_unknown = is_dry_run && !declaration.missing_files().is_empty();
+        // A mount like `./data` may become a volume, depending on what is at that path on the
+        // user's machine. In a first dry run, the client has not described those paths yet.
+        let has_undescribed_paths = || !declaration.missing_files().is_empty();
+        let are_volumes_unknown = is_dry_run && has_undescribed_paths();
+        // Services that share a volume must be able to run on one node.
         if self.allows(kinds::LOCAL_VOLUMES) && !are_volumes_unknown {
             self.check_volumes_are_colocated(project, declaration)?;
         }

@@ -1,10 +1,8 @@
 //! Stores the projects' secrets. Their values are encrypted ("sealed"), and only managers have the
-//! key.
+//! key. When a value changes, the tasks that use it are replaced.
 //!
-//! A secret is set by a user, by a Compose file, or generated. A secret from a Compose file may
-//! contain variables, like `postgres://app:${PASSWORD}@db`. If a user then sets a secret named
-//! `PASSWORD`, it *overrides* that variable. When a value changes, the tasks that use it are
-//! replaced, and if they fail, the previous value is restored.
+//! A secret from a Compose file may contain variables, like `postgres://app:${PASSWORD}@db`. If a
+//! user then sets a secret named `PASSWORD`, it *overrides* that variable.
 
 use crate::logic::{
     kinds,
@@ -72,6 +70,13 @@ pub enum SecretOrigin {
     Generated,
 }
 
+/// Whether Disco has generated the secret `name`, or the project's script asks it to.
+fn is_generated(script: &ScriptRecord, name: &str, record: &SecretRecord) -> bool {
+    let is_requested =
+        script.generated_secrets.as_ref().is_some_and(|generated| generated.contains_key(name));
+    is_requested || record.set_by == Some(SecretOrigin::Generated)
+}
+
 impl SecretRecord {
     pub(crate) fn variable_uses(&self) -> impl Iterator<Item = &VariableUse> {
         self.composition.iter().flat_map(|composition| &composition.uses)
@@ -87,6 +92,37 @@ const ENCRYPTION_OVERHEAD_BYTES: usize = 64;
 /// The limit on the number of secrets in release f15b0fb3. Later releases limit only their total
 /// size.
 const LEGACY_SECRETS_MAX: usize = 256;
+
+/// The state of a service just before a user changes secrets.
+struct ServiceBeforeChange {
+    name: String,
+    version: u64,
+    /// The secrets whose earlier change has begun an update that is not complete.
+    secrets_rolling_out: Vec<String>,
+}
+
+impl ServiceBeforeChange {
+    /// `owner` is the project in which the user changes the secrets.
+    fn new(service: &ServiceRecord, owner: &ProjectName) -> Self {
+        let secrets_rolling_out = match service.rollout {
+            Rollout::Done => Vec::new(),
+            _ => secrets_that_started_update(service, owner).to_vec(),
+        };
+        Self { name: service.name.clone(), version: service.version, secrets_rolling_out }
+    }
+}
+
+/// Whether `service` is being updated to the new values of the `changed` secrets. `old_version` is
+/// its version number before the change.
+fn gets_new_values(service: &ServiceRecord, old_version: u64, changed: &BTreeSet<String>) -> bool {
+    if service.version != old_version {
+        return true;
+    }
+    // An update that had not created any task yet keeps its version number, but its tasks will get
+    // the new values.
+    service.rollout == Rollout::InProgress
+        && service.spec().secrets().any(|used| changed.contains(used))
+}
 
 /// Returns what to record as the cause (`UpdateOrigin`) of a service's update after a user has
 /// changed `secrets`. If the update fails, the cluster undoes the recorded cause, and so restores
@@ -136,18 +172,15 @@ impl State {
         for (name, encrypted) in values {
             let key = SecretName::new(project.clone(), &name);
             let mut record = self.record_for_set_secret(&key, encrypted);
-            // Check whether this secret begins to override a variable that some Compose file uses
-            // now.
-            if self.would_override(&key) {
+            let begins_override = self.would_override(&key);
+            if begins_override {
                 new_overrides.insert(name.clone());
-                // A rollback ends an override by restoring the secret's previous record. Make sure
-                // that there is one, even for a new secret: a copy of `record`, with the override
-                // still off.
+                // Save a state without the override, to which a rollback can return. This must
+                // happen before the time stamp below is set.
                 self.make_override_reversible(&key, &mut record);
             }
-            // Turn the override on, by giving the record a time stamp. Every ordinary secret gets
-            // one, even if no variable has its name yet. Do this only after the copy above is made,
-            // or else restoring that copy would not end the override.
+            // The time stamp makes the secret override any variable with its name. Set it even if
+            // no Compose file uses such a variable yet.
             if self.may_override_variables(&key) {
                 record.override_set_ms = Some(override_ms);
             }
@@ -447,15 +480,14 @@ impl State {
         }
     }
 
-    /// Replaces the tasks of `project` that use a changed secret, and records what to roll back if
-    /// the new tasks fail.
+    /// Replaces the tasks of `project` that use a `changed` secret, and records which secrets to
+    /// roll back if the new tasks fail.
     ///
     /// Suppose that a user sets `PASSWORD`, which is part of `DATABASE_URL`. Then `changed` has
-    /// both names, and the services that use either are updated. `set_by_user` has only `PASSWORD`,
-    /// which is what a failure rolls back.
+    /// both names, and `set_by_user` has only `PASSWORD`, which is what a failure rolls back.
     ///
-    /// `owner` is the project in which the user has set it. That is `project` itself, unless
-    /// `owner` deploys `project` from git and passes the secret on.
+    /// `owner` is the project in which the user has set the secret. That is `project` itself,
+    /// unless `owner` deploys `project` from git and passes the secret on.
     fn replace_tasks_after_user_change(
         &mut self,
         project: &ProjectName,
@@ -463,49 +495,31 @@ impl State {
         owner: &ProjectName,
         set_by_user: &BTreeSet<String>,
     ) {
-        // If an earlier change of secrets is still rolling out, a failure rolls that back too.
-        let still_rolling_out = |service: &ServiceRecord| {
-            if service.rollout == Rollout::Done {
-                Vec::new()
-            } else {
-                secrets_that_started_update(service, owner).to_vec()
-            }
-        };
-        // A preview is a temporary copy of an app for one git branch.
         let is_preview = self.preview_info(project).is_some();
-        // Each update raises a service's version number, so note the numbers to see which are
-        // updated.
-        let before: Vec<_> = self
+        let services_before: Vec<_> = self
             .services_of(project)
-            .map(|service| (service.name.clone(), service.version, still_rolling_out(service)))
+            .map(|service| ServiceBeforeChange::new(service, owner))
             .collect();
-        // Begin the updates. Services whose option `restart.with` names an updated one restart too,
-        // even if they are still initializing a new volume.
         self.replace_tasks_using_secrets(project, changed, InitializingDependents::Restart);
 
-        // Automatic rollbacks are off until the whole cluster is upgraded to a release that has
-        // them.
+        // Automatic rollbacks are off until the whole cluster runs a release that has them.
         if !self.allows(kinds::FAILED_UPDATES) {
             return;
         }
-        for (name, old_version, set_earlier) in before {
-            let Some(service) = self.services.get_mut(&name) else { continue };
-            // An update that had not created any task yet keeps its version number, but its tasks
-            // will get the new values.
-            let will_use_new_values = service.rollout == Rollout::InProgress
-                && service.spec().secrets().any(|used| changed.contains(used));
-            let is_affected = service.version != old_version || will_use_new_values;
+        let are_own_secrets = project == owner;
+        for before in services_before {
+            let Some(service) = self.services.get_mut(&before.name) else { continue };
             // If a deploy began the update, a failure still rolls back that deploy.
             let is_updated_by_deploy = matches!(service.origin, Some(UpdateOrigin::Apply { .. }));
-            if !is_affected || is_updated_by_deploy {
+            if is_updated_by_deploy || !gets_new_values(service, before.version, changed) {
                 continue;
             }
-            // Forget why an earlier update was rolled back, and record in `origin` what to undo if
-            // this one fails.
+            // If this update fails, an earlier change that is still rolling out is undone too.
+            let to_roll_back =
+                set_by_user.iter().cloned().chain(before.secrets_rolling_out).collect();
+            // `origin` says what to undo after a failure.
+            service.origin = origin_of_secret_update(to_roll_back, are_own_secrets, is_preview);
             service.rollback_reason = None;
-            let to_roll_back: BTreeSet<String> =
-                set_by_user.iter().cloned().chain(set_earlier).collect();
-            service.origin = origin_of_secret_update(to_roll_back, project == owner, is_preview);
         }
     }
 
@@ -595,12 +609,13 @@ impl State {
     pub(super) fn secret_remove(&mut self, project: &ProjectName, name: &str) -> CommandOutcome {
         let key = SecretName::new(project.clone(), name);
 
-        // A service whose deployed version has the same value for the variable does not need the
-        // override.
-        let differs = |used: &VariableUse, record: &SecretRecord| {
-            used.fingerprint != fingerprint(&record.sealed)
+        // Without the override, a variable falls back to the value from its last deploy. Refuse if
+        // that would change what a service gets.
+        let changes_value = |variable: &VariableUse, secret: &SecretRecord| {
+            variable.fingerprint != fingerprint(&secret.sealed)
         };
-        if let Some(users) = self.users_of_variables(project, differs).remove(name) {
+        let affected_services = self.users_of_variables(project, changes_value).remove(name);
+        if let Some(users) = affected_services {
             let reason = format!(
                 "{} would get an earlier value in place of the secret `{name}`: take the \
                  variable out of the Compose file first, \
@@ -622,13 +637,12 @@ impl State {
         CommandOutcome::Existed(removed.is_some())
     }
 
-    /// Finds the services that depend on a secret of `project` because it overrides a Compose
+    /// Maps each secret of `project` that overrides a Compose variable to the services that use the
     /// variable. For example, if `web` uses `postgres://app:${PASSWORD}@db`, the result maps
-    /// `PASSWORD` to `web`. The services may belong to another project, because a project passes
-    /// secrets on to those that it deploys from git.
+    /// `PASSWORD` to `web`. A use counts only if `is_relevant(variable, overriding_secret)`.
     ///
-    /// `is_relevant` gets each occurrence of a variable with the secret that overrides it, and
-    /// returns whether to count it.
+    /// The services may belong to another project, because a project passes secrets on to those
+    /// that it deploys from git.
     pub(crate) fn users_of_variables(
         &self,
         project: &ProjectName,
@@ -674,11 +688,10 @@ impl State {
         script: &ScriptRecord,
         is_preview: bool,
     ) {
-        // Old Disco releases deleted all secrets here. All managers must act alike, so each of
-        // these two rules is off until the whole cluster is upgraded to a release that has it
-        // (`allows`). A preview keeps only the secrets that Disco has generated.
-        let keeps_generated = self.allows(kinds::VARIABLES);
-        let keeps_all = self.allows(kinds::KEPT_SECRETS) && !is_preview;
+        // Old Disco releases deleted all secrets here. All managers must act alike, so secrets are
+        // kept only once the whole cluster runs a release that keeps them (`allows`).
+        let keeps_generated_secrets = self.allows(kinds::VARIABLES);
+        let keeps_other_secrets = self.allows(kinds::KEPT_SECRETS) && !is_preview;
         // Collect the project's volumes. Each kept secret records them, and is deleted when they
         // are gone.
         let data: BTreeSet<String> = self
@@ -692,22 +705,21 @@ impl State {
                 return true;
             }
             record.retained_for_volumes.get_or_insert_default().extend(data.iter().cloned());
-            let is_declared = script
-                .generated_secrets
-                .as_ref()
-                .is_some_and(|generated| generated.contains_key(&key.name));
-            let is_generated = is_declared || record.set_by == Some(SecretOrigin::Generated);
+            if is_generated(script, &key.name, record) {
+                return keeps_generated_secrets;
+            }
             // The secrets of `disco run` end with their one-off task.
             let is_temporary = matches!(record.set_by, Some(SecretOrigin::Run(_)));
-            if is_generated { keeps_generated } else { keeps_all && !is_temporary }
+            keeps_other_secrets && !is_temporary
         });
         self.secrets.take_if(|secrets| secrets.is_empty());
 
-        // Also keep `manifest`, the list of the Compose variables that the project has read, so
-        // that a later apply can reuse their values.
-        if keeps_all && let Some(manifest) = script.deployed().and_then(|set| set.variables.clone())
+        // Also keep the list of the Compose variables that the project has read, so that a later
+        // apply can reuse their values.
+        if keeps_other_secrets
+            && let Some(variables) = script.deployed().and_then(|version| version.variables.clone())
         {
-            self.kept_manifests.get_or_insert_default().insert(project.clone(), manifest);
+            self.kept_manifests.get_or_insert_default().insert(project.clone(), variables);
         }
         // If the project has left no data behind, the kept secrets are deleted right away.
         self.drop_secrets_without_data();
@@ -764,8 +776,8 @@ impl State {
     /// in one of their tasks. They have their short names, as in the project's `cluster.js`.
     pub(crate) fn users_of_secrets(&self, project: &ProjectName) -> BTreeMap<&str, Vec<String>> {
         let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        // The ingress, not a task, uses secrets like a site's password, and only of the newest
-        // spec.
+        // Some secrets, like a site's password for visitors, are used by the ingress (the cluster's
+        // reverse proxy). The ingress reads only each service's newest spec.
         let of_ingress = self.services.values().flat_map(|service| {
             service.spec().secrets_for_visitors().map(move |name| (service, name))
         });

@@ -47,8 +47,9 @@ impl State {
         let Some(deployed) = self.script_of(project).and_then(|script| script.deployed()) else {
             return Ok(());
         };
-        // `kind` is the cluster's feature level when the version was stored. A version from before
-        // the fix keeps the old behavior, so its passwords do not change.
+        // A version that a Disco release with the bug has stored keeps the old behavior, so its
+        // passwords do not change. `kind` numbers that release, and `PLAIN_VALUES` is the first
+        // release with the fix.
         let has_bug_fix = version.kind >= Some(kinds::PLAIN_VALUES);
         if !has_bug_fix {
             return Ok(());
@@ -63,9 +64,9 @@ impl State {
             let Some((option, unfilled_line)) = unfilled_option(service.spec()) else { continue };
             let may_get_real_secret = match declaration.services.get(&service.name) {
                 Some(new_spec) => may_fill_in_secret(new_spec, &option),
-                // A callback in the script may have created this service at run time, and would do
-                // so again. Its new spec is not known yet, so guess from the script's source
-                // whether the line comes from a secret.
+                // A callback in the script may create this service at run time, so its new spec is
+                // not known yet. Assume the worst if the script mentions secrets, and does not
+                // contain `unfilled_line` literally.
                 None => may_mean_secret(version, unfilled_line),
             };
             if may_get_real_secret {

@@ -57,15 +57,18 @@ impl State {
         service.spec().env_secrets.as_ref()?.get(&format!("{APPLY_PREFIX}{variable}"))
     }
 
-    /// Returns a fingerprint of the value that tasks get for a secret with Compose variables, and
-    /// whether an override has changed that value. Returns `(0, false)` for a secret without
-    /// variables, which has no `composition`.
+    /// Returns `(fingerprint, is_overridden)` for a secret with Compose variables. The fingerprint
+    /// is a hash of the value that tasks get. `is_overridden` says whether an override has changed
+    /// that value.
+    ///
+    /// A secret without variables has no `composition`, and yields `(0, false)`.
     pub(crate) fn effective_fingerprint(
         &self,
         project: &ProjectName,
         composition: Option<&Composition>,
     ) -> (u64, bool) {
-        let Some(Composition { uses: variables, frame: surrounding_text }) = composition else {
+        // `frame` is a hash of the text around the variables.
+        let Some(Composition { uses: variables, frame }) = composition else {
             return (0, false);
         };
         let mut value_fingerprints: Vec<u64> = Vec::with_capacity(variables.len());
@@ -78,7 +81,7 @@ impl State {
             is_overridden |= effective != variable.fingerprint;
             value_fingerprints.push(effective);
         }
-        (fingerprint_of(&(surrounding_text, value_fingerprints)), is_overridden)
+        (fingerprint_of(&(frame, value_fingerprints)), is_overridden)
     }
 
     /// Whether tasks would get another value if a version set the secret `name` to `new`. A change
@@ -203,11 +206,12 @@ impl State {
                 self.kept_manifests.as_ref().and_then(|by_project| by_project.get(project).cloned())
             }
         };
-        // The client compares salted hashes to see whether a value differs. It uses the cluster's
-        // clock and the time of the last deploy to tell whether its own value is newer.
         let comparison = secrets_key.map(|key| Comparison {
+            // The client hashes its local values with this salt, to see which of them differ.
             salt: derived_key(key, &format!("disco variables: {project}")),
+            // With these times, the client can tell whether a local value is newer than the deploy.
             now_ms: self.stamp_ms,
+            // `pushed_ms` is when `disco apply` stored the version.
             applied_ms: running_version.map_or(0, |version| version.pushed_ms),
         });
 

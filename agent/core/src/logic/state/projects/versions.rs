@@ -1,11 +1,9 @@
-//! Stores the versions of a project, for `disco apply`, `disco apply --rollback` and `disco
-//! history`.
+//! Stores the versions of a project, for `disco apply`, its `--rollback`, and `disco history`.
 //!
-//! A *version* (a `ModuleSet`) holds the project's script files ("modules"), secrets and image
-//! digests. Internally it is identified by a Raft log index; users see a number like 1, 2, 3.
-//!
-//! The *current* version is the one that should run. It becomes the *deployed* version ("in force")
-//! once the leader has run its script and the result has been applied.
+//! A *version* (a `ModuleSet`) holds the project's script files, secrets and image digests. Its
+//! field `version` is an internal id, a Raft log index; users see its `number`, like 1, 2, 3.
+//! The *current* version in the project's record (`ScriptRecord`) is the one that should run. It
+//! counts as deployed once the leader has run its script and the result has been applied.
 
 use super::{
     evaluations::evaluations_bytes,
@@ -64,15 +62,14 @@ impl State {
             return refused;
         }
         // Refuse a deploy by hand to a preview, a temporary project that runs one git branch.
-        // `refusal_end` is the last part of the error message.
         let is_manual = version.commit.is_none();
-        let refusal_end = "and can only be deployed from that branch: use another name";
-        if is_manual && let Err(reason) = self.check_is_no_preview(project, refusal_end) {
+        let advice = "and can only be deployed from that branch: use another name";
+        if is_manual && let Err(reason) = self.check_is_no_preview(project, advice) {
             return CommandOutcome::refused("in_use", reason);
         }
         self.ensure_project_exists(project).expect("`check_version` has found room for it");
-        // Old Disco releases could not keep a mounted project folder like `./data` in a volume.
-        // Turn that feature on at a deploy, because an upgrade alone must change no service.
+        // From now on, keep mounted project folders like `./data` in volumes. A project from an old
+        // Disco release switches only at a deploy, because an upgrade must change no service.
         self.enable_volumes_for_local_paths(project);
 
         let stored = self.version_to_store(index, version);
@@ -80,30 +77,22 @@ impl State {
         // them.
         let uses_numbers = self.allows(kinds::VERSIONS);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        let is_new = if uses_numbers {
+        let differs_from_current = if uses_numbers {
             add_numbered_version(script, stored)
         } else {
             add_legacy_version(script, stored)
         };
-        script.version = index;
-        // Clear the records of an earlier rollback, and the error of the previous version's script.
-        script.is_rollback = None;
-        script.rollback_permissions = None;
-        script.rollback_scope = None;
-        script.failed = None;
-        script.error.clear();
+        make_current(script, index);
 
         // Versions cache the results of their scripts. Drop old results if these take too much
         // space.
         self.prune_evaluations();
-        // If the project is normally deployed from git, record that this version stays until the
-        // next commit.
-        if is_new && is_manual {
-            self.record_manual_apply(project);
-        }
-        if is_new {
-            // The script may define a callback, `leader()`, that runs after each election. Run it
-            // once for the new version too.
+        if differs_from_current {
+            if is_manual {
+                // In a project that is deployed from git, this version stays until the next commit.
+                self.record_manual_apply(project);
+            }
+            // Run the script's callback `leader()` once for the new version, as after an election.
             self.rearm_leader_hook(project);
         }
         CommandOutcome::Done
@@ -427,16 +416,15 @@ impl State {
         number: u32,
         version: &ModuleSet,
     ) -> VersionView {
-        // Both `version` fields hold internal ids: this version's, and that of the project's
-        // current one.
-        let is_current = version.version == script.version;
+        let current_id = script.version;
+        let is_current = version.version == current_id;
         let status = self.stored_version_status(project, script, number, version);
 
         // Choose the version to compare with. Normally it is the one that `disco apply --rollback`
         // would go back to from here.
         let rollback_number = self.number_restored_by_rollback_of(script, version);
-        // Right after an automatic rollback, the rollback target is this very version. Then compare
-        // with the version that ran before this one was first deployed.
+        // After an automatic rollback, that can be `version` itself. Then compare with the version
+        // that ran before `version` was first deployed.
         let compared_number = match rollback_number {
             Some(other) if other != number => Some(other),
             _ => version.previous,
@@ -456,7 +444,7 @@ impl State {
             applied_ms: version.pushed_ms,
             status,
             is_current,
-            // Users see the rollback target as the previous version.
+            // What the history calls "previous" is the rollback target, not `version.previous`.
             previous: rollback_number,
             files,
             images,
@@ -525,18 +513,30 @@ impl State {
     }
 }
 
+/// Makes the newly applied version with the id `version_id` the project's current one. Clears the
+/// records of an earlier rollback, and the error of the previous version's script.
+fn make_current(script: &mut ScriptRecord, version_id: u64) {
+    script.version = version_id;
+    script.is_rollback = None;
+    script.rollback_permissions = None;
+    script.rollback_scope = None;
+    script.failed = None;
+    script.error.clear();
+}
+
 /// Adds `new` to the project's stored versions, and returns whether it differs from the current
 /// one.
 ///
-/// A version that equals the current one only updates it and keeps its number, so that a rollback
-/// still leads to something different. It is nevertheless applied again, which undoes changes that
-/// users made by hand.
+/// If `new` has the same content as the current version, no entry is added, so that a rollback
+/// still leads to something different. The existing entry is refreshed and applied again, which
+/// undoes changes that users made by hand.
 fn add_numbered_version(script: &mut ScriptRecord, mut new: ModuleSet) -> bool {
     number_legacy_versions(script);
+    let current_id = script.version;
     let same_as_current = script
         .versions
         .iter_mut()
-        .find(|stored| stored.version == script.version && is_same_version(stored, &new));
+        .find(|stored| stored.version == current_id && is_same_version(stored, &new));
     if let Some(stored) = same_as_current {
         refresh_stored_version(stored, new);
         return false;
@@ -557,9 +557,11 @@ fn add_numbered_version(script: &mut ScriptRecord, mut new: ModuleSet) -> bool {
 /// Updates a `stored` version that is being applied again with the details of the `new` apply. It
 /// keeps its number and its place in the history.
 fn refresh_stored_version(stored: &mut ModuleSet, new: ModuleSet) {
+    // The internal id changes, unlike the number that users see.
     stored.version = new.version;
     stored.files = new.files;
     stored.permissions = new.permissions;
+    // Take the script's cached result, and the number of the Disco release that made the apply.
     stored.evaluation = new.evaluation;
     stored.kind = new.kind;
     // The services that a partial deploy skips are recorded again when it takes effect.
