@@ -1,12 +1,8 @@
 //! Computes each service's *condition*, which `disco status` shows: ready, progressing, blocked,
-//! failed or stopped, with a reason (`disco_model::services::condition`).
+//! failed or stopped, with a reason. A *job* is a service that is meant to run to its end.
 //!
 //! These rules read only the replicated state. Whether a wait has lasted too long needs the
 //! leader's clock, so `plan/services/conditions.rs` adds that.
-//!
-//! A *task* is one replica of a service. A *job* is a service that is meant to run to its end. A
-//! *migration* is the command in a service's option `update.before`, such as a database migration.
-//! It runs as a temporary job before an update starts the service's new tasks.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -172,9 +168,10 @@ impl<'a> Assessor<'a> {
         Finding::Own(Condition::Progressing(cause(service, reason, message)))
     }
 
-    /// Assesses a `service` that waits for `dependency`; `message` describes that wait. If the
-    /// dependency is itself not ready, the result refers the caller to it for the cause. Otherwise,
-    /// the service is progressing, with a reason of its own.
+    /// Assesses a `service` that waits for `dependency`; `message` describes that wait.
+    ///
+    /// If the dependency is not ready, returns `Finding::Waits`, and the caller looks for the cause
+    /// in the dependency. Otherwise the service counts as progressing.
     fn assess_wait(
         &self,
         service: &ServiceRecord,
@@ -189,14 +186,14 @@ impl<'a> Assessor<'a> {
             Some(dependency) if !self.is_ready(dependency) => {
                 return Finding::Waits(dependency, message);
             }
-            // The dependency is a migration, and is ready, which means that it has ended. The
-            // cluster has yet to record its result or to remove it.
+            // The dependency is the job that runs an `update.before` command, such as a database
+            // migration. The job has ended, but the cluster has yet to record its result or to
+            // remove it.
             Some(dependency) if migrated_by(&dependency.name).is_some() => {
                 (Reason::Migrating, message)
             }
-            // The dependency does not exist, or is ready without being in the awaited state. For
-            // example, it has zero replicas. It is "idle" in that it does nothing that would end
-            // the wait.
+            // Nothing is under way that would end the wait. For example, the dependency does not
+            // exist, or has zero replicas.
             _ => (Reason::DependencyIdle, message),
         };
         Finding::Own(Condition::Progressing(cause(service, reason, message)))
@@ -246,36 +243,38 @@ impl<'a> Assessor<'a> {
             return None;
         }
         match &service.rollout {
-            // Whether an update has failed is for the leader to decide, because that may cause a
-            // rollback. It then sets `Rollout::Stopped`. The exception is the temporary service of
-            // a `disco run` in the background ("detached"), which is not being updated although its
-            // status is `InProgress`.
-            Rollout::InProgress if !is_detached(&service.name) => None,
+            Rollout::Done => self.task_failure(service),
+            // The temporary service of a background `disco run` has this status without being
+            // updated, so judge it by its task.
+            Rollout::InProgress if is_detached(&service.name) => self.task_failure(service),
+            // Only the leader decides that an update has failed, by setting `Rollout::Stopped`.
+            Rollout::InProgress => None,
             Rollout::Stopped(message) => {
-                // The update has failed. If it timed out on a job that is still working, give a
-                // different reason, which tells the user that the job may yet succeed.
-                let is_running = |task: &TaskRecord| {
-                    task.last_report.state == TaskState::Running
-                        && task.last_report.restarts < TRIES
-                };
-                let is_late_job =
-                    self.is_job(service) && self.current_tasks(service).any(is_running);
-                Some((
-                    if is_late_job { Reason::JobRuns } else { Reason::UpdateStopped },
-                    message.clone(),
-                ))
-            }
-            Rollout::InProgress | Rollout::Done => {
-                let task = self
-                    .current_tasks(service)
-                    .find(|task| task.last_report.state == TaskState::Failed)?;
-                let message = task.problem().unwrap_or("it exited");
-                Some((
-                    Reason::Exited,
-                    format!("task {} has failed: {message}", task_display_name(task)),
-                ))
+                Some((self.stopped_update_reason(service), message.clone()))
             }
         }
+    }
+
+    /// Returns the reason to show for a stopped update. A job that is still working gets a reason
+    /// of its own, which tells the user that the job may yet succeed.
+    fn stopped_update_reason(&self, service: &ServiceRecord) -> Reason {
+        let is_still_working = |task: &TaskRecord| {
+            let has_tries_left = task.last_report.restarts < TRIES;
+            task.last_report.state == TaskState::Running && has_tries_left
+        };
+        if self.is_job(service) && self.current_tasks(service).any(is_still_working) {
+            Reason::JobRuns
+        } else {
+            Reason::UpdateStopped
+        }
+    }
+
+    /// Returns the reason and a message if one of the service's current tasks has failed for good.
+    fn task_failure(&self, service: &ServiceRecord) -> Option<(Reason, String)> {
+        let task =
+            self.current_tasks(service).find(|task| task.last_report.state == TaskState::Failed)?;
+        let message = task.problem().unwrap_or("it exited");
+        Some((Reason::Exited, format!("task {} has failed: {message}", task_display_name(task))))
     }
 
     /// Returns the name of the service that this service waits for, and a message that describes

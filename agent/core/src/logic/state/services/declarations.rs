@@ -1,11 +1,8 @@
-//! Creates, changes, scales, restarts and rolls back services.
+//! Creates services and changes their specs.
 //!
 //! Each change adds a numbered *version* of the service's spec and begins an update, which normally
-//! replaces the tasks (replicas) of older versions. A *migration* is the command in the option
-//! `update.before`, such as a database migration, which runs before the new tasks start.
-//!
-//! All managers must compute the same state. So a newer rule is guarded by `allows(kinds::X)`,
-//! which is true once the whole cluster has been upgraded to the Disco release with the label X.
+//! replaces the tasks (replicas) of older versions. `allows(kinds::X)` keeps a newer rule off until
+//! the whole cluster has been upgraded to a release that has it.
 
 use super::{
     condition::{Assessor, is_out_of_tries},
@@ -38,6 +35,29 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+/// Decides whether a task's process is affected by a change to `new_spec`.
+struct SpecComparison<'a> {
+    new_spec: &'a ServiceSpec,
+    /// `new_spec` with the previous default host name. Scaling can change that name, which is no
+    /// reason for a restart.
+    with_old_hostname: Cow<'a, ServiceSpec>,
+    /// Whether to ignore a change of the *lease*, the time after which a task stops if its node is
+    /// cut off. A spec gets a lease as soon as a user asks to mirror its volume. That needs no
+    /// restart, because all tasks restart when the mirroring begins.
+    ignores_lease: bool,
+}
+
+impl SpecComparison<'_> {
+    /// Whether `task`, which was started with `running_spec`, needs no restart.
+    fn can_keep_running(&self, task: &TaskRecord, running_spec: &ServiceSpec) -> bool {
+        let fits = |spec: &ServiceSpec| task.can_keep_running(running_spec, spec);
+        if fits(self.new_spec) || fits(&self.with_old_hostname) {
+            return true;
+        }
+        self.ignores_lease && fits(&self.new_spec.with_lease_of(running_spec))
+    }
+}
+
 /// Why a service gets a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::logic::state) enum VersionCause {
@@ -52,8 +72,8 @@ pub(in crate::logic::state) enum VersionCause {
     Secret,
 }
 
-/// Whether a new version also restarts, through `restart.with`, a service that is in its first start
-/// on a new volume. A user's change does. An automatic rollback and a retry do not.
+/// Whether a new version also restarts, through `restart.with`, a service that is in its first
+/// start on a new volume. A user's change does. An automatic rollback and a retry do not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::logic::state) enum InitializingDependents {
     Restart,
@@ -185,16 +205,14 @@ impl State {
     /// Begins the update of the existing service `name` to `spec`, and requests the volume backups
     /// that must be made before that update.
     fn change_service_spec(&mut self, name: &str, spec: ServiceSpec) {
-        // If the new spec is the first to depend on its machine, for example by mounting a socket,
-        // make staying on that machine a hard placement constraint.
+        // If the service begins to use something of its machine, such as a socket, require it to
+        // stay on that machine.
         self.note_new_ties(name, &spec);
         let backups = self.request_backups_before_update(name, &spec);
-        // Add the version. This also restarts the services whose option `restart.with` names this
-        // one. The last argument includes those that are in their first start on a new volume.
+        // This also restarts all services whose option `restart.with` names this one.
         let version =
             self.add_version(name, spec, VersionCause::Change, InitializingDependents::Restart);
-        // `add_version` has moved the tasks that the change does not affect to the new version, so
-        // that they keep running. Check whether there are none.
+        // Tasks that the change does not affect keep running, and already have the new version.
         let replaces_all_tasks = self.tasks_of(name).all(|task| task.version != version);
         if let Some(service) = self.services.get_mut(name) {
             service.update_backups = backups;
@@ -221,7 +239,8 @@ impl State {
         // A new service may mount an existing volume, whose data its image could change. Such a
         // volume may need a backup first.
         let backups = self.request_backups_before_update(name, &spec);
-        // This says whether a migration must run before the first task starts.
+        // The option `update.before` may name a command, such as a database migration, that must
+        // run before the first task starts.
         let migration = self.next_migration(name, &spec);
         let record = ServiceRecord {
             name: name.to_owned(),
@@ -233,9 +252,8 @@ impl State {
             // The node on which the service first runs, and to which it returns after a failover.
             // If the cluster has only one node, record it now. Otherwise it is recorded later.
             first_nodes: self.first_homes(),
-            // This flag tells the scheduler that sockets and folders which the service may use tie
-            // it to their machine. Services from older releases lack it, and only prefer that
-            // machine.
+            // If the service uses a machine's sockets or folders, it must stay on that machine.
+            // Services from older releases lack this flag, and only prefer that machine.
             has_strict_constraints: self.allows(kinds::TIES).then_some(true),
             // The rest begins empty.
             healthy: false,
@@ -421,30 +439,18 @@ impl State {
         let is_cron_job = new_spec.schedule.is_some();
         let retries_failed_tasks = self.allows(kinds::CONDITIONS) && !is_cron_job;
 
-        // Scaling can change a container's default host name, which is no reason for a restart. So
-        // also compare with a copy of the new spec that has the old host name.
-        let with_old_hostname = self.ignoring_default_hostname(name, new_spec);
-
-        // When a user asks for a volume to be mirrored to a second node, the spec gets a lease: a
-        // time limit that stops the task if its node is cut off. All tasks restart anyway when the
-        // mirroring begins. Until then, ignore that difference too.
-        let ignores_lease = self.has_early_lease(new_spec);
+        let comparison = SpecComparison {
+            new_spec,
+            with_old_hostname: self.ignoring_default_hostname(name, new_spec),
+            ignores_lease: self.has_early_lease(new_spec),
+        };
         let Some(service) = self.services.get(name) else { return };
 
         for task in self.tasks.values_mut().filter(|task| task.service == name && task.should_run) {
-            // A restart was requested after this task was created, so it must be replaced in any
-            // case.
             let is_due_for_restart =
                 service.restart_version.is_some_and(|restart| task.version < restart);
-            if is_due_for_restart {
-                continue;
-            }
             let Some(running_spec) = service.specs.get(&task.version) else { continue };
-            let can_keep_running = task.can_keep_running(running_spec, new_spec)
-                || task.can_keep_running(running_spec, &with_old_hostname)
-                || (ignores_lease
-                    && task.can_keep_running(running_spec, &new_spec.with_lease_of(running_spec)));
-            if !can_keep_running {
+            if is_due_for_restart || !comparison.can_keep_running(task, running_spec) {
                 continue;
             }
 
@@ -454,9 +460,8 @@ impl State {
             if !must_be_replaced {
                 task.version = new_version;
             } else if task.has_run() || task.inherits_files_from.is_some() {
-                // The task's container has files, either because it has run or because it was to
-                // get those of an earlier task. Pass them all on to its replacement, as a restart
-                // under Docker would.
+                // The task's container has files. Pass them on to its replacement, as a restart
+                // under Docker would keep them.
                 task.files_for_successor = Some(HandOver::All);
             }
         }
@@ -480,23 +485,38 @@ impl State {
         if !has_outdated_task {
             return;
         }
-        let is_failover = cause == VersionCause::Failover;
-        let cause = if is_failover { cause } else { VersionCause::Restart };
-        // An automatic rollback or a retry of a failed version brings no new change from the user,
-        // so it never justifies interrupting an initialization.
-        let initializing = if self.undoes_or_repeats_failed_version(name) {
+        let dependent_cause = match cause {
+            VersionCause::Failover => VersionCause::Failover,
+            _ => VersionCause::Restart,
+        };
+        // Only a new change by the user may interrupt an initialization. An automatic rollback or
+        // the retry of a failed version may not.
+        let policy = if self.undoes_or_repeats_failed_version(name) {
             InitializingDependents::LeaveRunning
         } else {
             initializing
         };
+        for dependent in self.dependents_to_restart(name, cause, policy) {
+            let reason = format!("it restarts with {name}");
+            self.replace_tasks_with(&dependent, &reason, dependent_cause, policy);
+        }
+    }
 
+    /// Returns the services that must restart because the service `name` got a new version for this
+    /// `cause`. `initializing` says whether to include those that are initializing a new volume.
+    fn dependents_to_restart(
+        &self,
+        name: &str,
+        cause: VersionCause,
+        initializing: InitializingDependents,
+    ) -> Vec<String> {
         let mut dependents = Vec::new();
         for other in self.services.values() {
             if !self.asks_to_restart_with(other, name) {
                 continue;
             }
             // A failover restarts only servers, and no jobs.
-            if is_failover && !self.is_running_server(other) {
+            if cause == VersionCause::Failover && !self.is_running_server(other) {
                 continue;
             }
             let is_initializing_volume = || self.restart_interrupts_first_start(&other.name);
@@ -505,14 +525,7 @@ impl State {
             }
             dependents.push(other.name.clone());
         }
-        for dependent in dependents {
-            self.replace_tasks_with(
-                &dependent,
-                &format!("it restarts with {name}"),
-                cause,
-                initializing,
-            );
-        }
+        dependents
     }
 
     /// Whether `service` lists `dependency` in its option `restart.with`, and has something to
@@ -894,6 +907,16 @@ impl State {
         CommandOutcome::Done
     }
 
+    /// Clears what was recorded about the service `name` only for the duration of its update.
+    fn clear_records_of_completed_update(&mut self, name: &str) {
+        // Files that `disco restart` uploads carry a mark until the nodes have installed them.
+        self.unmark_delivered_uploads(name);
+        self.forget_failure(name);
+        // The new image works with the data, so trim the list of older images that wrote to its
+        // volumes.
+        self.forget_other_writers(name);
+    }
+
     /// Adds the events for the completed update of the service `name`, and clears the records that
     /// were needed only while it could still fail. `version_name` is a text like `version 3`.
     fn handle_completed_update(&mut self, name: &str, version_name: &str, is_rollback: bool) {
@@ -910,18 +933,13 @@ impl State {
         // The new tasks may have migrated a database. Record the time, so that if a failover
         // restores a backup from before it, the service is restarted and migrates the data again.
         self.note_completed_update(name);
-        // `disco restart` marks the project files that it uploads, so that nodes install them
-        // without deleting anything. They are installed now, so remove the mark.
-        self.unmark_delivered_uploads(name);
-        self.forget_failure(name);
-        // The new image works with the data, so trim the list of older images that wrote to its
-        // volumes.
-        self.forget_other_writers(name);
+        self.clear_records_of_completed_update(name);
         // If the update has moved the service to another node, that may become its preferred node.
         self.update_home_after_rollout(name);
 
         // Older releases lack these two steps.
         if self.allows(kinds::CONDITIONS) {
+            // Recompute whether this one service is healthy.
             self.update_health_of(Some(name));
             // A git commit whose deployment had failed may now have succeeded after all.
             self.note_late_success(name);
@@ -1046,30 +1064,32 @@ fn clear_failures_of_previous_update(service: &mut ServiceRecord, new_spec: &Ser
 }
 
 /// Clears what `service` has recorded for rolling back its previous update, when it gets a new
-/// version for this `cause`. A mere restart keeps some of these records.
+/// version for this `cause`. The fields are:
+/// - `origin`: what began the update, such as a deploy, which is undone if the update fails.
+/// - `changed_data`: the volumes that a failed image may have changed, which block a rollback.
+/// - `update_backups`: the backups that were made before the update.
 fn clear_rollback_records(service: &mut ServiceRecord, cause: VersionCause) {
-    // All other causes (a restart, a failover, a new secret) replace the tasks, but keep the spec.
-    let is_restart = cause != VersionCause::Change;
-
-    // `origin` says what began the last update, such as a deploy, which is undone if the update
-    // fails. A restart in the middle of that update keeps it, so that a failure still undoes the
-    // deploy. If the update was itself an automatic rollback, the restart counts as a new one.
-    let continues_update = is_restart
-        && service.rollout == Rollout::InProgress
-        && service.origin != Some(UpdateOrigin::AutomaticRollback);
-    if !continues_update {
+    if cause == VersionCause::Change {
+        // A new spec starts afresh. The code that sets the spec replaces `update_backups`.
         service.origin = None;
-    }
-    // `changed_data` blocks a rollback because the failed image may have changed the volumes' data.
-    // A new spec supersedes that rollback.
-    if !is_restart {
         service.changed_data = None;
+        return;
     }
-    // `update_backups` lists the backups that were made before the last update. If that update is
-    // complete, they do not belong to this restart. A deploy of a changed spec replaces the list
-    // elsewhere.
-    if is_restart && service.rollout == Rollout::Done {
-        service.update_backups = None;
+
+    // The spec stays, and the tasks only restart.
+    match service.rollout {
+        Rollout::Done => {
+            service.origin = None;
+            service.update_backups = None;
+        }
+        Rollout::Stopped(_) => service.origin = None,
+        // A restart in the middle of an update keeps `origin`, so that a failure still undoes the
+        // deploy. It does not continue an automatic rollback, though.
+        Rollout::InProgress => {
+            if service.origin == Some(UpdateOrigin::AutomaticRollback) {
+                service.origin = None;
+            }
+        }
     }
 }
 
@@ -1102,9 +1122,8 @@ fn check_several_replicas(name: &str, spec: &ServiceSpec) -> Result<(), String> 
     if !spec.shares_volumes_among_tasks()
         && let Some(volume) = spec.stateful_mounts().next()
     {
-        // If the volume comes only from a `VOLUME` line of the image, the user has two ways out: to
-        // declare the number of replicas in the configuration instead of scaling by hand, or to
-        // turn such volumes off.
+        // Disco creates a volume for each `VOLUME` line of the image by default. The user may not
+        // need that one, so say how to avoid it.
         let mounts = spec.container.iter().flat_map(|container| &container.mounts);
         let is_from_image = mounts
             .filter(|mount| mount.source.volume() == Some(volume))

@@ -54,14 +54,14 @@ fn updated_observation(
 ) -> Option<ContainerObservation> {
     let recorded = match &node.docker {
         Some(docker) => docker.containers.get(name).cloned(),
-        // The node has only begun to watch Docker. Assume that the container is absent, so that
-        // links to a container on another node keep working meanwhile.
+        // The node has only begun to watch Docker. Record the container as absent rather than
+        // unknown, so that links to it on another node need not wait for this node's report.
         None => Some(ContainerObservation::default()),
     };
     let current = reported.containers.get(name).or(recorded.as_ref())?;
 
-    // Docker lists no ports for a stopped container. Keep the recorded ones, because a linked task
-    // that starts meanwhile needs them for its variable `NAME_PORT`.
+    // Docker lists no ports for a stopped container. Keep the recorded ones, because a task that
+    // links to the container gets the port in an environment variable when it starts.
     let ports = match &recorded {
         Some(recorded) if current.presence == ContainerPresence::Stopped => &recorded.ports,
         _ => &current.ports,
@@ -128,7 +128,8 @@ impl State {
     }
 
     /// Looks for the container `target` in what the nodes have reported about their Dockers. The
-    /// result is `AwaitingReport` while a node that could have the container has yet to report on it.
+    /// result is `AwaitingReport` while a node that could have the container has yet to report on
+    /// it.
     fn search(&self, target: &DockerTarget) -> Search<'_> {
         let mut matches = Vec::new();
         let mut is_watched = false;
@@ -209,9 +210,9 @@ impl State {
             return false;
         }
 
-        // The option `place.node` names the nodes on which a service should run. It is a fixed
-        // requirement only for a service with one replica per node. Other services may have data on
-        // another node, which takes precedence, so the scheduler weighs the option for them.
+        // A service with one replica per node runs only on the nodes in its option `place.node`.
+        // For other services, that option is no fixed requirement: the scheduler ignores it if
+        // their data is on another node.
         if spec.replicas == Replicas::EveryNode {
             let named = self.named_nodes(spec);
             if !named.is_empty() && !named.contains(&node.id) {

@@ -1,16 +1,8 @@
 //! Rolls back failed updates automatically, by undoing the change that began the update (its
-//! *origin*). That is usually a new version of a project, the set of services that one script
-//! declares. Each `disco apply` adds a version (`ModuleSet`) to the project's `ScriptRecord`.
+//! *origin*). That is usually a `disco apply`, which adds a *version* (`ModuleSet`) to a project.
 //!
-//! An old image may be unable to read data that a newer one has written. So a service whose new
-//! image may have changed a volume is not rolled back until a user chooses how. Its field
-//! `changed_data` is set while it waits for that choice.
-//!
-//! All managers must compute the same state. So `allows(kinds::X)` keeps a newer rule off until the
-//! whole cluster has been upgraded to a release that has it.
-//!
-//! See `volumes/image_history.rs` for which images have run on a volume. A service that is still
-//! initializing a new volume is not rolled back either (`volumes/first_starts.rs`).
+//! An old image may be unable to read data that a newer one has written. So if a new image may have
+//! changed a volume, the service's field `changed_data` is set, and it waits for the user's choice.
 
 use super::declarations::InitializingDependents;
 use crate::logic::{
@@ -80,11 +72,11 @@ impl State {
         // need not describe the options below.
         let predates = |format: u32| log_format < Some(format);
 
-        if !self.allows(kinds::FAILED_UPDATES) || log_format.is_none() {
-            // These two fields record that the user has explicitly written `order: "start-first"`
-            // for a service with volumes, whose old and new task then share data, or the option
-            // `rollback`.
+        let is_from_oldest_release = log_format.is_none();
+        if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
+            // This records an explicit `order: "start-first"` for a service with volumes.
             spec.update.shares_data = None;
+            // This records an explicit option `rollback`.
             spec.update.written_rollback = None;
         }
         if predates(kinds::DECLARED_SIGTERM) {
@@ -181,26 +173,18 @@ impl State {
                 {
                     let permissions =
                         self.script_of(&project).and_then(|script| script.permissions());
+                    let failure = (name, reason, failed_task);
                     return self.roll_back_project_version(
                         &project,
                         Some(target),
                         permissions,
-                        (name, reason, failed_task),
+                        failure,
                     );
                 }
             }
-            Some(
-                ref origin @ (UpdateOrigin::Secrets(ref secrets)
-                | UpdateOrigin::DeploySecrets(ref secrets)),
-            ) => {
-                // The secrets of a project that is deployed from git belong to the first project.
-                // Any failure rolls them back, as it would roll back a commit.
-                let is_from_git = matches!(origin, UpdateOrigin::DeploySecrets(_));
-                let owner = if is_from_git { ProjectName::FIRST } else { project.clone() };
-                let should_restore = (rolls_back_origin || owner != project)
-                    && has_same_spec
-                    && !self.first_start_uses(&owner, secrets);
-                if should_restore && self.undo_secrets(&owner, secrets) {
+            Some(origin) if has_same_spec => {
+                if let Some(secrets) = self.undo_secret_change(&project, &origin, rolls_back_origin)
+                {
                     let names = secrets.join("`, `");
                     let text =
                         format!("{reason}; the secret `{names}` has its previous value again");
@@ -215,6 +199,34 @@ impl State {
             self.service_rollback(name, InitializingDependents::LeaveRunning);
             self.record_automatic_rollback(name, reason.into());
         }
+    }
+
+    /// If the `origin` of a failed update in `project` is a change of secrets, tries to restore
+    /// their previous values. Returns the secrets' names if it has done so.
+    ///
+    /// `is_requested` says whether the failed service's options ask for a rollback.
+    fn undo_secret_change<'a>(
+        &mut self,
+        project: &ProjectName,
+        origin: &'a UpdateOrigin,
+        is_requested: bool,
+    ) -> Option<&'a [String]> {
+        let (owner, secrets) = match origin {
+            UpdateOrigin::Secrets(secrets) => (project.clone(), secrets),
+            // The secrets of a project that is deployed from git belong to the first project.
+            UpdateOrigin::DeploySecrets(secrets) => (ProjectName::FIRST, secrets),
+            _ => return None,
+        };
+        // In such a project, any failure rolls the secrets back, as it would roll back a commit.
+        let is_from_git = owner != *project;
+        if !is_requested && !is_from_git {
+            return None;
+        }
+        // Keep secrets with which a service is still initializing a new volume.
+        if self.first_start_uses(&owner, secrets) {
+            return None;
+        }
+        self.undo_secrets(&owner, secrets).then_some(secrets.as_slice())
     }
 
     /// Stores in the project's version `number` that `service` has failed for this `reason`. An
@@ -441,8 +453,8 @@ impl State {
             service.spec().secrets().for_each(|name| drop(secrets.set.remove(name)));
         }
 
-        // `rollback_scope` has the services to roll back. Reduce it to those that are left for a user
-        // to roll back.
+        // `rollback_scope` has the services to roll back. Reduce it to those that are left for a
+        // user to roll back.
         if let Some(scope) =
             self.script_mut(project).and_then(|script| script.rollback_scope.as_mut())
         {
@@ -464,15 +476,16 @@ impl State {
         staying
     }
 
-    /// Gives the services in the restored `declaration` the images that they really ran under that
-    /// version, if those differ from the pinned ones, for example after `disco service update`.
-    /// Services in `untouched` are skipped.
+    /// Edits the `declaration` of the version that a rollback restores, so that each service gets
+    /// the image that it last ran under that version. This differs from the declared image after a
+    /// `disco service update`, for example. Services in `untouched` are skipped.
     fn restore_updated_images(
         &self,
         project: &ProjectName,
         declaration: &mut Declaration,
         untouched: &BTreeSet<String>,
     ) {
+        // The rollback has already made the restored version the current one.
         let restored_version = self.script_of(project).and_then(|script| script.current());
         let Some(updated_images) = restored_version.and_then(|it| it.updated_images.as_ref())
         else {
@@ -607,7 +620,8 @@ impl State {
         }
     }
 
-    /// Captures the project's services before a new version takes effect, for `record_update_origins`.
+    /// Captures the project's services before a new version takes effect, for
+    /// `record_update_origins`.
     pub(in crate::logic::state) fn services_before(
         &self,
         project: &ProjectName,
@@ -687,18 +701,22 @@ impl State {
         }
     }
 
-    /// Rolls the service `name` back if, now that `restored_volume` is restored, none of its
-    /// volumes has changes by the new image. Otherwise, records which volumes are left to restore.
+    /// Continues the blocked rollback of the service `name`, after `restored_volume` was restored
+    /// from a backup. If no volume has changes by the failed image any more, rolls the service
+    /// back. If only other volumes have, keeps the service from starting until those are restored
+    /// too.
     fn continue_rollback_after_restore(&mut self, name: &str, restored_volume: &str) {
         let service = &self.services[name];
         let old_spec = service.rollback_target().map(|version| &service.specs[&version]);
+        // This is `None` if there is no spec to roll back to. The recorded list then stays as it
+        // is.
         let still_changed = old_spec.map(|old_spec| self.changed_volumes(name, old_spec));
         if let Some(volumes) = &still_changed {
             if volumes.is_empty() {
                 self.service_rollback(name, InitializingDependents::Restart);
                 return;
             }
-            // The restored data has the new image's changes too, so nothing was gained.
+            // The backup was made after the failed image had run, so restoring it did not help.
             if volumes.iter().any(|volume| volume == restored_volume) {
                 return;
             }
@@ -769,6 +787,8 @@ impl State {
         // them.
         let scope = self.script_of(project)?.rollback_scope.as_ref();
         let is_in_scope = |name: &String| scope.is_none_or(|services| services.contains_key(name));
+        // The rollback is incomplete if a service waits for the user's choice, or if a service that
+        // it covers still differs from the restored version.
         let has_skipped_services =
             self.services_of(project).any(|service| service.changed_data.is_some())
                 || self.not_restored(project).iter().any(is_in_scope);
@@ -778,8 +798,7 @@ impl State {
             // The version that runs now.
             in_force: restored_number,
             why: format!("service {}: {}", failed.service, failed.reason),
-            // Whether the rollback is complete. Only then does the message suggest settling on the
-            // old version, because doing so would change or remove the skipped services.
+            // Only after a complete rollback does the message advise keeping the old version.
             is_whole: !has_skipped_services,
         })
     }
@@ -829,17 +848,16 @@ fn update_failure_records(
     failed: Option<&FailedVersion>,
 ) {
     let Some(failed) = failed else {
-        // A user has applied this version, so the service no longer waits for a choice about its
-        // rollback. The exception is a service that this version has left as it was, with its
-        // update still failed.
+        // This is an ordinary apply. It ends the wait for the user's choice, unless the service's
+        // update is still stopped.
         let is_still_failed = matches!(service.rollout, Rollout::Stopped(_));
         if !is_still_failed {
             service.changed_data = None;
         }
         return;
     };
-    // If this service has caused the rollback and was rolled back, keep the evidence of its
-    // failure.
+    // If this service has caused the rollback, and the rollback has changed its spec (which raises
+    // the service's own `version` counter), keep the evidence of its failure.
     if let Some(before) = before
         && failed.service == service.name
         && before.version != service.version

@@ -97,25 +97,26 @@ impl State {
     }
 
     /// Advances the services that `disco stop` or `disco start` has left waiting, in dependency
-    /// order. A service stops once no stopped or stopping service that depends on it has a process.
-    /// A service starts once its dependencies are ready.
+    /// order. Suppose that `web` depends on `db`. If both are being stopped, `db` stops only after
+    /// the processes of `web` have ended. If both are being started, `web` waits for `db`.
     pub(super) fn advance_stops_and_starts(&mut self) {
-        let halted: Vec<String> = self
+        // Collect the services that are stopping, stopped or starting.
+        let affected: Vec<String> = self
             .services
             .values()
             .filter(|service| service.manual_stop.is_some())
             .map(|service| service.name.clone())
             .collect();
         let has_process = |task: &TaskRecord| self.is_alive(task) && task.last_report.pid != 0;
-        let is_needed = |name| {
-            self.dependents(name, &halted)
+        let has_running_dependent = |name| {
+            self.dependents(name, &affected)
                 .into_iter()
                 .any(|dependent| self.tasks_of(dependent).any(has_process))
         };
         let mut transitions = Vec::new();
-        for name in &halted {
+        for name in &affected {
             match self.services[name].manual_stop {
-                Some(ManualStop::Stopping) if !is_needed(name) => {
+                Some(ManualStop::Stopping) if !has_running_dependent(name) => {
                     transitions.push((name, Some(ManualStop::Stopped)))
                 }
                 Some(ManualStop::Starting)
@@ -131,9 +132,8 @@ impl State {
                 service.manual_stop = manual_stop;
             }
             // A service that was changed while it was stopped must start with its newest spec, so
-            // discard its outdated tasks. All managers must compute the same state, so this is off
-            // until they all run the release that added it, which
-            // `kinds::NAMED_CHANGES` identifies.
+            // discard its outdated tasks. This is off until all managers run a release that does
+            // so.
             let has_started = manual_stop.is_none();
             if has_started && self.allows(kinds::NAMED_CHANGES) {
                 self.resume_as_declared(name);
@@ -172,13 +172,13 @@ impl State {
             return Some(wait);
         }
 
-        // A service with an unfinished update uses only the check above, as every update does.
+        // During an update, the usual rules for updates apply, which ask for nothing more.
         let is_updating = service.rollout != Rollout::Done;
         if is_updating {
             return None;
         }
-        // That check counts a stopped dependency as started, because it did start once. So also
-        // wait until the dependency really runs again.
+        // `first_unmet_dependency` counts a stopped dependency as started, because it did start
+        // once. So also wait until the dependency really runs again.
         let is_stopped =
             |task: &TaskRecord| task.last_report.state == TaskState::Held && self.is_alive(task);
         let dependency =

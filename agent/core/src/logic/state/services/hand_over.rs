@@ -1,12 +1,8 @@
 //! Passes a container's own files and its host name on to the task (replica) that replaces it.
 //!
-//! Under Docker, a restarted container keeps its files. In Disco, a restart is an update that
-//! creates a new task, the *successor*. The old task is marked with `files_for_successor`, and the
-//! successor points to it with `inherits_files_from`. The leader stops the old task first, places
-//! the successor on the same node, and keeps the old task's record and files for it.
-//!
-//! A restart hands over all files (`HandOver::All`). An update that adds a volume hands over the
-//! files that now belong in that volume (`HandOver::Volumes`).
+//! Under Docker, a restarted container keeps its files. In Disco, a restart creates a new task, the
+//! *successor*, on the same node. The old task's field `files_for_successor` says what it hands
+//! over: all files after a restart, or those that belong in a volume that an update adds.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -23,6 +19,33 @@ use disco_model::{
 /// task's own number.
 fn hostname_number(task: &TaskRecord) -> u64 {
     task.hostname_suffix.unwrap_or(task.number.0)
+}
+
+/// Whether `task` must pass all of its container's files to its successor, now that `service` has a
+/// new version. `is_restart` says whether a restart has added that version.
+fn passes_all_files(task: &TaskRecord, service: &ServiceRecord, is_restart: bool) -> bool {
+    let is_up_to_date = task.version == service.version;
+    if is_up_to_date || !keeps_container_configuration(task, service) {
+        return false;
+    }
+    // An earlier restart that is still under way may have marked the task.
+    let is_marked = task.files_for_successor.is_some();
+    if is_restart {
+        let has_files = task.has_run() || task.inherits_files_from.is_some();
+        return is_marked || (task.should_run && has_files);
+    }
+    // The mark stays, unless the new version forces fresh containers, as a changed secret does.
+    // `restart_version` is the last version that has forced all tasks to be replaced.
+    let forces_fresh_containers = service.restart_version == Some(service.version);
+    is_marked && !forces_fresh_containers
+}
+
+/// Whether the newest spec of `service` describes the same container that `task` has. A change in
+/// which other services it may call ("links") does not count.
+fn keeps_container_configuration(task: &TaskRecord, service: &ServiceRecord) -> bool {
+    let next_spec = service.spec();
+    let Some(running_spec) = service.specs.get(&task.version) else { return false };
+    next_spec.container.is_some() && running_spec.runs_same_process_ignoring_links(next_spec)
 }
 
 impl State {
@@ -69,10 +92,11 @@ impl State {
     }
 
     /// Marks the tasks of the service `name` that must pass their container's files to their
-    /// successors. Call it after a version was added.
+    /// successors. Call it after a version was added. After a restart (`is_restart`), a successor
+    /// gets all files. After an update, it gets the files that now belong in a volume.
     ///
-    /// After a restart (`is_restart`), a successor gets all files, as if the container had stayed.
-    /// After an update, it gets the files that now belong in a volume.
+    /// The leader stops a marked task first, and keeps its record and files for the successor,
+    /// which points to it with `inherits_files_from`.
     pub(super) fn mark_hand_overs(&mut self, name: &str, is_restart: bool) {
         let Some(service) = self.services.get(name) else { return };
         let next_spec = service.spec().clone();
@@ -80,33 +104,11 @@ impl State {
         let donor = self
             .task_with_files_for_volumes(name, &next_spec)
             .map(|(task, _)| (task.number, task.node));
-        // Suppose that a restart is still under way, and its tasks are marked, when the next
-        // version is added. The marks normally stay. But a changed secret, for example, needs fresh
-        // containers. We recognize that case because the version replaces all tasks, yet
-        // `is_restart` is false. (`restart_version` is the last version that replaced all tasks,
-        // for whatever reason.)
-        let forces_replacement = service.restart_version == Some(service.version);
-        let needs_fresh_containers = forces_replacement && !is_restart;
         for task in self.tasks.values_mut().filter(|task| task.service == name) {
-            // All files can be passed on only if the container's configuration stays the same. A
-            // change in which other services it may call ("links") does not count.
-            let has_same_container = next_spec.container.is_some()
-                && service.specs.get(&task.version).is_some_and(|running_spec| {
-                    running_spec.runs_same_process_ignoring_links(&next_spec)
-                });
-
-            // The task must also be due for replacement, and be either restarted now or already
-            // marked.
-            let is_outdated = task.version != service.version;
-            let has_files = task.has_run() || task.inherits_files_from.is_some();
-            let is_restarted_now = is_restart && task.should_run && has_files;
-            let keeps_earlier_mark = task.files_for_successor.is_some() && !needs_fresh_containers;
-            let passes_all_files =
-                has_same_container && is_outdated && (is_restarted_now || keeps_earlier_mark);
             let is_donor = donor.is_some_and(|(number, _)| number == task.number);
             task.files_for_successor = if is_donor {
                 Some(HandOver::Volumes)
-            } else if passes_all_files {
+            } else if passes_all_files(task, service, is_restart) {
                 Some(HandOver::All)
             } else {
                 None
@@ -206,8 +208,7 @@ impl State {
                 continue;
             };
             for mount in mounts_to_fill {
-                // A mount of one file or folder within a volume can be filled at any time, so
-                // nothing waits for it.
+                // Wait only for the mount of a whole volume, not for that of a subpath within one.
                 let is_whole_volume = mount.location_in_volume().is_none();
                 let is_shared =
                     spec.stateful_mounts().any(|volume| mount.source.volume() == Some(volume));
@@ -245,7 +246,8 @@ impl State {
     }
 
     /// Returns the chain of predecessors whose files this task takes over (see
-    /// `TaskOrder::inherits_files_from`). There are several if a successor was replaced before it ran.
+    /// `TaskOrder::inherits_files_from`). There are several if a successor was replaced before it
+    /// ran.
     pub(super) fn predecessor_chain(&self, task: &TaskRecord) -> Vec<(TaskNumber, HandOver)> {
         let before = |task: &TaskRecord| self.tasks.get(&task.inherits_files_from?);
         std::iter::successors(before(task), |task| before(task))

@@ -26,6 +26,19 @@ use disco_model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Adds `image` to `by_digest`, where it normally replaces another name for the same digest.
+///
+/// A name like `blog/./app` is private to the project `blog`, its `owner`. It never replaces a name
+/// that all projects may use, or nodes would deny the image to the other projects.
+fn insert_by_digest(by_digest: &mut BTreeMap<Digest, Image>, image: Image) {
+    let Some(digest) = image.digest else { return };
+    let is_private = owner(&image.name).is_some();
+    if is_private && by_digest.get(&digest).is_some_and(|known| owner(&known.name).is_none()) {
+        return;
+    }
+    by_digest.insert(digest, image);
+}
+
 impl State {
     pub fn pushed_images(&self) -> impl Iterator<Item = (&str, &PushedImage)> {
         self.images.iter().flatten().map(|(name, image)| (name.as_str(), image))
@@ -193,17 +206,7 @@ impl State {
     pub fn images_of_managers(&self) -> Vec<Image> {
         let is_pushed = |image: &Image| self.is_pushed(&full_name(&image.name));
         let mut by_digest: BTreeMap<Digest, Image> = BTreeMap::new();
-        let mut add = |image: Image| {
-            let Some(digest) = image.digest else { return };
-            // An image that is built from a project's folder has a name like `blog/./app`, and that
-            // project is its `owner`. Other names have no owner, and all projects may use them. If
-            // a digest has names of both sorts, keep the latter, so that nodes let all projects use
-            // the image.
-            let is_shared = |image: &Image| owner(&image.name).is_none();
-            if is_shared(&image) || !by_digest.get(&digest).is_some_and(is_shared) {
-                by_digest.insert(digest, image);
-            }
-        };
+        let mut add = |image: Image| insert_by_digest(&mut by_digest, image);
 
         // Add the images that the stored versions of projects have pinned.
         for (name, digest) in self.images_of_versions() {
@@ -220,9 +223,9 @@ impl State {
             }
             container.file_images().for_each(&mut add);
         }
-        // Add the images that hold the uploaded files of each stored project version, which a
-        // rollback needs, and then the newest push of each name.
+        // A rollback needs the uploaded files of each stored project version too.
         self.files_of_modules().for_each(&mut add);
+        // Add the newest push of each name.
         for (name, image) in self.pushed_images() {
             add(Image { name: name.into(), digest: Some(image.digest) });
         }

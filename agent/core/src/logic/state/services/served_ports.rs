@@ -26,11 +26,13 @@ impl State {
         }
         let Some(service) = self.services.get_mut(&task.service) else { return };
         let Some(spec) = service.specs.get(&task.version) else { return };
-        let has_closed =
-            |port| previous_report.pid == task.last_report.pid && listens(previous_report, port);
+        let is_same_process = previous_report.pid == task.last_report.pid;
         let is_served = |&(port, public): &(u16, u16)| {
-            listens(&task.last_report, port)
-                || (was_served(service, (port, public)) && !has_closed(port))
+            if listens(&task.last_report, port) {
+                return true;
+            }
+            let has_closed_port = is_same_process && listens(previous_report, port);
+            was_served(service, (port, public)) && !has_closed_port
         };
         let served: Vec<_> = published(spec).filter(is_served).collect();
         service.served_ports = Some(served).filter(|ports| !ports.is_empty());

@@ -50,12 +50,13 @@ impl State {
 
         // A task may fall asleep only once it runs and its port is known, because otherwise no call
         // could wake it.
-        let is_port_known =
-            port.is_some() && (task.last_report.listening.is_some() || !is_container);
+        // A container must also have reported the ports on which it listens.
+        let awaits_port_report = is_container && task.last_report.listening.is_none();
+        let is_port_known = port.is_some() && !awaits_port_report;
         let may_fall_asleep = is_port_known && task.last_report.state == TaskState::Running;
 
-        // Leave out services that need this one in turn. They would wait for each other, and keep
-        // each other awake. Their calls wake them instead.
+        // Leave out a dependency that needs this service in turn, or the two would wait for each
+        // other and keep each other awake. Such a dependency wakes only when it is called.
         let dependencies = self
             .sleepable_dependencies(spec)
             .filter(|(name, _)| !self.depends_on_sleepable(name, &task.service));

@@ -151,12 +151,13 @@ impl State {
         let declared =
             spec.after.iter().flatten().map(|(name, condition)| (name.as_str(), *condition));
 
-        // A service that shares another's network waits for that service to start.
+        // A service that shares another's network waits for that service to start. The temporary
+        // service of a `disco run` does not wait.
         let is_one_off = service_of_one_off(&service.name).is_some();
         let network_owner = if is_one_off { None } else { spec.network_owner() };
 
-        // A task gets the `NAME_PORT` variable of a link only at its start. So wait while the nodes
-        // are still looking for a linked Docker container.
+        // A task gets the port of a linked service in an environment variable, which cannot change
+        // after the start. So wait while the nodes are still looking for a linked Docker container.
         let unlocated_containers =
             spec.link_targets().filter(|name| self.awaits_container_report(name));
         let implied = network_owner

@@ -17,10 +17,10 @@ use disco_model::{
     },
     cluster::settings::BelowMin,
     event::Importance,
-    projects::project::ProjectName,
+    projects::{deploy::DeployRecord, project::ProjectName},
     services::{
         migration::awaits_program,
-        service::Reservation,
+        service::{Reservation, ServiceSpec},
         service_record::{Rollout, ServiceRecord},
         task::{
             HandOver, NextImage, ProcessExit, TaskHold, TaskNumber, TaskOrder, TaskRecord,
@@ -60,6 +60,13 @@ impl State {
         self.tasks.on(node).filter_map(order_if_due).collect()
     }
 
+    /// Whether `spec` mounts a volume that once had another name.
+    fn mounts_renamed_volume(&self, spec: &ServiceSpec) -> bool {
+        spec.stateful_mounts()
+            .filter_map(|volume| self.volume(volume))
+            .any(|volume| volume.former_names.is_some())
+    }
+
     /// Collects everything that a node needs to know about `task`: its spec, its volumes, its
     /// address, and when it counts as ready.
     ///
@@ -83,10 +90,6 @@ impl State {
             .filter_map(|(volume, number)| Some((*number, self.size_of(volume)?)))
             .collect();
         let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
-        let has_renamed_volume = spec
-            .stateful_mounts()
-            .filter_map(|volume| self.volume(volume))
-            .any(|volume| volume.former_names.is_some());
         let writes_to_folder = !WrittenFolder::all_for_service(name, &spec).is_empty();
 
         // A first start on a new volume may take long, so its health check gets more time.
@@ -102,12 +105,7 @@ impl State {
             if awaited_ports.is_some() { self.response_watch(task).map(Box::new) } else { None };
 
         // `deploy` is set only for a service that deploys a project from a git repository.
-        let deploy = service.and_then(|service| service.deploy.as_ref());
-        let has_git_work = || {
-            deploy.is_some_and(|git| {
-                git.awaits_poll || (git.current_attempt.is_none() && git.next().is_some())
-            })
-        };
+        let deploy = service.and_then(|service| service.deploy.as_deref());
         let rollback_spec =
             service.and_then(|service| service.specs.get(&service.rollback_target()?));
 
@@ -119,7 +117,7 @@ impl State {
             hold: self.hold_of(task),
             user: self.user_of(name),
             is_only_writer: writes_to_folder && self.could_allow_other_writers(name),
-            awaits_poll: wanted && has_git_work(),
+            awaits_poll: wanted && deploy.is_some_and(has_git_work),
             retries_until_ms: self.retries_until_ms(task),
             awaited_ports,
             response_watch,
@@ -140,7 +138,7 @@ impl State {
             new_volumes,
             start_period_ms,
             delays_first_check,
-            has_renamed_volume,
+            has_renamed_volume: self.mounts_renamed_volume(&spec),
             port_in_use: self.port_in_use(task).cloned().map(Box::new),
             earlier_image: rollback_spec.and_then(|spec| spec.container.as_ref()?.image.digest),
             spec: self.permitted_spec(name, spec),
@@ -167,14 +165,7 @@ impl State {
             return None;
         }
 
-        // Containers are started by the runner, a process that can still be from an old Disco
-        // release after the node's daemon is upgraded. Such a runner does not know all container
-        // options, and cannot copy the old container's files into a volume that the update adds.
-        let copies_files_into_volumes = task.files_for_successor == Some(HandOver::Volumes);
-        // If the running task already uses options that an old runner lacks, the runner is new
-        // enough.
-        let needs_newer_runner = (new_spec.needs_newer_runner() || copies_files_into_volumes)
-            && !running_spec.needs_newer_runner();
+        let needs_newer_runner = may_need_runner_upgrade(task, running_spec, new_spec);
         let has_same_image =
             running_spec.container.as_ref().is_some_and(|old| old.image == *new_image);
         let download_causes_downtime =
@@ -199,9 +190,8 @@ impl State {
         // Two tasks must not write to one volume at the same time.
         let needs_volume_on_node = spec.stateful_mounts().any(|name| match self.volume(name) {
             Some(volume) => volume.node == node,
-            // The volume does not exist yet. If only this service uses it, the new task creates it.
-            // But another service could create it on this node at any moment, and then the case
-            // above would apply.
+            // The volume does not exist yet. If another service uses it too, that service may
+            // create it on this node at any moment.
             None => self.users_of_volume(name).any(|user| user != service.name),
         });
         // The new task may need the reserved resources or the public port that the old task holds.
@@ -287,9 +277,7 @@ impl State {
         self.clear_unsupported_report_fields(&mut report);
 
         // `attachment` says whether the container's IP address is reached by routing or through a
-        // proxy. Keep the stored value if the task has no address, if an older manager could not
-        // store the field, or if the node does not know, as when its daemon has restarted after the
-        // task ended.
+        // proxy. If the report's value cannot be used, keep the stored one.
         if !self.accepts_reported_attachment(task, &report) {
             report.attachment = task.and_then(|task| task.last_report.attachment);
         }
@@ -526,14 +514,13 @@ impl State {
                 task.started_ms = Some(self.stamp_ms);
             }
         }
-        // `started` remembers that the task has ever reached the state `Running`.
+        // Remember that the task has reached the state `Running` at least once.
         task.started |= task.last_report.state == TaskState::Running;
         Some(TaskChange {
             service: task.service.clone(),
             version: task.version,
             should_run: task.should_run,
-            // This is weaker than `started`: it is enough that the task has a process, or has
-            // exited with code 0.
+            // The task's program has begun to execute, even if it never became `Running`.
             has_run: task.has_run(),
             before,
             current: task.last_report.clone(),
@@ -546,8 +533,9 @@ impl State {
         let TaskChange { service, before, current, .. } = change;
         let number = current.number;
 
-        // A node that reports a newer task has stopped its obsolete tasks, so their IP addresses
-        // can be reused.
+        // The IP address of a deleted task may be quarantined while that task might still run. If
+        // the reported task was created after the quarantine began, the node has stopped the
+        // deleted one, and its address can be reused.
         if let Some(addresses) = &mut self.addresses {
             addresses.release_quarantined(node, number);
         }
@@ -585,12 +573,13 @@ impl State {
         // If this task ran the command that precedes an update (`update.before`, such as a database
         // migration) and has succeeded, let that update continue.
         self.note_migration(service, current);
-        // Record when a job has finished, so that it is repeated if a failover restores an older
-        // backup.
+        // Record when a job has finished. If a failover later restores a backup from before that
+        // time, the job's work is lost, and the job runs again.
         if current.state == TaskState::Exited && before.state != TaskState::Exited {
             self.note_finished_task(service);
         }
-        // Record the published ports on which the task listens. Later versions must open them too.
+        // Record the published ports on which the task listens, because later versions must open
+        // them too. The call compares the stored report with `before` to find closed ports.
         self.note_served_ports(current.number, before);
     }
 
@@ -602,40 +591,16 @@ impl State {
         let node_name =
             self.nodes.get(&node).map_or_else(|| node.to_string(), |it| it.name.clone());
         let spec = self.services.get(service).map(ServiceRecord::spec);
-        // An image build runs as a service too. `builds_on` names the node that builds.
-        let is_build = spec.is_some_and(|spec| spec.builds_on.is_some());
 
         // Cron jobs and the temporary tasks of `disco run` or an image build start and end all the
-        // time. Their normal events are marked as routine, so that they do not displace important
-        // ones.
+        // time. Mark their events as routine, so that they do not displace important ones.
         let is_cron_job = spec.is_some_and(|spec| spec.schedule.is_some());
-        // Such a temporary task starts empty, and waits for a client to send the program to run.
         let is_temporary = awaits_program(service);
-        // `None` is the default importance.
         let normal_importance = (is_temporary || is_cron_job).then_some(Importance::Routine);
 
-        // A build that cannot start is removed at once, so only the event keeps the reason.
-        let build_did_not_start =
-            is_build && before.state == TaskState::Pending && current.state == TaskState::Failed;
-        if has_ended(before, current) || build_did_not_start {
-            // A build's task is killed once it has done its work, so any other end is a failure.
-            let build_failed = is_build && !matches!(current.exit, Some(ProcessExit::Signal(_)));
-            // How a temporary task exits is of no interest, unless it is a failed build. For all
-            // other tasks, describe the exit, and rate its importance by whether it was a failure.
-            let (description, importance) = if is_temporary && !build_failed {
-                ("its program has ended".into(), normal_importance)
-            } else {
-                (
-                    describe_exit(current, change.should_run),
-                    importance_of_exit(change, normal_importance),
-                )
-            };
-            self.event_with_importance(
-                importance,
-                "task.exited",
-                &subject,
-                &format!("on {node_name}: {description}"),
-            );
+        if let Some((description, importance)) = exit_event(change, spec, normal_importance) {
+            let text = format!("on {node_name}: {description}");
+            self.event_with_importance(importance, "task.exited", &subject, &text);
         }
         if current.state == TaskState::Running && before.state != TaskState::Running {
             self.event_with_importance(
@@ -682,6 +647,60 @@ fn describe_exit(report: &TaskReport, should_run: bool) -> String {
     }
 }
 
+/// Whether a service that deploys from git has been asked to poll, or has a commit to deploy that
+/// it has not begun yet.
+fn has_git_work(deploy: &DeployRecord) -> bool {
+    deploy.awaits_poll || (deploy.current_attempt.is_none() && deploy.next().is_some())
+}
+
+/// If the task has ended, returns the description and the importance of the event `task.exited`.
+/// `spec` is that of the task's service. `normal_importance` applies unless the task has failed.
+fn exit_event(
+    change: &TaskChange,
+    spec: Option<&ServiceSpec>,
+    normal_importance: Option<Importance>,
+) -> Option<(String, Option<Importance>)> {
+    let TaskChange { service, before, current, .. } = change;
+    let is_image_build = spec.is_some_and(|spec| spec.builds_on.is_some());
+    // A build that cannot start is removed at once, so only the event keeps the reason.
+    let build_did_not_start =
+        is_image_build && before.state == TaskState::Pending && current.state == TaskState::Failed;
+    if !has_ended(before, current) && !build_did_not_start {
+        return None;
+    }
+
+    // How the temporary task of `disco run` or of a successful build exits is of no interest.
+    let is_temporary = awaits_program(service);
+    let is_failed_build = is_image_build && has_build_failed(change);
+    if is_temporary && !is_failed_build {
+        return Some(("its program has ended".into(), normal_importance));
+    }
+    Some((describe_exit(current, change.should_run), importance_of_exit(change, normal_importance)))
+}
+
+/// Whether replacing `task` needs features that its node's runner may lack. The runner is the
+/// process that starts containers. It can still be from an old Disco release after the node's
+/// daemon is upgraded.
+fn may_need_runner_upgrade(
+    task: &TaskRecord,
+    running_spec: &ServiceSpec,
+    new_spec: &ServiceSpec,
+) -> bool {
+    // If the running task already uses new container options, the runner is new enough.
+    if running_spec.needs_newer_runner() {
+        return false;
+    }
+    // An old runner also cannot copy the container's files into a volume that the update adds.
+    let copies_files_into_volumes = task.files_for_successor == Some(HandOver::Volumes);
+    new_spec.needs_newer_runner() || copies_files_into_volumes
+}
+
+/// Whether an image build has failed, given the `change` that ended its task. Disco kills that task
+/// once it has done its work, so an end by a signal is the normal one.
+fn has_build_failed(change: &TaskChange) -> bool {
+    !matches!(change.current.exit, Some(ProcessExit::Signal(_)))
+}
+
 /// Truncates the lists and texts of a report, because a node could send any amount of data.
 fn truncate_report(report: &mut TaskReport) {
     if let Some(ports) = report.listening.take() {
@@ -691,7 +710,8 @@ fn truncate_report(report: &mut TaskReport) {
     if let Some(reason) = &mut report.unhealthy {
         *reason = bounded(reason, EVENT_TEXT_BYTES_MAX);
     }
-    // `held_files` has a list of file names for each mount.
+    // For each mount, `held_files` names the uploaded files that the node has withheld from the
+    // volume, because they would overwrite data.
     if let Some(mounts) = &mut report.held_files {
         mounts.truncate(MOUNTS_MAX);
         for mount in mounts {

@@ -2,11 +2,7 @@
 //! creates a missing folder, so on the wrong node a service would see its files as deleted.
 //!
 //! A `PlacementConstraint`, or *tie*, limits a service to certain nodes. It is a hard constraint if
-//! it `is_required`, and otherwise a preference. The writable bind mount of a service with one
-//! replica is tracked like a volume: a record, named after the path, says which node has the data.
-//!
-//! `allows(kinds::TIES)` is true once the whole cluster runs a release that records which nodes
-//! have which files.
+//! it `is_required`, and otherwise a preference.
 
 use super::PathLookup;
 use crate::logic::{
@@ -90,8 +86,8 @@ impl State {
         writers.all(|spec| spec.is_on_each_node(name))
     }
 
-    /// Returns the spec's volumes and writable bind mounts (`ServiceSpec::stateful_mounts`), except for the
-    /// paths that every node has.
+    /// Returns the spec's volumes and writable bind mounts (`ServiceSpec::stateful_mounts`), except
+    /// for the paths that every node has.
     pub(crate) fn node_bound_data<'a>(
         &self,
         spec: &'a ServiceSpec,
@@ -122,8 +118,8 @@ impl State {
         // These are the bind mounts of ordinary files, as opposed to sockets and system paths.
         let data_mounts = spec.constraining_paths(PathKind::Data);
         for (path, is_writable) in data_mounts {
-            // Skip a mount that has a volume record. The caller already ties the service to that
-            // record's node.
+            // A writable mount of a service with one replica is tracked like a volume: a record
+            // says which node has its data. The caller already ties the service to that node.
             if self.is_volume_of(spec, path) {
                 continue;
             }
@@ -143,13 +139,8 @@ impl State {
                 ));
             }
 
-            // Users copy read-only folders to other nodes by hand. Prefer the nodes whose copy is
-            // complete. That is not required: after a failover, some files are better than no
-            // service.
-            let holders = with_files.as_deref().unwrap_or_default();
-            let complete = self.nodes_with_complete_copy(path, holders);
-            if !complete.is_empty() && complete.len() < holders.len() {
-                ties.push(preference_for(path, complete));
+            if let Some(nodes) = &with_files {
+                ties.extend(self.tie_to_complete_copies(path, nodes));
             }
 
             // The service must run on a node that has the files.
@@ -165,6 +156,22 @@ impl State {
         ties
     }
 
+    /// Returns a preference for those of the `nodes_with_files` that have a complete copy of the
+    /// folder `path`, if only some of them do. Users copy read-only folders between nodes by hand.
+    ///
+    /// This is no hard constraint, so that a service can still fail over to an incomplete copy.
+    fn tie_to_complete_copies(
+        &self,
+        path: &str,
+        nodes_with_files: &[NodeId],
+    ) -> Option<PlacementConstraint> {
+        let complete = self.nodes_with_complete_copy(path, nodes_with_files);
+        if complete.is_empty() || complete.len() >= nodes_with_files.len() {
+            return None;
+        }
+        Some(preference_for(path, complete))
+    }
+
     /// Returns the constraint that places a Compose service where other tasks write to its bind
     /// mount.
     ///
@@ -172,8 +179,9 @@ impl State {
     /// must run on n1 too, so that both see the same files. One that only reads there merely
     /// prefers n1.
     ///
-    /// `with_files` lists the nodes that may have files at `path`, or is `None` if none does.
-    /// `report_of` returns a node's last report on a path, such as whether it has files there.
+    /// `with_files` lists the nodes that may have files at `path`, and another constraint limits
+    /// the service to them. It is `None` if there is no such constraint. `report_of` returns a
+    /// node's last report on a path.
     fn tie_to_writers(
         &self,
         service: &str,
@@ -196,10 +204,13 @@ impl State {
             });
         }
 
-        // Omit a preference that would change nothing: one for all nodes, or for exactly
-        // `with_files`, to which the caller limits the service anyway.
-        let narrows_choice = nodes.len() < self.nodes.len() && Some(nodes.as_slice()) != with_files;
-        narrows_choice.then(|| preference_for(path, nodes))
+        // Omit a preference that would not narrow the choice.
+        let covers_all_nodes = nodes.len() >= self.nodes.len();
+        let repeats_other_constraint = with_files == Some(nodes.as_slice());
+        if covers_all_nodes || repeats_other_constraint {
+            return None;
+        }
+        Some(preference_for(path, nodes))
     }
 
     /// Returns the nodes on which `service` may find the files of its bind mount `path`. The
@@ -220,15 +231,20 @@ impl State {
             return Some(with_files);
         }
 
-        // No node reports files. Keep the service where it ran last, if all those nodes may have
-        // some. On an offline node, the service may have written files after the last report.
+        // No node reports files. But a node that has not reported may have some, and so may an
+        // offline node, if the service wrote there after the last report.
         let has_no_report = |node: &NodeId| report_of(*node, path).is_none();
         let is_offline = |node: &NodeId| !self.is_present(*node);
         let last_nodes = self.last_nodes(service);
         if !last_nodes.is_empty() {
             let may_have_files =
                 |node: &NodeId| has_no_report(node) || (is_writable && is_offline(node));
-            return last_nodes.iter().all(may_have_files).then(|| last_nodes.into_iter().collect());
+            if last_nodes.iter().all(may_have_files) {
+                // Keep the service where it ran last.
+                return Some(last_nodes.into_iter().collect());
+            }
+            // The service has already run on a node where the folder is empty, so any node will do.
+            return None;
         }
 
         // The service is new. It can create a writable folder anywhere, but a read-only folder must
@@ -239,12 +255,13 @@ impl State {
         self.nodes_that_may_have_unreported_folder(path, report_of)
     }
 
-    /// Returns the nodes on which a new service may start if it mounts the read-only folder `path`,
-    /// and no node has reported files there so far. `None` means any node.
+    /// Returns the nodes that a new service is limited to if it mounts the read-only folder `path`,
+    /// and no node has reported files there so far. `None` means no limit.
     ///
     /// Suppose that n1 reports an empty folder, and n2 has not reported. The files may be on n2, so
-    /// the service must not start on n1. If n2 is offline, the result is n2. If it is online, the
-    /// result is empty, which makes the service wait for n2's report.
+    /// the service must wait rather than start on n1:
+    /// - If n2 is online, the result is an empty list, which allows no node until n2 has reported.
+    /// - If n2 is offline, the result is n2, so the service waits for n2 to return.
     fn nodes_that_may_have_unreported_folder(
         &self,
         path: &str,
@@ -265,11 +282,15 @@ impl State {
     }
 
     /// Returns the nodes on which a new task would see what other tasks write to the bind mount
-    /// `path`, with the reason for that choice. For example, if a task has written to
-    /// `/srv/uploads` on n1, the result is n1, unless the folder is on NFS.
+    /// `path`. For example, if a task has written to `/srv/uploads` on n1, the result is n1.
     ///
-    /// `report_of` returns a node's last report on a path. `with_files` is `None` if no node is
-    /// known to have files at `path`, whoever wrote them.
+    /// The `ConstraintKind` gives the reason:
+    /// - `Folder`: the folder is on a shared file system, like NFS.
+    /// - `WrittenFolder`: tasks have written to the folder on these nodes.
+    /// - `NewFolder`: no task has written to the folder yet, though it may have other files.
+    ///
+    /// `with_files` is `None` if no node is known to have files at `path`. `report_of` returns a
+    /// node's last report on a path.
     fn nodes_for_writers(
         &self,
         spec: &ServiceSpec,
@@ -286,8 +307,7 @@ impl State {
             .filter(|node| has_labels(node, spec) && self.is_written_on(node, path))
             .collect();
 
-        // If all writers use a shared file system like NFS, any node that has it will do. The
-        // reason is then simply that the service needs the `Folder`.
+        // If all writers use a shared file system, any node that has it will do.
         let is_shared = |node: &NodeId| report_of(*node, path).is_some_and(|it| it.is_shared);
         if nodes().any(|node| is_shared(&node)) && writers.iter().all(|node| is_shared(&node.id)) {
             return (ConstraintKind::Folder, nodes().filter(is_shared).collect());
@@ -375,20 +395,18 @@ impl State {
             })
     }
 
-    /// Whether `command` may start a stopped service whose placement depends on where the files of
-    /// a bind mount are. A user may have moved those files during the stop, so the leader gets
-    /// fresh reports of the nodes' paths before it proposes such a command.
+    /// Whether `command` might start a stopped service whose placement depends on where the files
+    /// of a bind mount are. A user may have moved those files during the stop. So if this is true,
+    /// the leader gets fresh reports of the nodes' paths before it proposes the command.
     pub fn may_resume_with_folder(&self, command: &Command) -> bool {
         let project = match command {
             Command::Batch(commands) => {
                 return commands.iter().any(|part| self.may_resume_with_folder(part));
             }
             Command::ServiceRestart(name) => ProjectName::from_full_name(name),
-            // These upload or roll back the configuration script (its "modules"). They name no
-            // project, so they concern the cluster's default project.
+            // These deploy or roll back the cluster's default project.
             Command::ModulesPut(_) | Command::ModulesRollback => ProjectName::FIRST,
-            // These start services, or switch a project to a new or an earlier ("return")
-            // configuration.
+            // These start services, deploy a project, or roll it back.
             Command::Project {
                 project,
                 change:

@@ -86,7 +86,6 @@ impl State {
         node_of_volume: impl Fn(&str) -> Option<NodeId>,
     ) -> Option<NodeId> {
         let has_one_task = self.is_single(service, spec);
-        // `homes` is a list only because replicas from older releases can have several homes.
         if has_one_task && let Some(home) = self.homes(service, spec).first() {
             return Some(*home);
         }
@@ -94,9 +93,8 @@ impl State {
             return None;
         }
 
-        // If the service stores data, prefer a node that already has data of its stack (the
-        // services connected to it). With that data on two nodes, the loss of either would stop the
-        // stack. For a stateless service, look only at its own mounts.
+        // A service that stores data prefers a node with data of its stack, the services connected
+        // to it. Otherwise the stack would need two nodes, and stop if either fails.
         let has_data = self.keeps_data_on_node(spec);
         let related_specs = if has_data { self.stack_of(service) } else { vec![spec] };
         let mut volumes = related_specs.iter().flat_map(|spec| volumes_and_written_folders(spec));
@@ -108,8 +106,17 @@ impl State {
         if !has_one_task && !has_data {
             return None;
         }
-        // Compose assumes a single machine, and the oldest node stands in for it. That matters for
-        // services that publish a port, or that use a socket or the network of their host.
+        self.node_for_single_machine(spec, &related_specs)
+    }
+
+    /// Returns the oldest node that suits `spec`, if one of the `related_specs` publishes a port,
+    /// or uses a socket or the network of its host. Compose assumes a single machine, and the
+    /// oldest node stands in for it.
+    fn node_for_single_machine(
+        &self,
+        spec: &ServiceSpec,
+        related_specs: &[&ServiceSpec],
+    ) -> Option<NodeId> {
         let depends_on_machine =
             |spec: &&ServiceSpec| spec.has_public_port() || !spec.host_dependencies().is_empty();
         if !related_specs.iter().any(depends_on_machine) {

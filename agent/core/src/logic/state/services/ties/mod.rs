@@ -4,8 +4,6 @@
 //! A `PlacementConstraint`, or *tie*, is one reason to run only on certain nodes, such as a volume
 //! or a mounted socket. It is a hard constraint if it `is_required`, and otherwise a preference.
 //! A service's *home* is the node on which it first ran.
-//!
-//! `allows(kinds::TIES)` is true once the whole cluster runs a release that records these facts.
 
 mod folder_copies;
 mod folders;
@@ -85,40 +83,52 @@ impl State {
         let mut ties: Vec<PlacementConstraint> =
             self.node_bound_data(spec).filter_map(volume_tie).collect();
 
-        // Only volumes restrict an image build, or a service that runs on every node. `disco run
-        // web` creates a temporary service, for which we check whether `web` itself runs on every
-        // node.
-        let declared_spec = self.owner_of_run(service).map_or(spec, ServiceRecord::spec);
+        // Only volumes restrict an image build, or a service that runs on every node.
         let is_build = spec.builds_on.is_some();
-        if declared_spec.replicas == Replicas::EveryNode || is_build {
+        if is_build || self.is_on_every_node(service, spec) {
             return ties;
         }
         ties.extend(self.folder_ties(service, spec, report_of));
         ties.extend(spec.cdi_devices().filter_map(|device| self.device_tie(device, report_of)));
 
-        // `place.node` applies only if the named node also has the service's data. Otherwise, the
-        // service stays with its data.
         let named = self.named_nodes(spec);
+        // `place.node` applies only if the named node also has the service's data.
         if let Some(name) = spec.named_node()
             && named.iter().any(|node| has_all_data(*node, &ties))
         {
-            // In a Compose file, this option is written `node.hostname`, which older Disco releases
-            // ignored. For a service that they have created (`has_firm_ties` is false), it is only
-            // a preference.
-            let is_from_older_release = !self.has_firm_ties(service);
-            let is_only_preference = is_from_older_release && spec.is_from_compose();
-            ties.push(PlacementConstraint {
-                kind: ConstraintKind::NamedNode,
-                name: name.into(),
-                nodes: named,
-                is_required: !is_only_preference,
-            });
+            ties.push(self.named_node_tie(service, spec, name, named));
         } else {
-            // No node chosen by the user applies, so keep the service on the machine whose
-            // sockets or network it uses.
+            // Keep the service on the machine whose sockets or network it uses.
             ties.extend(self.host_ties(service, spec, &named, report_of));
         }
         ties
+    }
+
+    /// Whether the service runs one replica on every node. For the temporary service that `disco
+    /// run web` creates, this answers for `web`.
+    fn is_on_every_node(&self, service: &str, spec: &ServiceSpec) -> bool {
+        let declared_spec = self.owner_of_run(service).map_or(spec, ServiceRecord::spec);
+        declared_spec.replicas == Replicas::EveryNode
+    }
+
+    /// Returns the tie to the `nodes` that match `name`, the service's option `place.node`.
+    fn named_node_tie(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        name: &str,
+        nodes: Vec<NodeId>,
+    ) -> PlacementConstraint {
+        // In a Compose file, this option is written `node.hostname`, which older Disco releases
+        // ignored. For a service that they have created, it is only a preference.
+        let is_from_older_release = !self.has_firm_ties(service);
+        let is_only_preference = is_from_older_release && spec.is_from_compose();
+        PlacementConstraint {
+            kind: ConstraintKind::NamedNode,
+            name: name.into(),
+            nodes,
+            is_required: !is_only_preference,
+        }
     }
 
     /// Returns a CDI device (such as a GPU) that the service needs, but that no node is known to
@@ -166,19 +176,18 @@ impl State {
         named_nodes: &[NodeId],
         report_of: PathLookup,
     ) -> Vec<PlacementConstraint> {
-        // A service with several replicas is normally free to spread over the nodes. The exception
-        // is a Compose service, because Compose assumes one machine. But in the host network,
-        // replicas on one machine would compete for ports, so those may always spread.
         let has_one_task = self.is_single(service, spec);
         let host_uses = spec.host_dependencies();
         let is_in_host_network = host_uses.iter().any(|(kind, _)| *kind == ConstraintKind::Network);
-        if !has_one_task && (is_in_host_network || !spec.is_from_compose()) {
+        // Compose assumes one machine, so its replicas stay together, unless they would compete for
+        // the host's ports. Other replicas are free to spread over the nodes.
+        let keeps_replicas_together = spec.is_from_compose() && !is_in_host_network;
+        if !has_one_task && !keeps_replicas_together {
             return Vec::new();
         }
 
-        // The constraints are mere preferences if the service has no home yet. The same holds if an
-        // older release has created it (`has_firm_ties` is false), so that an upgrade does not take
-        // away its failover. Only such an old service can have more than one home.
+        // A service that has no home yet only gets preferences. So does one that an older Disco
+        // release has created (`has_firm_ties` is false), which must keep its failover.
         let homes = self.homes(service, spec);
         let is_required = self.has_firm_ties(service) && !homes.is_empty();
         let mut ties = Vec::new();
@@ -187,6 +196,7 @@ impl State {
 
             // Every node emulates Docker's API. So Docker's socket is no constraint if the service
             // has opted for that emulation, or if its home has no real Docker anyway.
+            // `is_socket` matches only the API socket of Docker or Podman.
             let is_docker_socket = is_socket(name);
             if is_docker_socket && (spec.chooses_docker_api() || !homes.iter().any(has_path)) {
                 continue;
@@ -199,8 +209,8 @@ impl State {
             ties.push(PlacementConstraint { kind, name: name.into(), nodes, is_required });
         }
 
-        // An update could start the new task on another node while the old one still serves. If it
-        // stops the old task first anyway, for example, that gains nothing, so prefer the home.
+        // Keep a service at home during updates that gain nothing from another node, such as those
+        // that stop the old task first.
         if has_one_task && prefers_home_during_update(spec) {
             ties.push(PlacementConstraint {
                 kind: ConstraintKind::Home,
