@@ -170,13 +170,15 @@ impl Page {
     }
 
     /// Appends `text` after an empty line, rewrapped to the page's width. Lines that continue a
-    /// sentence are joined first. Indented lines, which are examples or table rows, stay separate.
+    /// sentence are joined first. Examples and table rows stay on their own lines: they are
+    /// indented, or end with a `#` comment.
     fn paragraph(&mut self, text: &str) {
         let lines = Vec::from_iter(text.lines());
         if !lines.is_empty() {
             self.text.push('\n');
         }
-        let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
+        let is_prose =
+            |line: &str| !line.is_empty() && !line.starts_with(' ') && !line.contains(" # ");
         for part in lines.chunk_by(|a, b| is_prose(a) && is_prose(b) && !a.ends_with(['.', ':'])) {
             let line = part.join(" ");
 
@@ -221,6 +223,17 @@ mod tests {
         for name in FLAG_GROUPS.iter().flat_map(|(_, names)| names.split(' ')) {
             let mut flags = table::commands().flat_map(|spec| spec.flags);
             assert!(flags.any(|flag| flag.long == name), "{name}");
+        }
+    }
+
+    #[test]
+    fn each_example_begins_a_line() {
+        for spec in table::commands() {
+            let words = Vec::from_iter(spec.words.iter().map(|word| (*word).to_owned()));
+            let page = wrapped(&words, 200, Paint::off());
+            for example in spec.about.lines().filter(|line| line.starts_with("disco ")) {
+                assert!(page.lines().any(|line| line == example), "{page} lacks {example}");
+            }
         }
     }
 
