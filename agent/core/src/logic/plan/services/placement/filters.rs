@@ -1,0 +1,414 @@
+//! The scheduler's filters. Each removes the candidate nodes that cannot run a task for one reason.
+//! The filter that removes the last node gives the error message for the user.
+
+use super::{FreeCapacity, NodeCapacity};
+use crate::logic::{
+    plan::services::fixed_ports::{FixedPorts, fixed_ports},
+    state::has_labels,
+};
+use disco_model::{
+    base::{
+        ids::NodeId,
+        limits::TASKS_PER_NODE_MAX,
+        units::{cores, size},
+    },
+    machines::node_image::is_volunteer,
+    services::service::{PortSpec, Reservation, ServiceSpec, service_of_one_off},
+    volumes::mirror_support::check_support,
+};
+use std::collections::BTreeMap;
+
+impl<'a> FreeCapacity<'a> {
+    /// Chooses the best of `candidates` for one task of the service, without reserving anything.
+    /// First removes the nodes that cannot run the task, and then ranks the rest.
+    ///
+    /// # Errors
+    /// The reason of the filter that removed the last candidate, as a sentence for the user.
+    pub(super) fn choose(
+        &self,
+        service: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        mut candidates: Vec<&NodeCapacity>,
+    ) -> Result<NodeId, String> {
+        if candidates.is_empty() {
+            return Err("no node is available to run tasks".into());
+        }
+        self.filter_by_volumes(service, spec, &mut candidates)?;
+        self.filter_by_labels_and_trust(spec, &mut candidates)?;
+        self.filter_by_ability_to_run(spec, &mut candidates)?;
+        self.filter_by_node_limits(spec, &mut candidates)?;
+        let lacking_disk = self.lacking_disk(spec, &candidates);
+        self.filter_by_disk_quota(&lacking_disk, &mut candidates)?;
+        filter_by_reservations(spec, &mut candidates)?;
+        self.filter_by_ports(service, spec, &mut candidates)?;
+        self.prefer_mirror_support(spec, &mut candidates)?;
+        Ok(self.best_node(service, version, spec, &lacking_disk, candidates))
+    }
+
+    /// Removes the `candidates` on which the service cannot get its volumes now. Fails if none is
+    /// left, or if the cluster would exceed its limit of volumes.
+    fn filter_by_volumes(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        let new_volumes =
+            spec.stateful_mounts().filter(|name| !self.volume_nodes.contains_key(name)).count();
+        if self.volume_nodes.len() + new_volumes > self.state.capacity().volumes {
+            return Err(self.state.too_many_volumes());
+        }
+        candidates.retain(|it| !self.has_conflicting_volume_user(it, service, spec));
+        if candidates.is_empty() {
+            return Err("another task that uses its volume has not stopped yet".into());
+        }
+
+        // The node must be able to attach the cloud disks of the new volumes.
+        let new_disks = self.count_new_disks(spec);
+        if new_disks == 0 {
+            return Ok(());
+        }
+        let mut last_error = String::new();
+        candidates.retain(|it| match self.state.check_takes_disks(it.node.id, new_disks) {
+            Ok(_) => true,
+            Err(error) => {
+                last_error = error;
+                false
+            }
+        });
+        if candidates.is_empty() { Err(last_error) } else { Ok(()) }
+    }
+
+    /// Returns whether a task on `node` still uses a volume that a new task of `service` needs, so
+    /// that the new task must wait. For example, a database's new task must not open the volume
+    /// while its old task is still shutting down.
+    fn has_conflicting_volume_user(
+        &self,
+        node: &NodeCapacity,
+        service: &str,
+        spec: &ServiceSpec,
+    ) -> bool {
+        // Two tasks of one service may use a volume at once in only two cases: the user has
+        // explicitly chosen updates that start the new task beside the old one (`shares_data`), or
+        // it is a Compose service with several replicas, which share their volumes as in Docker.
+        let needs_exclusive_use =
+            spec.update.shares_data.is_none() && !spec.shares_volumes_among_tasks();
+        for &(user, volume) in &node.volumes {
+            let is_declared_in =
+                |spec: &ServiceSpec| spec.stateful_mounts().any(|name| name == volume);
+            if is_declared_in(spec) {
+                let is_conflict = if user == service {
+                    needs_exclusive_use
+                } else {
+                    // Services may share a volume. But if the other one no longer declares it, the
+                    // volume is being handed over, and its old task must stop first.
+                    !self.state.services.get(user).is_some_and(|other| is_declared_in(other.spec()))
+                };
+                if is_conflict {
+                    return true;
+                }
+            }
+
+            // Also wait if the task uses a volume whose content has yet to be copied (merged) into
+            // one of this service's volumes.
+            if self.state.merges_into(spec).any(|merge| merge.from == volume) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Removes the `candidates` that lack the service's labels, or must not see its credentials or
+    /// data. The latter concerns volunteers, which are less trusted machines that are lent to the
+    /// cluster. Fails if no candidate is left.
+    fn filter_by_labels_and_trust(
+        &self,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        candidates.retain(|it| has_labels(it.node, spec));
+        if candidates.is_empty() {
+            let labels: Vec<String> =
+                spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+            return Err(format!("no node has the labels {}", labels.join(", ")));
+        }
+        candidates.retain(|it| spec.deploy.is_none() || !is_volunteer(it.node));
+        if candidates.is_empty() {
+            return Err(
+                "it gets a deploy certificate, and all suitable nodes are volunteers".into()
+            );
+        }
+        candidates.retain(|it| self.state.trusts(it.node, spec));
+        if candidates.is_empty() {
+            return Err("it has secrets or volumes, and all suitable nodes are volunteers: \
+                        `place: { volunteers: true }` allows them"
+                .into());
+        }
+        Ok(())
+    }
+
+    /// Removes the `candidates` that lack Docker's socket if the service mounts it, have the wrong
+    /// CPU architecture, or cannot start tasks at all. Fails if none is left.
+    fn filter_by_ability_to_run(
+        &self,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        // `is_eligible` tests whether the node has Docker's socket, if the service needs it. It also
+        // repeats tests that the candidates have passed, such as the one for labels.
+        candidates.retain(|it| self.state.is_eligible(it.node, spec));
+        if candidates.is_empty() {
+            return Err("it mounts Docker's socket, and no suitable node has `docker` in its \
+                        disco.toml"
+                .into());
+        }
+        // `suits` also tests the CPU architecture, which is now the only test that can fail.
+        candidates.retain(|it| self.state.suits(it.node, spec));
+        if candidates.is_empty() {
+            let images = spec.container.iter().map(|container| &container.image);
+            let architectures =
+                images.filter_map(|image| self.state.architectures_of(image)).flatten();
+            let offered = architectures.map(String::as_str).collect::<Vec<_>>().join(" or ");
+            return Err(format!(
+                "its image is for {offered}, and no suitable node has that CPU architecture"
+            ));
+        }
+
+        if let Some(observed) = self.observed {
+            let name = &candidates[0].node.name;
+            candidates.retain(|it| !observed.conditions.is_broken(it.node.id));
+            if candidates.is_empty() {
+                return Err(format!("node {name} cannot start tasks"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the `candidates` that have reached a per-node limit: the number of tasks, the total
+    /// encoded size of their specs, or the disk quota. Fails if none is left.
+    fn filter_by_node_limits(
+        &self,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        candidates.retain(|it| it.tasks < TASKS_PER_NODE_MAX);
+        if candidates.is_empty() {
+            return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
+        }
+        let spec_bytes = spec.order_size_bytes();
+        let specs_bytes_max = self.state.capacity().orders_bytes;
+        candidates.retain(|it| it.task_specs_bytes + spec_bytes <= specs_bytes_max);
+        if candidates.is_empty() {
+            return Err(format!(
+                "on each node, the commands and environments of all tasks would together exceed {}",
+                size(specs_bytes_max as u64)
+            ));
+        }
+        candidates.retain(|it| !it.node.offer().problem.is_full);
+        if candidates.is_empty() {
+            return Err("each suitable node has used up its share of the disk".into());
+        }
+        Ok(())
+    }
+
+    /// Returns how many bytes of disk space each of `candidates` lacks for the volumes that `spec`
+    /// would add to it. All volumes count with their declared sizes. Nodes that lack nothing, would
+    /// get no new volume, or report no disk size are omitted.
+    fn lacking_disk(
+        &self,
+        spec: &ServiceSpec,
+        candidates: &[&NodeCapacity],
+    ) -> BTreeMap<NodeId, u64> {
+        let state = self.state;
+        let needed_sizes: BTreeMap<&str, u64> =
+            spec.stateful_mounts().filter_map(|name| Some((name, state.size_of(name)?))).collect();
+        let mut lacking = BTreeMap::new();
+        if needed_sizes.is_empty() {
+            return lacking;
+        }
+        let mut volume_bytes_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (name, node) in &self.volume_nodes {
+            *volume_bytes_by_node.entry(*node).or_default() += state.size_of(name).unwrap_or(0);
+        }
+
+        for NodeCapacity { node, .. } in candidates {
+            let Some(disk_bytes) = node.offer().allocatable.disk else { continue };
+            let new_on_node = needed_sizes
+                .iter()
+                .filter(|(name, _)| self.volume_nodes.get(*name) != Some(&node.id));
+            let added_bytes: u64 = new_on_node.map(|(_, bytes)| bytes).sum();
+            // A mirror, which is a live replica of another node's volume, takes space too.
+            let mirror_bytes: u64 =
+                state.mirrors_on(node.id).filter_map(|name| state.size_of(name)).sum();
+            let volume_bytes = volume_bytes_by_node.get(&node.id).unwrap_or(&0);
+            let total_bytes = added_bytes + mirror_bytes + volume_bytes;
+            if added_bytes > 0 && total_bytes > disk_bytes {
+                lacking.insert(node.id, total_bytes - disk_bytes);
+            }
+        }
+        lacking
+    }
+
+    /// Removes the `candidates` whose disk quota is too small for the service's volumes, and fails
+    /// if none is left. `lacking_bytes` lists the nodes that have too little space.
+    ///
+    /// A volume takes only the space that its data needs, so a disk without a quota may be
+    /// overcommitted.
+    fn filter_by_disk_quota(
+        &self,
+        lacking_bytes: &BTreeMap<NodeId, u64>,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        candidates.retain(|it| {
+            let has_quota = it.node.offer().configured.disk.is_some();
+            !has_quota || !lacking_bytes.contains_key(&it.node.id)
+        });
+        if candidates.is_empty()
+            && let Some((closest_node, bytes)) =
+                lacking_bytes.iter().min_by_key(|(_, bytes)| **bytes)
+        {
+            let name = &self.nodes[closest_node].node.name;
+            return Err(format!(
+                "no node's `disk` share has enough space for the `size` of its volumes ({name} \
+                 lacks {})",
+                size(*bytes)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Removes the `candidates` on which one of the service's published host ports is taken. Fails
+    /// if none is left.
+    fn filter_by_ports(
+        &self,
+        service: &str,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        // Collect the ports that count as free although they are reserved. This concerns only a
+        // one-off task (`disco run`) of a stopped service, which may borrow that service's ports.
+        let mut borrowable: BTreeMap<NodeId, FixedPorts> = BTreeMap::new();
+        if spec.has_public_port() {
+            for &node in self.nodes.keys() {
+                borrowable.insert(node, self.borrowable_ports(service, node));
+            }
+        }
+
+        for port in fixed_ports(spec) {
+            // Drop each node on which the port collides with any port in use, other than a
+            // borrowable one.
+            let any_used_port = |_: &PortSpec| true;
+            candidates.retain(|it| {
+                !it.has_port_conflict(port, borrowable.get(&it.node.id), any_used_port)
+            });
+
+            // A port can also be taken by another node. In a local cluster, several nodes share one
+            // machine, and each normally binds ports to its own loopback address. But a port for
+            // which the user has given an address (`port.at`) can be open only once on the machine.
+            // If one of these nodes uses it, drop them all.
+            let has_explicit_address = |port: &PortSpec| port.at.is_some();
+            let blocks_machine = |it: &NodeCapacity| {
+                it.shares_machine()
+                    && it.has_port_conflict(port, borrowable.get(&it.node.id), has_explicit_address)
+            };
+            if has_explicit_address(port) && self.nodes.values().any(blocks_machine) {
+                candidates.retain(|it| !it.shares_machine());
+            }
+            if candidates.is_empty() {
+                return Err(format!(
+                    "port {} is in use on each suitable node",
+                    port.public.unwrap_or(port.port)
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the ports that a `disco run` task may borrow: the ports that its service holds on
+    /// this node while the service is stopped.
+    fn borrowable_ports<'s>(&'s self, run: &'s str, node: NodeId) -> FixedPorts<'s> {
+        let state = self.state;
+        let stopped = service_of_one_off(run).filter(|service| state.has_stopped(service));
+        let tasks = stopped.into_iter().flat_map(|service| state.tasks_of(service));
+        let held = tasks.filter(|task| task.node == node && !task.last_report.state.ended());
+        FixedPorts::new(held.filter_map(|task| state.spec_of(task)).flat_map(fixed_ports))
+    }
+
+    /// If the service creates a volume that is to be mirrored to a second node, keeps only the
+    /// `candidates` that support mirroring. If none does, keeps them all.
+    ///
+    /// # Errors
+    /// None is known to support it, and one has not reported on it yet.
+    fn prefer_mirror_support(
+        &self,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        let mut new_volumes =
+            spec.stateful_mounts().filter(|name| !self.volume_nodes.contains_key(name));
+        if !new_volumes.any(|name| self.state.declared_mirror(name).is_some()) {
+            return Ok(());
+        }
+        let supports_mirrors = |it: &&NodeCapacity| check_support(it.node).is_ok();
+        if candidates.iter().any(supports_mirrors) {
+            candidates.retain(supports_mirrors);
+        } else if let Some(unreported) =
+            candidates.iter().find(|it| it.node.offer().mirrors.is_none())
+        {
+            check_support(unreported.node)?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes the `candidates` that have too little unreserved memory or CPU for the reservations of
+/// `spec`. Fails if none is left.
+fn filter_by_reservations(
+    spec: &ServiceSpec,
+    candidates: &mut Vec<&NodeCapacity>,
+) -> Result<(), String> {
+    let reserved = spec.reserved();
+
+    // It is not known which resources the tasks of some removed services hold. A task that needs a
+    // reservation or exclusive use must wait until they have ended.
+    if reserved != Reservation::default() || !spec.may_overlap() {
+        candidates.retain(|it| !it.has_tasks_of_unknown_spec);
+        if candidates.is_empty() {
+            return Err(
+                "tasks of a removed service are still stopping on all suitable nodes".into()
+            );
+        }
+    }
+    if let Some(memory) = reserved.memory {
+        if let Some(best) = candidates.iter().max_by_key(|it| it.memory_free)
+            && best.memory_free < memory.into()
+        {
+            return Err(format!(
+                "no node has {} of unreserved memory (most is {}, on {})",
+                size(memory),
+                size(positive(best.memory_free)),
+                best.node.name
+            ));
+        }
+        candidates.retain(|it| it.memory_free >= memory.into());
+    }
+    if let Some(cpus) = reserved.cpus_milli {
+        if let Some(best) = candidates.iter().max_by_key(|it| it.cpus_free_milli)
+            && best.cpus_free_milli < cpus.into()
+        {
+            return Err(format!(
+                "no node has {} cpus free (most is {}, on {})",
+                cores(u64::from(cpus)),
+                cores(positive(best.cpus_free_milli)),
+                best.node.name
+            ));
+        }
+        candidates.retain(|it| it.cpus_free_milli >= cpus.into());
+    }
+    Ok(())
+}
+
+fn positive(free: i128) -> u64 {
+    free.try_into().unwrap_or(0)
+}

@@ -1,0 +1,288 @@
+//! Decides for each task (replica) of a service whether to keep it, to replace it, or to stop it at
+//! once. A task is *up* if it is running and healthy, has finished successfully, or is paused.
+
+use super::{ANY_NODE, ServicePlan};
+use crate::logic::{
+    plan::{
+        PlanInput,
+        services::{
+            placement::FreeCapacity,
+            rebalance,
+            task_status::{has_failed, has_finished_for_good, reason_pinned_to_node},
+        },
+    },
+    state::is_out_of_tries,
+};
+use disco_model::{
+    base::ids::NodeId,
+    cluster::node::NodeState,
+    services::{
+        service::Replicas,
+        task::{TaskRecord, TaskState},
+    },
+    volumes::ties::ConstraintKind,
+};
+
+impl<'a> ServicePlan<'a> {
+    /// Sorts `tasks` into three groups. A task that is fine goes to `tasks_to_keep`. One that has
+    /// an old version or must change its node goes to `tasks_to_replace`, and counts as a replica
+    /// until its turn comes. One that is of no use any more is stopped at once.
+    ///
+    /// `is_update_stalled` means that the update has failed or must wait, so old versions are kept.
+    pub(super) fn classify_tasks(
+        &mut self,
+        tasks: Vec<&'a TaskRecord>,
+        is_update_stalled: bool,
+        capacity: &FreeCapacity<'a>,
+    ) {
+        let state = self.input.state;
+        // A copy of `capacity`, made on first use. Each task that stops in order to move reserves
+        // space in it, so that two tasks do not count on the same free space.
+        let mut capacity_after_moves = None;
+        for task in tasks {
+            // A task is pinned if it needs something on its node, such as a volume.
+            let pin_reason = reason_pinned_to_node(state, task);
+            let is_pinned = pin_reason.is_some();
+            if self.has_lost_its_node(task, is_pinned) {
+                // The node is gone, so there is nothing to keep or stop. An earlier step of the
+                // plan deletes the records of such tasks.
+                continue;
+            }
+
+            // There are two reasons to move: the node must be emptied, as in a drain
+            // (`must_vacate_node`), or the node is fine but the task belongs on another one
+            // (`should_relocate`). A pinned task never moves.
+            let must_vacate_node = self.must_vacate_node(task, is_pinned);
+            let must_move =
+                !is_pinned && (must_vacate_node || self.should_relocate(task, capacity));
+
+            // If a pinned task holds up the emptying of its node, tell the user why.
+            if must_vacate_node {
+                self.wait_reasons.extend(pin_reason);
+            }
+
+            let stops_now = if self.is_failed_and_superseded(task, is_update_stalled) {
+                // The task has failed, and a task of another version will take its place.
+                true
+            } else if !is_pinned && self.should_retry_on_another_node(task, capacity) {
+                // The task keeps failing to start on this node.
+                true
+            } else if must_move && !task.is_up() {
+                // The task does not work anyway, so stop it as soon as its replacement has a place.
+                let remaining = capacity_after_moves.get_or_insert_with(|| capacity.clone());
+                self.try_reserve_replica(remaining)
+            } else {
+                false
+            };
+            let needs_update = !is_update_stalled && task.version != self.service.version;
+            if stops_now {
+                self.stop(task);
+                // If the node lacks the memory for both, the replacement must wait for this task's
+                // exit.
+                if state.is_alive(task) && self.holds_needed_memory(task, capacity) {
+                    self.stopping_predecessors.push(task);
+                }
+            } else if must_move || needs_update {
+                self.tasks_to_replace.push(task);
+            } else {
+                self.tasks_to_keep.push(task);
+            }
+        }
+    }
+
+    /// Returns whether the node of an unfinished task was removed, or has been lost for too long. A
+    /// task that `is_pinned` to a lost node, by a volume for example, waits for it indefinitely.
+    fn has_lost_its_node(&self, task: &TaskRecord, is_pinned: bool) -> bool {
+        if has_finished_for_good(self.input.state, task) {
+            return false;
+        }
+        match self.input.state.nodes.get(&task.node) {
+            Some(node) => !is_pinned && self.input.is_lost_too_long(node),
+            None => true,
+        }
+    }
+
+    /// Returns whether the node of an unfinished task should be emptied: it is being drained, is
+    /// leaving the cluster, or has long been unable to start tasks. The last reason does not count
+    /// for a task that `is_pinned` to the node, or whose service runs on every node.
+    fn must_vacate_node(&self, task: &TaskRecord, is_pinned: bool) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        let Some(node) = state.nodes.get(&task.node) else { return false };
+        if has_finished_for_good(state, task) {
+            return false;
+        }
+        let can_run_elsewhere = !is_pinned && self.spec().replicas != Replicas::EveryNode;
+        let is_node_broken =
+            can_run_elsewhere && observed.conditions.must_evacuate(task.node, now.mono);
+        node.state == NodeState::Draining || state.is_leaving(node) || is_node_broken
+    }
+
+    /// Returns whether an unfinished task belongs on another node, although its present node works.
+    fn should_relocate(&self, task: &TaskRecord, capacity: &FreeCapacity<'a>) -> bool {
+        if has_finished_for_good(self.input.state, task) {
+            return false;
+        }
+
+        // Services that join this task's network namespace may have their volumes on another node.
+        let node_with_volumes =
+            capacity.node_of_sidecar_volumes(&self.service.name, self.target_version, self.spec());
+        node_with_volumes.is_some_and(|node| node != task.node)
+            || self.belongs_elsewhere(task, capacity)
+            || self.returns_to_original(task, capacity)
+    }
+
+    /// Returns whether `task` has failed, and should be stopped at once because a task of another
+    /// version will take its place.
+    ///
+    /// That can go in either direction. If the update has failed or must wait
+    /// (`is_update_stalled`), a failed new task gives way to the old version. Otherwise, a failed
+    /// old task gives way to the new version.
+    fn is_failed_and_superseded(&self, task: &TaskRecord, is_update_stalled: bool) -> bool {
+        let state = self.input.state;
+        let service = self.service;
+        let has_newest_version = task.version == service.version;
+        if is_update_stalled {
+            // Replace a failed task of the newest version with the previous version. But not while
+            // a task may be filling a new volume, as a database does when it loads a dump, because
+            // an interruption could leave the data half written.
+            let is_falling_back = self.target_version != service.version;
+            return is_falling_back
+                && has_newest_version
+                && has_failed(task)
+                && state.importing_task(&service.name).is_none();
+        }
+
+        // An old task is normally kept during an update, in case the new version fails. But it is
+        // no safety net if it has failed for good or is in a crash loop (`is_out_of_tries`), and
+        // the new version runs the very same process anyway. Despite its name, `can_keep_running`
+        // only compares the two specs for that.
+        let runs_same_process = |task_spec| task.can_keep_running(task_spec, service.spec());
+        !has_newest_version
+            && is_out_of_tries(task)
+            && state.spec_of(task).is_some_and(runs_same_process)
+    }
+
+    /// Returns whether `task` keeps failing to start on its node, and can try a better node without
+    /// leaving data behind.
+    fn should_retry_on_another_node(&self, task: &TaskRecord, capacity: &FreeCapacity<'a>) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        if self.spec().replicas == Replicas::EveryNode || has_finished_for_good(state, task) {
+            return false;
+        }
+        let has_data_on_node = task.started && rebalance::has_node_local_data(state, self.spec());
+        !has_data_on_node
+            && observed.failed_starts.should_move(task, now.mono)
+            && self.has_better_node(capacity)
+    }
+
+    /// Returns whether a new task could be placed on a node where it is not likely to fail.
+    fn has_better_node(&self, capacity: &FreeCapacity<'a>) -> bool {
+        self.node_for_new_task(capacity)
+            .is_ok_and(|node| !capacity.is_likely_to_fail_on(&self.service.name, node))
+    }
+
+    /// Returns whether `task` should move now to the node that the option `place.node` names, or
+    /// back to the node on which its service first ran.
+    fn belongs_elsewhere(&self, task: &TaskRecord, capacity: &FreeCapacity<'a>) -> bool {
+        let state = self.input.state;
+        let spec = self.spec();
+        // `ties` computes all placement constraints of the service. Only that of `place.node`
+        // matters here.
+        let constraints = if spec.named_node().is_some() {
+            state.ties(&self.service.name, spec)
+        } else {
+            Vec::new()
+        };
+        let named_node =
+            constraints.iter().find(|constraint| constraint.kind == ConstraintKind::NamedNode);
+        let destination = match named_node {
+            // The task is on the named node already.
+            Some(named) if named.nodes.contains(&task.node) => None,
+            // The named node is mandatory, so the task moves in any case.
+            Some(named) if named.is_required => return true,
+            // The named node is only preferred. A service with a single replica moves there if that
+            // is safe.
+            Some(named) if self.desired == 1 => named.nodes.first().copied(),
+            // Otherwise, a task that an outage has displaced may return to its first node.
+            _ => rebalance::original_node_to_return_to(state, self.service, task),
+        };
+        destination.is_some_and(|node| self.is_safe_to_move(task, node, capacity))
+    }
+
+    /// Returns whether `task` should move to `destination`, a node that its service prefers but
+    /// does not require. The task could also stay where it is, so the move must not put the service
+    /// at risk.
+    fn is_safe_to_move(
+        &self,
+        task: &TaskRecord,
+        destination: NodeId,
+        capacity: &FreeCapacity<'a>,
+    ) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        let name = &self.service.name;
+        if !state.takes_tasks(&state.nodes[&destination]) {
+            return false;
+        }
+
+        // If the move has begun, go on with it unless the replacement has failed or is late.
+        let replacement =
+            state.tasks_of(name).find(|other| other.should_run && other.node == destination);
+        if let Some(replacement) = replacement {
+            return replacement.is_up() || self.may_still_come_up(replacement);
+        }
+        // Begin a move only for a running task that is not a run-to-completion job. The destination
+        // must have been stable for a while, and be the scheduler's choice for a new task.
+        task.last_report.state == TaskState::Running
+            && !self.assessor.is_job(self.service)
+            && observed.stability.is_steady(destination, now.mono)
+            && observed.stability.may_rebalance(name)
+            && self.node_for_new_task(capacity) == Ok(destination)
+    }
+
+    /// Returns the node that a new task would get, or why none fits, without reserving anything.
+    fn node_for_new_task(&self, capacity: &FreeCapacity<'a>) -> Result<NodeId, String> {
+        capacity.clone().place(&self.service.name, self.target_version, self.spec(), ANY_NODE)
+    }
+
+    /// Returns whether `task` should move back to a node that has the current files of its
+    /// bind-mounted folder.
+    ///
+    /// Disco can copy such a folder to other nodes, so that the service survives the loss of its
+    /// node. If the task runs on a copy that is unfinished or outdated, it should return once a
+    /// node with the current files is back.
+    fn returns_to_original(&self, task: &TaskRecord, capacity: &FreeCapacity<'a>) -> bool {
+        let PlanInput { state, observed, now, .. } = *self.input;
+        let name = &self.service.name;
+        let spec = self.spec();
+        let has_current_files = |node: NodeId| state.outdated_folder(spec, node).is_none();
+        if has_current_files(task.node) {
+            return false;
+        }
+        let cannot_move = spec.replicas == Replicas::EveryNode
+            || self.assessor.is_job(self.service)
+            || !rebalance::can_move_safely(state, self.service);
+        if cannot_move {
+            return false;
+        }
+
+        let is_good_destination = |node: NodeId| {
+            // `since_ms` is when the node's state last changed, such as from lost to ready.
+            let has_returned_since_placement =
+                state.nodes.get(&node).is_some_and(|node| node.since_ms > task.placed_ms);
+            has_returned_since_placement
+                && observed.stability.is_steady(node, now.mono)
+                && has_current_files(node)
+        };
+
+        // Tasks are listed oldest first. If there is one more than desired, the move has begun, and
+        // that task is the replacement. Go on with the move unless the replacement has failed or is
+        // late.
+        let mut active_tasks = state.tasks_of(name).filter(|sibling| sibling.should_run);
+        if let Some(replacement) = active_tasks.nth(self.desired) {
+            return is_good_destination(replacement.node)
+                && (replacement.is_up() || self.may_still_come_up(replacement));
+        }
+        observed.stability.may_rebalance(name)
+            && self.node_for_new_task(capacity).is_ok_and(is_good_destination)
+    }
+}

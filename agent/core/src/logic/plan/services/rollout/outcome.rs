@@ -1,0 +1,257 @@
+//! Decides whether the rolling update of a service has succeeded or failed. A task (replica) is
+//! *up* if it is running and healthy, has finished successfully, or is paused.
+
+use super::ServicePlan;
+use crate::logic::{
+    kinds,
+    plan::{
+        PlanInput,
+        services::{
+            first_starts, migrations,
+            task_status::{fails_slowly, has_failed},
+        },
+    },
+    state::{bounded, is_out_of_tries},
+};
+use disco_model::{
+    base::limits::EVENT_TEXT_BYTES_MAX,
+    command::Command,
+    services::{
+        service_record::Rollout,
+        task::{TaskRecord, TaskState},
+        task_note::TaskNote,
+    },
+};
+
+impl<'a> ServicePlan<'a> {
+    /// Checks whether the service's rollout has succeeded or failed, unless the service is in a
+    /// state in which its tasks say nothing about that. Also tells the user what a starting service
+    /// waits for.
+    pub(super) fn check_progress(&mut self) {
+        let state = self.input.state;
+        let service = self.service;
+
+        // After `disco start`, a service may wait for a dependency. Report that only outside an
+        // update, because an update's waits are reported by an earlier step.
+        if service.rollout == Rollout::Done
+            && let Some((_dependency, reason)) = state.waits_to_start(service)
+        {
+            self.wait_reasons.push(reason);
+        }
+
+        let is_stopped_by_user = service.manual_stop.is_some();
+        if is_stopped_by_user {
+            return;
+        }
+
+        // To begin replicating a volume to a second node (mirroring), the service must restart once
+        // more. The rollout is not complete before that.
+        if crate::logic::plan::mirrors::is_about_to_restart(self.input, service.spec()) {
+            return;
+        }
+
+        // A cluster can be configured to put all tasks on hold while too few nodes are alive. When
+        // such a hold has just ended, give the tasks time to resume.
+        let is_on_hold = |task: &&TaskRecord| task.last_report.state == TaskState::Held;
+        let is_hold_over = state.hold_for_too_few_nodes().is_none();
+        if is_hold_over && self.tasks_to_keep.iter().any(is_on_hold) {
+            return;
+        }
+        self.check_rollout();
+    }
+
+    /// Decides whether the rollout of the newest version has succeeded or failed, and if so, adds
+    /// the command that records the result. A failed rollout can still succeed later, if all its
+    /// tasks come up.
+    fn check_rollout(&mut self) {
+        let service = self.service;
+        let is_complete = self.is_rollout_complete();
+        match &service.rollout {
+            Rollout::InProgress | Rollout::Stopped(_) if is_complete => {
+                self.end_rollout(Rollout::Done)
+            }
+            Rollout::Done | Rollout::Stopped(_) => {}
+            Rollout::InProgress => {
+                let backup_failure = service.backups_before_update().required_backup_failure();
+                let failure = backup_failure
+                    .or_else(|| migrations::failure(self.input, service))
+                    .or_else(|| self.failure());
+                // A rollback must not interrupt a database that is initializing a new volume.
+                if let Some(reason) = failure
+                    && !first_starts::postpones_failure(self.input, service)
+                {
+                    self.fail_rollout(&reason);
+                }
+            }
+        }
+    }
+
+    /// Returns whether enough tasks of the newest version are up and working, and no old task or
+    /// pending database migration is left.
+    fn is_rollout_complete(&self) -> bool {
+        let service = self.service;
+
+        // The cluster counts as full if replicas are waiting, this plan can do nothing for them,
+        // and none of the service's tasks is about to exit and free resources.
+        let has_waiting_replicas = !self.wait_reasons.is_empty();
+        let is_plan_idle = self.commands.is_empty();
+        let is_no_task_stopping =
+            || self.input.state.tasks_of(&service.name).all(|task| task.should_run);
+        let is_cluster_full = has_waiting_replicas && is_plan_idle && is_no_task_stopping();
+
+        // Autoscaling may ask for more tasks than fit. That is not a failure of the new version, so
+        // in a full cluster the minimum of the range is enough.
+        let replicas_min = match service.spec().replica_range() {
+            Some(range) if is_cluster_full => self.desired.min(range.min as usize),
+            _ => self.desired,
+        };
+        let has_right_count = (replicas_min..=self.desired).contains(&self.tasks_to_keep.len());
+
+        // Being up is not enough. A run-to-completion job must have exited, and a server must
+        // listen on the published ports on which it listened before.
+        let has_finished_or_listens = || self.assessor.does_its_work(service);
+        self.tasks_to_replace.is_empty()
+            && has_right_count
+            && self.tasks_to_keep.iter().all(|task| task.is_up() && task.version == service.version)
+            && service.migration.is_none()
+            && has_finished_or_listens()
+    }
+
+    /// Adds the command that records the failure of the update, with `reason` for the user, and
+    /// withdraws the planned commands that would start more of its tasks.
+    fn fail_rollout(&mut self, reason: &str) {
+        let service = self.service;
+        self.commands.retain(|command| {
+            !matches!(command, Command::TaskPlace { .. } | Command::ServiceMigrate(_))
+        });
+        let restore_advice = service.backups_before_update().restore_advice();
+        self.end_rollout(Rollout::Stopped(bounded(reason, EVENT_TEXT_BYTES_MAX) + &restore_advice));
+
+        // Recording the failure normally triggers the rollback. Until the whole cluster has been
+        // upgraded to a release that does so, a separate command is needed.
+        let rolls_back_by_itself = self.input.state.allows(kinds::FAILED_UPDATES);
+
+        // If the update only changed the size of a volume, the current spec is already known to
+        // work. A rollback to an older spec would not help.
+        let has_new_spec = service.completed_spec() != Some(service.spec());
+        if !rolls_back_by_itself
+            && service.spec().update.rollback
+            && has_new_spec
+            && service.rollback_target().is_some()
+        {
+            self.commands.push(Command::ServiceRollback(service.name.clone()));
+        }
+    }
+
+    /// Returns why the current update has failed: a task of the new version does not stay up, or
+    /// the deadline has passed. Returns `None` if the update may still succeed.
+    fn failure(&self) -> Option<String> {
+        let PlanInput { state, observed, now, .. } = *self.input;
+
+        // Measure with this leader's own monotonic clock. With time stamps, a leader whose clock is
+        // ahead would stop an update that has just begun.
+        let began =
+            observed.rolling_since(&self.service.name, self.service.version).unwrap_or(now.mono);
+        let update_age_ms = now.mono.saturating_sub(began);
+
+        if let Some(task) =
+            self.tasks_of_newest_version().find(|task| self.fails_update(task, update_age_ms))
+        {
+            let node = state.nodes.get(&task.node).map_or("a node", |node| node.name.as_str());
+            let detail = if task.last_report.error.is_empty() {
+                "it exited"
+            } else {
+                task.last_report.error.as_str()
+            };
+            return Some(format!(
+                "task {}.{} on {node} did not stay up: {detail}",
+                task.service, task.number.0
+            ));
+        }
+
+        let deadline_ms = self.assessor.deadline_ms(self.service);
+        if update_age_ms <= deadline_ms {
+            return None;
+        }
+        let detail = self.cause_of_delay().map(|cause| format!(": {cause}")).unwrap_or_default();
+        Some(format!(
+            "it was not complete after {} s (`update.deadline`){detail}",
+            deadline_ms / 1000
+        ))
+    }
+
+    /// Returns the kept tasks by which an update is judged. Older tasks are kept while the update
+    /// waits for another service, and may have failed long ago.
+    fn tasks_of_newest_version(&self) -> impl Iterator<Item = &'a TaskRecord> {
+        self.tasks_to_keep.iter().copied().filter(|task| task.version == self.service.version)
+    }
+
+    /// Returns whether a task of the new version has crashed so often that the update, which began
+    /// `update_age_ms` ago, counts as failed.
+    fn fails_update(&self, task: &TaskRecord, update_age_ms: u64) -> bool {
+        let service = self.service;
+
+        // Disco restarts a service when its database has been restored on another node (a
+        // failover). The program may then crash repeatedly while the database recovers, which is no
+        // failure.
+        let follows_failover =
+            service.failover_restart.as_ref().is_some_and(|restart| restart.has_begun);
+        if follows_failover && !task.last_report.state.ended() {
+            return false;
+        }
+
+        // The usual case: the task has failed for good, or has used up its attempts without ever
+        // being up.
+        if has_failed(task) {
+            return true;
+        }
+
+        // Having been up briefly proves nothing for a job, which must finish, or for a server,
+        // which must listen on its ports. They fail whenever they have used up their attempts.
+        let is_job_or_server = self.assessor.is_job(service) || service.served_ports.is_some();
+        if is_job_or_server && is_out_of_tries(task) {
+            return true;
+        }
+
+        // If each attempt takes long, using them all up would delay the rollback. So give up early
+        // on a task that has restarted twice without ever being up, and has been trying for at
+        // least 20 s.
+        let can_roll_back =
+            service.last_completed.is_some() && service.spec().rolls_back_on_failure();
+        if !can_roll_back {
+            return false;
+        }
+        // Count only the time in which both the task and the update existed.
+        let trying_ms = update_age_ms.min(self.input.waited_ms(task.placed_ms));
+        fails_slowly(task, trying_ms)
+    }
+
+    /// Returns the most likely reason why the update has missed its deadline, for the user.
+    fn cause_of_delay(&self) -> Option<String> {
+        // A node downloads the new image while the old task still runs, so that task has the error.
+        let lacks_new_image = |task: &TaskRecord| {
+            matches!(task.last_report.note, Some(TaskNote::NextImageNotFetched { .. }))
+        };
+        if let Some(old_task) = self.tasks_to_replace.iter().find(|task| lacks_new_image(task))
+            && let Some(error) = old_task.problem()
+        {
+            return Some(error.to_owned());
+        }
+        if let Some(reason) = self.wait_reasons.first() {
+            return Some(reason.clone());
+        }
+        let mut tasks_not_up = self.tasks_of_newest_version().filter(|task| !task.is_up());
+        if let Some(error) = tasks_not_up.find_map(TaskRecord::problem) {
+            return Some(error.to_owned());
+        }
+        self.input.state.closed_port(self.service)
+    }
+
+    fn end_rollout(&mut self, roll: Rollout) {
+        self.commands.push(Command::RolloutEnded {
+            service: self.service.name.clone(),
+            version: self.service.version,
+            roll,
+        });
+    }
+}

@@ -1,0 +1,194 @@
+//! Keeps a service at its desired number of tasks (replicas), and replaces its old tasks a few at a
+//! time. A task is *up* if it is running and healthy, has finished successfully, or is paused.
+
+use super::{ANY_NODE, COMMANDS_PER_PLAN, PREDECESSOR_STILL_RUNS, ServicePlan};
+use crate::logic::plan::services::{placement::FreeCapacity, task_status::is_down_after_restart};
+use disco_model::services::{service_record::Rollout, task::TaskRecord};
+use std::cmp::Reverse;
+
+/// The result of placing a service's missing replicas.
+struct MissingReplicas {
+    /// How many were placed, or are waiting for an old task to exit.
+    starting: usize,
+    /// False if one of them could not be placed.
+    all_fit: bool,
+}
+
+/// What limits the replacement of a service's old tasks in the current plan.
+struct ReplacementLimits {
+    /// How many more replacements `update.parallel` allows to begin.
+    replacements_max: usize,
+    /// How many new tasks may be placed without exceeding the desired count. Surplus ones would be
+    /// stopped, placed and stopped again.
+    new_tasks_max: usize,
+    /// False if a missing replica has already failed to find a node.
+    has_room: bool,
+    /// Whether this plan has already stopped old tasks, which will free resources.
+    has_stopped_old_tasks: bool,
+}
+
+impl<'a> ServicePlan<'a> {
+    /// Plans a service that has a replica count and may run on any suitable node. Places the
+    /// missing replicas, stops surplus ones, and replaces outdated ones, at most `update.parallel`
+    /// at a time.
+    pub(super) fn plan_count(&mut self, capacity: &mut FreeCapacity<'a>) {
+        // Suppose that 5 replicas are desired, 2 tasks have the new version, and 2 have the old
+        // one. Then `kept` is 2, and `missing` is 1. `settled` counts the kept tasks that have
+        // finished starting.
+        let kept = self.tasks_to_keep.len();
+        let settled = self.count_settled_tasks();
+        let missing = self.desired.saturating_sub(kept + self.tasks_to_replace.len());
+
+        // Place the missing replicas. `starting` counts those that are now on their way, and
+        // `all_fit` is false if one of them found no node.
+        let Some(MissingReplicas { starting, all_fit }) = self.place_missing(missing, capacity)
+        else {
+            return;
+        };
+        // A surplus can be intended, for example while a task is moving to another node.
+        if kept > self.desired && !self.must_keep_surplus() {
+            self.drop_surplus();
+        }
+
+        // Stop the old tasks whose replacements have finished starting. For example, with 3 desired
+        // replicas, 1 settled task and 3 old ones, one old task is unneeded.
+        let old_tasks = self.order_for_replacement();
+        let unneeded =
+            (settled + old_tasks.len()).saturating_sub(self.desired).min(old_tasks.len());
+        let (unneeded_tasks, remaining) = old_tasks.split_at(unneeded);
+        for task in unneeded_tasks {
+            self.stop(task);
+        }
+
+        // Each task that is still starting uses up one of the `update.parallel` replacements.
+        let kept_but_starting = kept - settled;
+        let replacements_max =
+            self.max_parallel_replacements().saturating_sub(kept_but_starting + starting);
+        let replacement_limits = ReplacementLimits {
+            replacements_max,
+            // Never have more tasks of the new version than desired replicas.
+            new_tasks_max: self.desired.saturating_sub(kept + missing),
+            // If a missing replica found no node, an additional task will not find one either.
+            has_room: all_fit,
+            // The tasks that were stopped above will soon free their resources.
+            has_stopped_old_tasks: unneeded > 0,
+        };
+        self.begin_replacements(remaining, replacement_limits, capacity);
+    }
+
+    /// Begins to replace some of `old_tasks`. With the order `start-first`, starts new tasks beside
+    /// them. With the other order, or if the nodes are full, stops old tasks instead, and a later
+    /// plan places their replacements.
+    ///
+    /// At most `limits.replacements_max` replacements begin, which is what remains of the option
+    /// `update.parallel`.
+    fn begin_replacements(
+        &mut self,
+        old_tasks: &[&'a TaskRecord],
+        limits: ReplacementLimits,
+        capacity: &mut FreeCapacity<'a>,
+    ) {
+        // Whether every new task so far has found a node, here or earlier in this plan.
+        let mut has_room = limits.has_room;
+        let mut started = 0;
+        if self.start_first {
+            // `new_tasks_max` keeps the tasks of the new version within the desired replica count.
+            let starts_max = limits.replacements_max.min(old_tasks.len()).min(limits.new_tasks_max);
+            while has_room && started < starts_max {
+                // The nodes' measured free memory may be too little for both tasks, or not known
+                // yet.
+                if self.must_wait_for_memory(capacity, ANY_NODE) {
+                    return;
+                }
+                // Try on a copy first, because a failed `place` would report a problem to the user.
+                let would_fit = self.try_reserve_replica(&mut capacity.clone());
+                has_room = would_fit && self.place(capacity, ANY_NODE);
+                started += usize::from(has_room);
+            }
+
+            // Stop nothing if the new tasks fit. Also stop nothing if room is about to become free:
+            // this plan has already stopped old tasks, or others are still exiting.
+            if has_room
+                || limits.has_stopped_old_tasks
+                || self.fits_once_stopping_tasks_exit(capacity, ANY_NODE)
+            {
+                return;
+            }
+        }
+
+        // Use the remaining replacements to stop old tasks. If none remain and the nodes are full,
+        // still allow stopping one old task that is down anyway. That may free the resources for
+        // which the update is waiting.
+        let stops_max = limits.replacements_max - started;
+        let allows_one_more_if_down = !has_room && stops_max == 0;
+        self.stop_before_replacing(old_tasks, stops_max, allows_one_more_if_down, capacity);
+    }
+
+    /// Counts the kept tasks that other replacements need not wait for, normally those that are up.
+    ///
+    /// Outside an update, tasks are replaced only to move them off a node. A task that keeps
+    /// crashing on another node must not block these moves, so it counts too.
+    fn count_settled_tasks(&self) -> usize {
+        let is_updating = self.service.rollout == Rollout::InProgress;
+        let is_settled =
+            |task: &TaskRecord| task.is_up() || (!is_updating && is_down_after_restart(task));
+        self.tasks_to_keep.iter().filter(|task| is_settled(task)).count()
+    }
+
+    /// Places the `missing` replicas at once, regardless of `update.parallel`, the limit on
+    /// parallel replacements. Returns how many replicas are now starting. The caller counts these
+    /// against that limit before it stops more old tasks.
+    ///
+    /// Returns `None` if the plan has reached its limit of commands, and must be continued by the
+    /// next plan.
+    fn place_missing(
+        &mut self,
+        missing: usize,
+        capacity: &mut FreeCapacity<'a>,
+    ) -> Option<MissingReplicas> {
+        // Some replicas must wait until the task that they replace has exited.
+        let waiting = missing.min(self.stopping_predecessors.len());
+        if waiting > 0 {
+            self.wait_reasons.push(PREDECESSOR_STILL_RUNS.into());
+        }
+
+        for placed in 0..missing - waiting {
+            if self.commands.len() >= COMMANDS_PER_PLAN {
+                return None;
+            }
+            if !self.place(capacity, ANY_NODE) {
+                // The replica may merely be waiting for the resources of a stopping task. That
+                // replacement is still in progress, so count each stopping task as a starting
+                // replica. Otherwise the caller would see the limit as unused, and stop another old
+                // task.
+                let tasks = self.input.state.tasks_of(&self.service.name);
+                let stopping = tasks
+                    .filter(|task| !task.should_run && !task.last_report.state.ended())
+                    .count();
+                return Some(MissingReplicas { starting: placed + stopping, all_fit: false });
+            }
+        }
+        Some(MissingReplicas { starting: missing, all_fit: true })
+    }
+
+    /// Returns the tasks that must be replaced, in the order in which they should stop.
+    fn order_for_replacement(&mut self) -> Vec<&'a TaskRecord> {
+        // Tasks that are not up go first, because stopping them costs nothing. A task goes last if
+        // it must keep running until its node has downloaded the new image. Among equals, the
+        // newest goes first.
+        let state = self.input.state;
+        self.tasks_to_replace.sort_by_key(|task| {
+            let awaits_new_image = state.next_image(task).is_some();
+            (task.is_up(), awaits_new_image, Reverse(task.number.0))
+        });
+
+        // Then move to the front the tasks whose replacement is up on the same node. Stopping those
+        // keeps the replicas spread over the nodes.
+        let has_replacement_on_node = |old: &&TaskRecord| {
+            self.tasks_to_keep.iter().any(|new| new.node == old.node && new.is_up())
+        };
+        let (replaced_on_node, others): (Vec<&TaskRecord>, Vec<&TaskRecord>) =
+            self.tasks_to_replace.iter().copied().partition(has_replacement_on_node);
+        replaced_on_node.into_iter().chain(others).collect()
+    }
+}

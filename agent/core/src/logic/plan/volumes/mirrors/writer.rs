@@ -1,0 +1,215 @@
+//! Decides what the *writer* of a mirrored volume does next. The writer is the node that uses the
+//! volume. DRBD replicates its writes to a second node, the *mirror*, which can take over.
+//!
+//! When the link is lost, the kernel freezes the writes. They may resume only after the volume's
+//! record in the Raft log says that the mirror is out of sync, so that it can no longer take over.
+
+use super::MirroredVolume;
+use crate::logic::{kinds, plan::PlanInput};
+use disco_model::volumes::mirror::{
+    MirrorChange, MirrorDisk, MirrorLink, MirrorRecord, MirrorStage, MirrorStatus, MirrorStep,
+};
+
+pub(super) enum Next {
+    Step(MirrorStep),
+    Change(MirrorChange),
+}
+
+/// Checks the latest status of a volume's `writer` for faults, the most urgent first. Returns an
+/// instruction for the node (`Next::Step`), a change to the record in the Raft log
+/// (`Next::Change`), or `None` to wait.
+///
+/// Suppose that the writer n1 has rebooted, so it is no longer DRBD's primary. If its mirror n2
+/// still counts as in sync (`may_take_over`), n1 must wait, because n2 can become the writer
+/// instead.
+pub(super) fn next_for_writer(
+    input: &PlanInput,
+    pair: &MirroredVolume,
+    writer: &MirrorStatus,
+    may_take_over: bool,
+) -> Option<Next> {
+    let record = pair.record;
+    if writer.disk == MirrorDisk::Failed {
+        return Some(next_after_disk_failure(pair, writer));
+    }
+    // Drop a DRBD link that does not replicate the writes to the current mirror.
+    if has_useless_link(record, writer) {
+        return Some(Next::Step(MirrorStep::Disconnect));
+    }
+
+    // `may_lack_writes` is set after a fault such as a failed disk, and normally a user must then
+    // choose which node's data to keep. But if this node is accepting writes right now, no other
+    // node can have newer data. Then record that it continues `Alone`, without its mirror. `stamp`
+    // is the ID of the status report that this decision is based on.
+    if record.may_lack_writes {
+        return writer.may_write().then_some(Next::Change(MirrorChange::Alone(writer.stamp)));
+    }
+
+    // Do not make the node primary if the mirror may take over instead, or if the other node still
+    // writes, as it can just after a user has chosen a new writer.
+    let last_status = |node| input.observed.mirrors.last_status(pair.number, node, input.now.mono);
+    let other_writes = record.mirror.and_then(last_status).is_some_and(MirrorStatus::may_write);
+    if !writer.is_primary && (may_take_over || other_writes) {
+        return None;
+    }
+
+    // If the writer's file is gone, the mirror may have the only copy. `Doubt` sets
+    // `may_lack_writes` in the record, which keeps the mirror's data from being discarded.
+    if writer.lacks_file && record.mirror.is_some() {
+        return Some(Next::Change(MirrorChange::Doubt));
+    }
+    next_for_sound_writer(input, pair, writer)
+}
+
+/// Returns what to do when the writer's disk has failed, so that later writes have reached only the
+/// mirror. First records that the mirror is in sync, or else that the writer may lack writes. Then
+/// detaches the writer.
+fn next_after_disk_failure(pair: &MirroredVolume, writer: &MirrorStatus) -> Next {
+    if let Some(change) = in_sync_change(pair) {
+        Next::Change(change)
+    } else if writer.is_primary && !pair.record.may_lack_writes {
+        Next::Change(MirrorChange::Doubt)
+    } else {
+        Next::Step(MirrorStep::Detach)
+    }
+}
+
+/// Returns the change that records the mirror as in sync, if it is in sync and the record does not
+/// say so yet.
+fn in_sync_change(pair: &MirroredVolume) -> Option<MirrorChange> {
+    let attachment = pair.attachment_if_in_sync()?;
+    let is_recorded = pair.record.synced_attachment == Some(attachment);
+    if is_recorded { None } else { Some(MirrorChange::InStep(attachment)) }
+}
+
+/// Returns whether the writer has a DRBD link that does not replicate its writes to the current
+/// mirror, and should therefore be dropped.
+fn has_useless_link(record: &MirrorRecord, writer: &MirrorStatus) -> bool {
+    let is_replicating = match writer.link {
+        MirrorLink::StandAlone => return false,
+        MirrorLink::Syncing => true,
+        link => link == MirrorLink::Connected && writer.is_peer_up_to_date,
+    };
+    let is_to_current_mirror = writer.pairing == record.pairing;
+    !(is_replicating && writer.may_write() && is_to_current_mirror)
+}
+
+/// Decides what comes next for a writer whose data is known to be good. Returns an instruction for
+/// the node (`Next::Step`), a change to the record in the Raft log (`Next::Change`), or `None` to
+/// wait.
+///
+/// There are three cases: mirroring is being switched on for the volume, is being switched off, or
+/// is in normal operation.
+fn next_for_sound_writer(
+    input: &PlanInput,
+    pair: &MirroredVolume,
+    writer: &MirrorStatus,
+) -> Option<Next> {
+    let record = pair.record;
+
+    // DRBD's disk counts as `Missing` while the volume is a plain file without DRBD's metadata, as
+    // it is before mirroring starts and after it ends.
+    let lacks_drbd_metadata = writer.disk == MirrorDisk::Missing;
+
+    // Switching on: the node must first load the DRBD kernel module. If that has failed, postpone
+    // mirroring, provided that the whole cluster runs a release that can do so.
+    let is_about_to_start = record.stage == MirrorStage::Starting && lacks_drbd_metadata;
+    if is_about_to_start && writer.is_loaded == Some(false) {
+        let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
+        let gives_up = failure.is_some() && input.state.allows(kinds::POSTPONED_MIRRORS);
+        return Some(if gives_up {
+            Next::Change(MirrorChange::Postpone)
+        } else {
+            Next::Step(MirrorStep::Load)
+        });
+    }
+
+    // Switching off: wait until the writer no longer depends on the mirror. The link must be
+    // closed, the record must say that the mirror is out of sync, and no frozen writes may be
+    // pending.
+    let is_linked = writer.link != MirrorLink::StandAlone;
+    let is_independent = !is_linked && !pair.is_recorded_in_sync() && !writer.is_frozen;
+    if record.stage == MirrorStage::Ending && is_independent {
+        let is_attached_to_drbd = writer.attachment.is_some();
+        return if lacks_drbd_metadata && !is_attached_to_drbd {
+            Some(Next::Change(MirrorChange::Ended))
+        } else {
+            // Once no task uses the volume, have the node turn it back into a plain file.
+            step_once_unused(input, pair, MirrorStep::Release)
+        };
+    }
+
+    // Normal operation: if the writer cannot write, or has lost the link to a mirror that is still
+    // recorded as in sync, getting it to write again comes first.
+    let has_lost_mirror = pair.is_recorded_in_sync() && !is_linked;
+    if !writer.may_write() || has_lost_mirror {
+        next_to_enable_writes(input, pair, writer)
+    } else {
+        next_while_writing(input, pair, is_linked)
+    }
+}
+
+/// Returns what comes next for a writer that cannot write yet, or that has lost its mirror. The log
+/// must first record that it goes on alone, so that the outdated mirror can no longer take over.
+/// Only then may it write.
+fn next_to_enable_writes(
+    input: &PlanInput,
+    pair: &MirroredVolume,
+    writer: &MirrorStatus,
+) -> Option<Next> {
+    // When mirroring is first turned on (`Starting`), the volume may still be a plain folder, whose
+    // files must be copied into a disk image. So wait until the tasks that were using it have
+    // stopped.
+    let is_starting = pair.record.stage == MirrorStage::Starting;
+    if is_starting && pair.is_in_use(input) {
+        return None;
+    }
+
+    // The writer's `stamp` is an id that differs for each freeze. Logging `Alone` stores it in
+    // `released`, which permits the writer to resume from this freeze, but not from a later one.
+    let is_logged = pair.record.released == Some(writer.stamp);
+    if !is_logged {
+        return Some(Next::Change(MirrorChange::Alone(writer.stamp)));
+    }
+    let has_data = pair.volume.is_filled == Some(true);
+    Some(Next::Step(if !is_starting {
+        // Become DRBD's primary, and resume any frozen writes.
+        MirrorStep::Write
+    } else if has_data {
+        // The same for the first time, with the volume's existing data.
+        MirrorStep::Adopt
+    } else {
+        // The same for a new volume, whose file may have to be created.
+        MirrorStep::Create
+    }))
+}
+
+/// Returns what comes next for a writer that is writing normally, or `None` to wait. `is_linked`
+/// says whether it has a link to its mirror.
+fn next_while_writing(input: &PlanInput, pair: &MirroredVolume, is_linked: bool) -> Option<Next> {
+    let record = pair.record;
+    if record.stage == MirrorStage::Starting {
+        return Some(Next::Change(MirrorChange::Started));
+    }
+    if record.stage == MirrorStage::Ending {
+        return step_once_unused(input, pair, MirrorStep::Disconnect);
+    }
+    // In a planned handover to the mirror, the writer gives up DRBD's primary role.
+    if record.is_switching_roles {
+        return step_once_unused(input, pair, MirrorStep::Demote);
+    }
+    if is_linked {
+        return in_sync_change(pair).map(Next::Change);
+    }
+
+    // Connect as soon as the mirror is listening.
+    let mirror_node = record.mirror?;
+    let is_listening = pair.mirror.is_some()
+        && input.observed.mirrors.listens(pair.number, mirror_node, input.now.mono);
+    is_listening.then_some(Next::Step(MirrorStep::Connect))
+}
+
+/// Returns `step`, or `None` as long as a stopping task still uses the volume.
+fn step_once_unused(input: &PlanInput, pair: &MirroredVolume, step: MirrorStep) -> Option<Next> {
+    if pair.is_in_use(input) { None } else { Some(Next::Step(step)) }
+}
