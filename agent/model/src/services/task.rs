@@ -111,7 +111,7 @@ pub struct RemovedTask {
 ///
 /// There are three definitions for three purposes. They differ for tasks on lost nodes, and for
 /// tasks that are paused or held (not running) because fewer than `min_nodes` nodes are alive. All
-/// three use `does_its_job`, which depends on the task's state. `logic/supervisor.rs` decides that
+/// three use `does_its_job`, which depends on the task's state. `logic/supervisor/` decides that
 /// state on the task's node. The argument `node` is the state of the task's node, or `None` if the
 /// node was removed.
 impl TaskRecord {

@@ -5,6 +5,12 @@
 //! This data is not replicated. A new leader starts without it on purpose, and makes its own
 //! observations. A machine is identified by the id of the operation that launched it.
 
+mod call_key;
+mod machines;
+
+pub use call_key::CallKey;
+pub use machines::{ListedInstance, RecordedInstance};
+
 use super::{
     cluster::{
         conditions::Conditions,
@@ -15,7 +21,10 @@ use super::{
         crash_loops::CrashLoops, failed_starts::FailedStarts, progress_clocks::ProgressClocks,
         rebalance::NodeStability, unconfirmed_tasks::UnconfirmedTasks,
     },
-    volumes::{disk_space, disk_space::DiskCleanupSteps, host_paths::HostPaths},
+    volumes::{
+        disk_space::{self, DiskCleanupSteps},
+        host_paths::HostPaths,
+    },
 };
 use crate::logic::{
     plan::{
@@ -33,27 +42,19 @@ use disco_model::{
     base::{
         codec::fingerprint_of,
         ids::{MemberId, NodeId, OperationId},
-        limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
+        limits::{CLAIM_WAITS_MS, LAUNCH_WAIT_MS_MAX},
     },
     cluster::{condition::DiskCleanupStep, node::TaskUsers},
     command::Command,
-    machines::instance::{InstanceObservation, InstanceState},
     services::{migration::migrated_by, service_record::Rollout, task::TaskState},
     volumes::volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A call that gets no answer for this long is forgotten, so that it can be made again.
-const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
 /// The longest wait between attempts to prune backups. Each attempt reads a lot of data, and a
 /// bucket may forbid pruning permanently.
 const PRUNE_BACKOFF_MAX_MS: u64 = 6 * 3_600_000;
-/// An instance is marked as unlisted once the provider has omitted it from this many consecutive
-/// answers, over a period of at least `UNLISTED_AFTER_MS`. One answer is not enough, because EC2
-/// lists a new machine only after a delay.
-const UNLISTED_AFTER: u32 = 3;
-const UNLISTED_AFTER_MS: u64 = 10_000;
 /// Maximum wait between two checks of an unfinished certificate order, or of a public name that
 /// does not resolve to this cluster.
 const ORDER_WAIT_MS_MAX: u64 = 120_000;
@@ -62,184 +63,6 @@ const IMAGE_SCAN_INTERVAL_MS: u64 = 60_000;
 /// After a request to remove its own node, a leader keeps trying for this long to give its seat to
 /// another node. This is longer than the client's retry interval.
 const STEP_DOWN_FOR_MS: u64 = 10_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CallKey {
-    Launch(OperationId),
-    ListMachines,
-    Measure,
-    Start(OperationId),
-    Stop(OperationId),
-    Terminate(OperationId),
-    TerminateDuplicate(OperationId),
-    AttachAddress,
-    AddMember(MemberId),
-    RemoveMember(MemberId),
-    TestConnection(NodeId),
-    DeleteVolume(u64),
-    /// Keyed by the volume's number.
-    CopyVolume(u64),
-    /// By the repository's number.
-    Prune(u64),
-    InspectPaths(NodeId),
-    /// One folder at a time.
-    MeasureFolder,
-    /// By the volume's number and the disk's turn.
-    Disk(u64, u64),
-    Disks,
-    /// By the volume's number.
-    Mirror(u64, NodeId),
-    /// Only one step of a certificate order is under way at a time.
-    Certificate,
-    /// DNS records are set for only one name at a time.
-    Dns,
-}
-
-/// Returns whether `number` still identifies data that a call could delete or back up. The same
-/// calls serve volumes, backup repositories and standby copies, so it can be the number of any of
-/// these.
-fn has_data_to_delete_or_back_up(state: &State, number: u64) -> bool {
-    // A volume's data is deleted only after the volume has been moved to the trash.
-    let is_trashed_volume = || state.trashed_volumes().any(|volume| volume.record.number == number);
-    // A volume that is in use is found through the repository that stores its backups.
-    let is_repository_or_its_volume =
-        || state.repositories().any(|(id, backups)| id == number || backups.volume == number);
-    // A standby copy is a backup that another node keeps unpacked, to speed up a failover.
-    let is_standby_copy = || state.standby_by_number(number).is_some();
-    is_trashed_volume() || is_repository_or_its_volume() || is_standby_copy()
-}
-
-impl CallKey {
-    /// Returns whether the machine, node, disk or volume that this call concerns still exists. If
-    /// not, the call's retry back-off can be forgotten. `unrecorded_machines` lists the machines that the provider
-    /// has but `state` lacks.
-    fn has_target(&self, state: &State, unrecorded_machines: &[(OperationId, String)]) -> bool {
-        match self {
-            // These keys name no particular object.
-            CallKey::ListMachines
-            | CallKey::Measure
-            | CallKey::MeasureFolder
-            | CallKey::AttachAddress
-            | CallKey::Certificate
-            | CallKey::Dns
-            | CallKey::Disks => true,
-            CallKey::TerminateDuplicate(operation) => state.instances.contains_key(operation),
-            // A call for a disk is obsolete once the disk has gone on to its next step.
-            CallKey::Disk(volume, step_number) => {
-                state.disk(*volume).is_some_and(|disk| disk.generation == *step_number)
-            }
-            CallKey::AddMember(member) | CallKey::RemoveMember(member) => {
-                state.node_of_member(*member).is_some()
-            }
-            CallKey::TestConnection(node)
-            | CallKey::InspectPaths(node)
-            | CallKey::Mirror(_, node) => state.nodes.contains_key(node),
-            // This key covers both pruning a backup repository and moving it to another node.
-            CallKey::Prune(number) => state
-                .repository(*number)
-                .is_some_and(|backups| backups.pruning.is_some() || backups.moves_to.is_some()),
-            // `CopyVolume` makes a backup.
-            CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
-                has_data_to_delete_or_back_up(state, *number)
-            }
-            CallKey::Launch(operation)
-            | CallKey::Start(operation)
-            | CallKey::Stop(operation)
-            | CallKey::Terminate(operation) => {
-                state.instances.contains_key(operation)
-                    || unrecorded_machines.iter().any(|(launch, _)| launch == operation)
-            }
-        }
-    }
-
-    /// How long the leader waits for an answer before it may repeat this call.
-    fn forgotten_after_ms(self) -> u64 {
-        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_)) {
-            COPY_MS_MAX
-        } else {
-            CALL_FORGOTTEN_AFTER_MS
-        }
-    }
-}
-
-/// The provider's newest information about an instance, beyond what the state records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ListedInstance {
-    pub id: Option<String>,
-    pub address: String,
-    /// `InstanceObservation::public_address`. `None` until the provider has described the instance.
-    pub public_address: Option<String>,
-    pub state: Option<InstanceState>,
-    pub problem: String,
-    /// In bytes.
-    pub memory: Option<u64>,
-    pub zone: Option<String>,
-    /// The provider does not list the instance. That does not prove that the instance has ended:
-    /// providers sometimes omit machines temporarily, and with another account's credentials no
-    /// machine is visible.
-    pub unlisted: bool,
-    absent: u32,
-    absent_since: u64,
-}
-
-/// An instance that is recorded in the state, to be compared with the provider's answer.
-#[derive(Clone, Debug)]
-pub struct RecordedInstance {
-    pub operation: OperationId,
-    pub id: Option<String>,
-    /// True if the instance's node has sent messages recently, or if the provider has not answered
-    /// the launch call yet. In either case, the instance's absence from the provider's answer
-    /// proves nothing.
-    pub expected: bool,
-    /// The address of the instance's node, once a node has joined from it.
-    pub node_address: Option<String>,
-}
-
-impl RecordedInstance {
-    /// Returns whether `machine` has this instance's launch operation or its id.
-    fn matches(&self, machine: &InstanceObservation) -> bool {
-        machine.operation == Some(self.operation) || self.id.as_ref() == Some(&machine.id)
-    }
-
-    /// Returns the machines in `listed` that belong to this instance and are not terminated.
-    fn live_machines<'a>(
-        &self,
-        listed: &'a [InstanceObservation],
-    ) -> impl Iterator<Item = &'a InstanceObservation> {
-        listed
-            .iter()
-            .filter(|machine| self.matches(machine) && machine.state != InstanceState::Terminated)
-    }
-
-    /// Returns the live machine from which this instance's node has joined the cluster.
-    fn joined_machine<'a>(
-        &self,
-        listed: &'a [InstanceObservation],
-    ) -> Option<&'a InstanceObservation> {
-        self.live_machines(listed)
-            .find(|machine| Some(&machine.address) == self.node_address.as_ref())
-    }
-
-    /// Finds this instance in the provider's list. A repeated launch call can create several
-    /// machines, so this prefers the one whose node has joined, then the one with the recorded id,
-    /// and then any live one.
-    fn find_machine<'a>(
-        &self,
-        listed: &'a [InstanceObservation],
-    ) -> Option<&'a InstanceObservation> {
-        if let Some(joined) = self.joined_machine(listed) {
-            return Some(joined);
-        }
-        if let Some(recorded) = listed.iter().find(|machine| Some(&machine.id) == self.id.as_ref())
-        {
-            return Some(recorded);
-        }
-        if let Some(live) = self.live_machines(listed).next() {
-            return Some(live);
-        }
-        listed.iter().find(|machine| self.matches(machine))
-    }
-}
 
 /// The launches that the provider has refused since the last successful launch.
 #[derive(Clone, Debug, Default)]
@@ -651,154 +474,6 @@ impl LeaderObservations {
             .map(|claim| claim.memory)
     }
 
-    pub fn found(&self, operation: OperationId) -> Option<&ListedInstance> {
-        self.found.get(&operation)
-    }
-
-    pub fn find(&mut self, operation: OperationId) -> &mut ListedInstance {
-        self.found.entry(operation).or_default()
-    }
-
-    /// Handles the provider's answer to a request to describe (list) the cluster's machines.
-    /// `listed` is the answer, and `began` is when it was requested.
-    ///
-    /// Compares it with the cluster's own records, `recorded_instances`. This updates what is known
-    /// about each machine, and finds machines that cost money but should not exist.
-    pub fn described(
-        &mut self,
-        listed: &[InstanceObservation],
-        recorded_instances: &[RecordedInstance],
-        began: u64,
-    ) {
-        self.described_at = Some(began);
-        let is_recorded = |operation: OperationId| {
-            recorded_instances.iter().any(|record| record.operation == operation)
-        };
-
-        // Machines without a record are strays, and must be terminated.
-        self.strays = Vec::new();
-        for machine in listed {
-            if let Some(operation) = machine.operation
-                && machine.state != InstanceState::Terminated
-                && !is_recorded(operation)
-            {
-                self.strays.push((operation, machine.id.clone()));
-            }
-        }
-        // `strays` is a to-do list, from which a machine is removed when the call to terminate it
-        // begins. But it is still billed then, so `unaccounted` remembers it until the provider's
-        // next answer.
-        self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
-
-        // A repeated launch call can create two machines for one record. `record_duplicates` then
-        // sets `has_duplicates`. Once it is known which machine has joined the cluster, it also
-        // adds the other to `duplicates_to_terminate`.
-        self.duplicates_to_terminate = Vec::new();
-        self.has_duplicates = false;
-        for record in recorded_instances {
-            self.record_duplicates(record, listed);
-            match record.find_machine(listed) {
-                Some(machine) => self.record_listed(record, machine, began),
-                None => self.record_absent(record, began),
-            }
-        }
-
-        // `found` holds what the provider has said about each machine. Drop those whose record is
-        // gone.
-        self.found.retain(|operation, _| is_recorded(*operation));
-    }
-
-    /// Notes the duplicate machines ("twins") in `listed` that the launch of `record` has created.
-    /// A cloud without idempotency keys may create two machines if a launch call is repeated. Only
-    /// one of them can join the cluster, and the machine that has joined stays.
-    fn record_duplicates(&mut self, record: &RecordedInstance, listed: &[InstanceObservation]) {
-        self.has_duplicates |= record.live_machines(listed).count() > 1;
-        let Some(joined) = record.joined_machine(listed) else { return };
-        for machine in record.live_machines(listed) {
-            if machine.id != joined.id {
-                self.duplicates_to_terminate.push((record.operation, machine.id.clone()));
-            }
-        }
-    }
-
-    /// Stores what the provider's list, requested at `listed_at`, says about the `machine` of
-    /// `record`.
-    fn record_listed(
-        &mut self,
-        record: &RecordedInstance,
-        machine: &InstanceObservation,
-        listed_at: u64,
-    ) {
-        let known = self.found.entry(record.operation).or_default();
-        if known.state != Some(machine.state) {
-            self.machines_changed_at = self.machines_changed_at.max(listed_at);
-            // The provider may abort a launch, by terminating the machine on its own.
-            if let Some(abort) = &machine.aborted {
-                known.problem.clone_from(&abort.reason);
-                let never_joined = record.node_address.is_none();
-                if never_joined {
-                    self.aborts.record(record.operation, abort.reason.clone(), listed_at);
-                }
-                if abort.affects_all_zones {
-                    self.failed_in_all_zones.insert(record.operation);
-                }
-            }
-        }
-
-        // Reset the count of consecutive lists that lacked the machine, and the flag that is set
-        // when that count gets too high.
-        known.absent = 0;
-        known.unlisted = false;
-        known.memory = machine.memory.or(known.memory);
-        known.zone.clone_from(&machine.zone);
-        known.id = Some(machine.id.clone());
-        known.address = machine.address.clone();
-        known.public_address = Some(machine.public_address.clone());
-        known.state = Some(machine.state);
-    }
-
-    /// Notes that the provider's list, requested at `listed_at`, lacks the machine of `record`.
-    /// Providers list new machines late, so the machine counts as unlisted only after it has been
-    /// missing from several lists for some time.
-    fn record_absent(&mut self, record: &RecordedInstance, listed_at: u64) {
-        let known = self.found.entry(record.operation).or_default();
-        // The absence proves nothing while the node sends messages or its launch is unanswered.
-        if record.expected {
-            (known.absent, known.unlisted) = (0, false);
-            return;
-        }
-        if known.absent == 0 {
-            known.absent_since = listed_at;
-        }
-        known.absent += 1;
-        known.unlisted =
-            known.absent >= UNLISTED_AFTER && known.absent_since + UNLISTED_AFTER_MS <= listed_at;
-    }
-
-    /// Instances that are being billed, but had no live record in the state when the provider was
-    /// last asked. The plan decides which of them belong to this cluster and must end.
-    pub(crate) fn strays(&self) -> &[(OperationId, String)] {
-        &self.strays
-    }
-
-    /// Returns the duplicate machines of launches whose node has joined from another machine.
-    pub(super) fn twins(&self) -> &[(OperationId, String)] {
-        &self.duplicates_to_terminate
-    }
-
-    pub(super) fn has_twins(&self) -> bool {
-        self.has_duplicates
-    }
-
-    pub(super) fn machines_changed_at(&self) -> u64 {
-        self.machines_changed_at
-    }
-
-    /// Machines that are being billed, but had no live record when the provider was last asked.
-    pub(crate) fn unaccounted(&self) -> &[OperationId] {
-        &self.unaccounted
-    }
-
     /// Brings the observations up to date with the replicated `state`. The leader calls this each
     /// time before it decides what to do. Each `watch` method below does the same for one subject:
     /// it forgets objects that no longer exist, and updates its timers.
@@ -1063,10 +738,6 @@ impl LeaderObservations {
 
     pub(crate) fn order_moved(&mut self, name: &str) {
         self.certificate_backoffs.remove(name);
-    }
-
-    pub(crate) fn described_at(&self) -> Option<u64> {
-        self.described_at
     }
 
     pub fn member_added(&mut self, member: MemberId) {

@@ -4,6 +4,13 @@
 //! options, which is compared with the cluster's state. The state uses full names, which include
 //! the project's name, whereas users see short names without it.
 
+mod options;
+mod storage;
+
+use self::{
+    options::{differences, program, replicas, settings, text_or_length},
+    storage::add_storage_changes,
+};
 use super::{
     data_notes::{DataNotes, is_attempted, moved_folders, replaces_other_volume},
     exposure,
@@ -11,35 +18,18 @@ use super::{
 };
 use crate::logic::state::{SecretChanges, State, UpdateBackupPlan};
 use disco_model::{
-    base::{limits::COPY_RATE, units::duration},
-    cluster::{
-        notice,
-        settings::{BelowMin, Settings},
-    },
     projects::{
         builds::BUILD_RISK,
         plan_line::{PlanSummary, PlannedChange},
         project::ProjectName,
         script::{Declaration, ModuleSet},
-        secret::{SecretName, without_arguments},
+        secret::SecretName,
     },
     query::ReusedVolume,
-    services::{
-        service::{Replicas, ServiceSpec},
-        service_record::ServiceRecord,
-    },
-    volumes::{
-        backup_options::{BackupDestination, BackupOptions},
-        local_volumes::VolumeMerge,
-    },
+    services::{service::ServiceSpec, service_record::ServiceRecord},
+    volumes::local_volumes::VolumeMerge,
 };
-use std::collections::{BTreeMap, BTreeSet};
-
-/// For a value longer than this, only its length is shown.
-const SHOWN_BYTES_MAX: usize = 60;
-
-/// The names of the options that differ, each with a text for people.
-type Differences = Vec<(String, String)>;
+use std::collections::BTreeSet;
 
 /// Lists what applying `declaration` would change in `project`, for `disco plan`. The cluster's
 /// options, the services and the keys are matched by name.
@@ -394,133 +384,6 @@ fn add_key_changes(
     }
 }
 
-/// Adds the changes to the project's backup settings, volume sizes and cloud disks.
-fn add_storage_changes(
-    state: &State,
-    project: &ProjectName,
-    declaration: &Declaration,
-    changes: &mut Vec<PlannedChange>,
-) {
-    let defaults = BackupOptions::default();
-    let stored = state.script_of(project).and_then(|script| script.backups.as_deref());
-    let before = stored.unwrap_or(&defaults);
-    let after = declaration.backups.as_deref().unwrap_or(&defaults);
-
-    // Only the first project can give the cluster a bucket of its own.
-    if let Some(bucket) = after.cluster_bucket()
-        && project.is_first()
-        && before.cluster_bucket() != Some(bucket)
-    {
-        changes.push(PlannedChange::BucketAdded { bucket: bucket.path.clone() });
-    }
-    changes.extend(backup_destination_changes(state, project, before, after));
-
-    let with_backup_options: BTreeSet<&String> =
-        before.volumes.keys().chain(after.volumes.keys()).collect();
-    for name in with_backup_options {
-        if before.for_volume(name) != after.for_volume(name) {
-            changes.push(PlannedChange::VolumeCopiesChanged {
-                volume: project.short_volume_name(name).into_owned(),
-                options: describe_backup_options(declaration, name, before, after),
-            });
-        }
-    }
-
-    let with_size: BTreeSet<&String> = before.sizes.keys().chain(after.sizes.keys()).collect();
-    for name in with_size {
-        let (from, to) = (before.sizes.get(name).copied(), after.sizes.get(name).copied());
-        if from != to {
-            let volume = project.short_name(name).into_owned();
-            let restarts = state.users_of_volume(name).next().is_some();
-            changes.push(PlannedChange::VolumeResized { volume, from, to, restarts });
-        }
-    }
-
-    for (name, gib) in &after.disks {
-        if before.disks.get(name) != Some(gib) {
-            let volume = project.short_name(name).into_owned();
-            changes.push(PlannedChange::DiskDeclared { volume, gib: *gib });
-        }
-    }
-}
-
-/// Describes the new backup options of the volume or bind mount `name`. Warns if it will get no
-/// backups despite a schedule, or loses its mirror on another node.
-fn describe_backup_options(
-    declaration: &Declaration,
-    name: &str,
-    before: &BackupOptions,
-    after: &BackupOptions,
-) -> String {
-    let is_bind_mount = name.starts_with('/');
-    let is_scheduled = after.for_volume(name).every_ms.is_some();
-    // A bind mount is backed up only if it is among the `stateful_mounts`. These include a folder
-    // only if a service with a single task writes to it, because replicas on several nodes would
-    // each have different files.
-    let mut data_paths = declaration.services.values().flat_map(ServiceSpec::stateful_mounts);
-    if is_bind_mount && is_scheduled && !data_paths.any(|path| path.trim_end_matches('/') == name) {
-        return "NO backups, because no service with one task writes to this folder".into();
-    }
-
-    // The command that runs before a backup may contain secrets if it comes from a Compose file, so
-    // hide its arguments.
-    let mut new = after.for_volume(name).clone();
-    if declaration.services.values().any(ServiceSpec::is_from_compose) {
-        new.pre_backup_command = without_arguments(&new.pre_backup_command);
-    }
-    if before.for_volume(name).mirrors > after.for_volume(name).mirrors {
-        format!("{new}, NO mirror any more")
-    } else {
-        new.to_string()
-    }
-}
-
-/// Lists the changes to where and how a project's backups are stored: the destination, the rate
-/// limit, the retention and the interval of verification.
-fn backup_destination_changes(
-    state: &State,
-    project: &ProjectName,
-    before: &BackupOptions,
-    after: &BackupOptions,
-) -> Vec<PlannedChange> {
-    let mut changes = Vec::new();
-    let settings_of = |options: &BackupOptions| {
-        let destination = state.backup_location_with_options(project, Some(options));
-        (destination, options.rate, options.retention_ms(), options.verify_ms)
-    };
-    let (old, new) = (settings_of(before), settings_of(after));
-    if old != new {
-        let (destination, rate, kept_ms, verify_ms) = new;
-        let (bucket, endpoint, folder) = match destination {
-            Some(BackupDestination::Bucket(bucket)) => {
-                (Some(bucket.path), Some(bucket.endpoint), None)
-            }
-            Some(BackupDestination::Folder(folder)) => (None, None, Some(folder)),
-            None => (None, None, None),
-        };
-        let rate = rate.unwrap_or(COPY_RATE);
-        changes.push(PlannedChange::CopiesChanged {
-            bucket,
-            endpoint,
-            folder,
-            rate,
-            kept_ms,
-            verify_ms,
-        });
-    }
-
-    // The destination of the cluster's first project is the default for all other projects, so list
-    // those that are affected.
-    if project.is_first() {
-        let (projects, destination) = state.default_place_change(Some(after));
-        if !projects.is_empty() {
-            let destination = destination.map(|destination| destination.to_string());
-            changes.push(PlannedChange::DefaultPlaceChanged { projects, place: destination });
-        }
-    }
-    changes
-}
-
 /// Returns a warning for each volume that a service would begin to write to while an orphan writes
 /// to it too.
 ///
@@ -667,197 +530,4 @@ fn earlier_data_note(state: &State, project: &ProjectName, new_volumes: &[&str])
         "new, empty volume `{name}`; its earlier data was removed, and `disco volume restore \
          {name}` brings it back"
     ))
-}
-
-/// Lists the cluster options that differ between `old` and `new`.
-fn settings(old: &Settings, new: &Settings) -> Differences {
-    let mut differences = Vec::new();
-    compare(&settings_fields(old), &settings_fields(new), &mut differences);
-
-    // These URLs may contain a secret, so only their hosts were compared above. Also report a
-    // change that keeps the host.
-    for (option, old, new) in
-        [("notify", &old.notify, &new.notify), ("heartbeat", &old.heartbeat, &new.heartbeat)]
-    {
-        if let (Some(old), Some(new)) = (old, new)
-            && old != new
-            && notice::shown(old) == notice::shown(new)
-        {
-            differences.push((
-                option.into(),
-                format!("{option} changes to another URL at {}", notice::shown(new)),
-            ));
-        }
-    }
-    differences
-}
-
-/// Returns the cluster's options as names and displayed values, so that two versions can be
-/// compared.
-fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
-    // The pattern has no `..` on purpose, so that adding a field to `Settings` causes a compile
-    // error here.
-    let Settings {
-        managers,
-        min_nodes,
-        max_nodes,
-        nodes,
-        max_launches_per_hour,
-        replace_after_ms,
-        below_min,
-        notify,
-        heartbeat,
-        certificates,
-        dns,
-        seeds,
-        network_range,
-        trusted_proxies,
-    } = settings;
-
-    let below_min = match below_min {
-        BelowMin::Stop => "stop",
-        BelowMin::Pause => "pause",
-        BelowMin::Keep => "keep",
-    };
-    let fields = [
-        ("managers", managers.to_string()),
-        ("min_nodes", min_nodes.to_string()),
-        ("below_min", below_min.into()),
-        ("max_nodes", max_nodes.to_string()),
-        ("nodes", nodes.map_or("fixed".into(), |range| range.to_string())),
-        ("max_launches_per_hour", max_launches_per_hour.to_string()),
-        ("replace_after", replace_after_ms.map_or("never".into(), duration)),
-        ("notify", notify.as_deref().map_or("nobody".into(), notice::shown)),
-        ("heartbeat", heartbeat.as_deref().map_or("none".into(), notice::shown)),
-    ];
-    let field = |name: &str, value: String| (name.to_owned(), vec![value]);
-    let mut fields = Vec::from(fields.map(|(name, value)| field(name, value)));
-
-    // The remaining options are listed only if they are set.
-    if let Some(authority) = certificates {
-        fields.push(field("certificates", authority.name().to_owned()));
-    }
-    if let Some(provider) = dns {
-        fields.push(field("dns", provider.as_str().to_owned()));
-    }
-    if let Some(seeds) = seeds {
-        let publisher = if seeds.has_function { ", published by cluster.js" } else { "" };
-        fields.push(field("seeds", format!("{}{publisher}", seeds.at)));
-    }
-    if let Some(range) = network_range {
-        fields.push(field("network_range", format!("{range}/16")));
-    }
-    if let Some(ranges) = trusted_proxies {
-        fields.push(("trusted_proxies".into(), ranges.iter().map(ToString::to_string).collect()));
-    }
-    fields
-}
-
-/// Lists the options in which the spec `new` differs from the `existing` service, each with a text
-/// for the user. Also lists that a stopped service would start again.
-fn differences(existing: &ServiceRecord, new: &ServiceSpec) -> Differences {
-    let old = existing.spec();
-    let mut changes = Vec::new();
-    let before = replicas(old.replicas, existing.manual_replicas);
-    // Applying a declaration discards a replica count that was set by hand.
-    let after = replicas(new.replicas, None);
-    if before != after {
-        changes.push(("replicas".into(), format!("replicas {before} -> {after}")));
-    }
-    if existing.manual_stop.is_some() {
-        changes.push(("stopped".into(), "starts again".into()));
-    }
-    // Suppose that an update has failed after its new image may have changed the data, for example
-    // by upgrading a database's files. The old image might not read them, so Disco postpones the
-    // rollback. By applying the new image again, the user decides to keep it.
-    let is_rollback_postponed = existing.changed_data.is_some();
-    if is_rollback_postponed && old.image_fingerprint() == new.image_fingerprint() {
-        changes.push(("image".into(), "keeps its new image".into()));
-    }
-    compare(&old.options(), &new.options(), &mut changes);
-    // Commands from a Compose file may contain secrets as plain text.
-    if old.is_from_compose() || new.is_from_compose() {
-        hide_arguments(new, &mut changes);
-    }
-    // The comparison above uses display texts, in which sizes such as a memory limit are rounded.
-    // So compare the specs themselves too. Leave out their record of the image's `VOLUME` paths,
-    // which matters only through the mounts that result from it.
-    if changes.is_empty() && old.without_image_volumes() != new.without_image_volumes() {
-        changes.push(("spec".into(), "spec changes".into()));
-    }
-    changes
-}
-
-/// Rewrites the texts in `differences` for `update.before` and `post_start` to show only the
-/// program, without its arguments. In these options, a Compose file's variables become plain text
-/// instead of secrets, and plans end up in CI logs.
-fn hide_arguments(new: &ServiceSpec, differences: &mut Differences) {
-    for (name, command) in new.options() {
-        let is_hook = name.strip_prefix("post_start.").is_some_and(|rest| !rest.contains('.'));
-        if (is_hook || name == "update.before")
-            && let Some((_, text)) = differences.iter_mut().find(|(option, _)| *option == name)
-        {
-            *text = format!("{name} changes to {}", format_value(&without_arguments(&command)));
-        }
-    }
-}
-
-/// Compares two lists of options, each a name with the words of its value. For each difference,
-/// appends the option's name and a text like `memory 1G -> 2G`, `+env.PATH /bin` (added) or
-/// `-env.PATH` (removed).
-fn compare(
-    old: &[(String, Vec<String>)],
-    new: &[(String, Vec<String>)],
-    differences: &mut Differences,
-) {
-    let before: BTreeMap<&str, &Vec<String>> =
-        old.iter().map(|(name, value)| (name.as_str(), value)).collect();
-    let after: BTreeSet<&str> = new.iter().map(|(name, _)| name.as_str()).collect();
-    for (name, value) in new {
-        match before.get(name.as_str()) {
-            None => differences.push((name.clone(), format!("+{name} {}", format_value(value)))),
-            Some(before) if *before != value => differences.push((
-                name.clone(),
-                format!("{name} {} -> {}", format_value(before), format_value(value)),
-            )),
-            Some(_) => {}
-        }
-    }
-    for removed in before.into_keys().filter(|name| !after.contains(name)) {
-        differences.push((removed.to_owned(), format!("-{removed}")));
-    }
-}
-
-fn replicas(declared: Replicas, by_hand: Option<u32>) -> String {
-    match (declared, by_hand) {
-        (Replicas::EveryNode, _) => "every-node".into(),
-        (Replicas::Range(range), None) => range.to_string(),
-        (_, Some(count)) => format!("{count} (by hand)"),
-        (Replicas::Count(count), None) => count.to_string(),
-    }
-}
-
-/// What a service runs: its image, or the program on the node.
-fn program(spec: &ServiceSpec) -> String {
-    spec.container
-        .as_ref()
-        .map_or_else(|| format_value(&spec.command), |container| container.image.to_string())
-}
-
-/// Formats the parts of a value, such as a program and its arguments. For a long part, such as a
-/// whole script, only the length is shown.
-fn format_value(value: &[String]) -> String {
-    if value.is_empty() {
-        "none".into()
-    } else {
-        value.iter().map(|part| text_or_length(part)).collect::<Vec<_>>().join(" ")
-    }
-}
-
-fn text_or_length(text: &str) -> String {
-    if text.len() <= SHOWN_BYTES_MAX && !text.chars().any(char::is_control) {
-        text.into()
-    } else {
-        format!("({} bytes)", text.len())
-    }
 }

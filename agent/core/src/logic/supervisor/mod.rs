@@ -9,27 +9,26 @@
 //! A task whose volume can fail over must never run on two nodes at once. So it needs a *lease*: a
 //! time-limited permission that the leader grants to the whole node (`model::volumes::lease`).
 
+mod dependencies;
+mod events;
+
+use self::dependencies::must_wait;
 use super::{
     lease::HeldLease,
     next_images::NextImages,
-    task::{FETCH_AGAIN_MS, SupervisedTask, TaskPhase, exponential_backoff_ms},
+    task::{SupervisedTask, TaskPhase},
     task_note::DetailedNote,
 };
 use disco_model::{
     base::limits::DRAIN_MS,
     projects::{
         project::ProjectName,
-        secret,
-        secret::{NodeSecrets, TaskSecrets},
+        secret::{self, NodeSecrets, TaskSecrets},
     },
     services::{
         container::ContainerSpec,
-        health::WaitCondition,
-        sleep::{ASLEEP, SleepStatus, WakeDemand},
-        task::{
-            NextImage, ProcessExit, SHUT_DOWN, TaskCall, TaskEvent, TaskHold, TaskNumber,
-            TaskOrder, TaskReport,
-        },
+        sleep::{SleepStatus, WakeDemand},
+        task::{NextImage, TaskCall, TaskEvent, TaskHold, TaskNumber, TaskOrder, TaskReport},
         task_note::TaskNote,
     },
     volumes::lease::{LAPSED, Lease},
@@ -201,132 +200,6 @@ impl TaskSupervisor {
                 )
             )
         })
-    }
-
-    /// Takes over the tasks that the previous daemon process left behind, which the runtime has
-    /// found on disk. `saved_orders` are the orders with which those tasks were started. The leader
-    /// may already have sent newer ones, which are in `self.orders`.
-    pub fn handle_found(&mut self, saved_orders: Vec<TaskOrder>, now: u64) {
-        self.has_listed_tasks_on_disk = true;
-        for saved_order in saved_orders {
-            let number = saved_order.number;
-            let current_order = self.orders.get(&number);
-
-            // A current order to run the task replaces the saved order.
-            let order = match current_order {
-                Some(current) if current.should_run => current.clone(),
-                _ => saved_order,
-            };
-            let mut entry = SupervisedTask::new(order, now);
-
-            // Assume that the task should run, unless a current order says that it must stop. The
-            // saved order's own flag may be outdated, so it is overwritten.
-            let is_ordered_to_stop = current_order.is_some_and(|current| !current.should_run);
-            entry.order.should_run = !is_ordered_to_stop;
-            entry.was_found_on_disk = true;
-            self.tasks.entry(number).or_insert(entry);
-        }
-
-        // Handle the runtime's events that had to wait until the tasks were known.
-        for (number, event) in std::mem::take(&mut self.queued_events) {
-            self.handle(number, event, now);
-            // If the event shows that the task still runs, the previous daemon may have left its
-            // processes paused. So set `paused` to `None`, which means unknown.
-            if let Some(entry) = self.tasks.get_mut(&number).filter(|entry| entry.runs()) {
-                entry.paused = None;
-            }
-        }
-    }
-
-    /// Updates the task `number` with an event from the runtime, such as a start, an exit or a
-    /// health check's result. The next `poll` makes any calls that follow from it. Events are
-    /// queued until the runtime has listed the tasks on disk, and ignored for unknown tasks.
-    pub fn handle(&mut self, number: TaskNumber, event: TaskEvent, now: u64) {
-        if !self.has_listed_tasks_on_disk {
-            return self.queued_events.push((number, event));
-        }
-        let Some(task) = self.tasks.get_mut(&number) else { return };
-        if matches!(event, TaskEvent::Ended(_) | TaskEvent::Failed { .. }) {
-            task.is_exiting = false;
-        }
-        match event {
-            TaskEvent::Up { pid, ports, ready, limits, attachment } => {
-                task.pid = pid;
-                task.ports = ports;
-                task.attachment = attachment;
-                task.health.begin(limits);
-                task.handle_up(ready, now);
-            }
-            TaskEvent::Ended(exit) => {
-                let failed = exit != ProcessExit::Code(0) || task.awaits_first_response();
-                task.handle_end(
-                    Some(exit),
-                    DetailedNote::new(TaskNote::of_exit(exit), ""),
-                    failed,
-                    now,
-                );
-            }
-
-            // These reasons are not the program's fault, so its restart policy does not apply: the
-            // lease has expired, the task is on hold or idle, or the machine is shutting down.
-            TaskEvent::Failed { reason, .. } | TaskEvent::NotStarted { reason }
-                if reason == LAPSED =>
-            {
-                self.lease.mark_rejected_by_runtime();
-                task.handle_lease_expiry(now);
-            }
-            TaskEvent::Failed { exit, reason } if reason == HELD || reason == SHUT_DOWN => {
-                task.handle_interruption(Some(exit), now)
-            }
-            TaskEvent::NotStarted { reason } if reason == SHUT_DOWN => {
-                // Retry after a delay, because every start is refused during the shutdown.
-                task.handle_interruption(None, now + FETCH_AGAIN_MS)
-            }
-            TaskEvent::Failed { reason, .. } if reason == ASLEEP => task.handle_asleep(),
-
-            // Any other reason is a failure of the task.
-            TaskEvent::Failed { exit, reason } => {
-                let was_stopped_as_unhealthy = task.phase == TaskPhase::Stopping { failed: true };
-                let note =
-                    if was_stopped_as_unhealthy { TaskNote::Unhealthy } else { TaskNote::Failed };
-                task.handle_failure(Some(exit), DetailedNote::new(note, &reason), now);
-            }
-            TaskEvent::NotStarted { mut reason } => {
-                if let Some(order) = self.orders.get(&number)
-                    && let Ok(secrets) = secret::of_task(&order.service, &order.spec, &self.secrets)
-                {
-                    reason = secret::with_declared_program(reason, &order.spec, &secrets);
-                }
-                task.handle_failure(None, DetailedNote::new(TaskNote::NotStarted, &reason), now)
-            }
-
-            TaskEvent::HeldFiles(files) => {
-                task.held_files = Some(files).filter(|files| !files.is_empty())
-            }
-            TaskEvent::NewVolume(used) => task.handle_new_volume(used, now),
-            TaskEvent::Building => task.phase = TaskPhase::Starting,
-            TaskEvent::Exiting => task.is_exiting = true,
-            TaskEvent::LacksSecrets => task.lacks_secrets = true,
-            TaskEvent::Checked { failure } => task.handle_health_result(failure.as_deref(), now),
-            TaskEvent::Fetching(percent) => task.handle_image_progress(percent),
-            TaskEvent::Fetched => task.handle_image_fetched(now),
-            TaskEvent::NotFetched { reason } => task.handle_image_not_fetched(&reason, now),
-            // This is about the image of the service's next version, which is fetched in advance.
-            TaskEvent::Next { version, image } => {
-                let retry_delay = |failures| exponential_backoff_ms(FETCH_AGAIN_MS, failures);
-                self.next_images.handle(number, version, image, now, retry_delay);
-            }
-            TaskEvent::Listening(ports) => {
-                if task.runs() {
-                    task.listening = Some(ports);
-                }
-            }
-            TaskEvent::OutputLost { lines, bytes } => {
-                if task.runs() {
-                    task.error = Some(DetailedNote::new(TaskNote::OutputLost { lines, bytes }, ""));
-                }
-            }
-        }
     }
 
     /// Compares the tasks with their orders, and returns the runtime calls that are due, such as
@@ -732,51 +605,6 @@ fn is_ended_run(order: &TaskOrder) -> bool {
     order.should_run && order.retries_until_ms == Some(0)
 }
 
-/// Whether the task of `order` should delay its start, because it would fail and use up its
-/// restarts. `tasks` are all tasks on this node.
-fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
-    // A task cannot share the network of a task that does not run.
-    if order.shares_network_with.is_some_and(|network_owner| !is_up(tasks, network_owner)) {
-        return true;
-    }
-
-    // A service's option `after` lists the services that must come up before it, like Compose's
-    // `depends_on`. After a boot, for example, they may still be starting on this node. The wait
-    // for them is limited, and applies only while the task has a `dependency_wait_deadline`.
-    let Some(task) =
-        tasks.get(&order.number).filter(|task| task.dependency_wait_deadline.is_some())
-    else {
-        return false;
-    };
-    order.spec.after.iter().flatten().any(|(dependency, condition)| {
-        // Wait if the dependency is on its way to the required `condition`, such as being healthy.
-        // A task that was found on disk after a daemon restart also waits for a dependency that an
-        // update may be replacing, because no leader has timed its start.
-        //
-        // But never wait in a cycle of dependencies, which a rollback can create.
-        is_expected_soon(tasks, dependency, *condition, task.was_found_on_disk)
-            && !depends_transitively_on(tasks, dependency, &order.service)
-    })
-}
-
-/// Whether the service `dependency` is likely to reach `condition` soon on this node, so that it is
-/// worth waiting for. `waiter_was_on_disk` says that the waiting task dates from before this daemon
-/// started, so that no leader has chosen the moment of its start.
-fn is_expected_soon(
-    tasks: &BTreeMap<TaskNumber, SupervisedTask>,
-    dependency: &str,
-    condition: WaitCondition,
-    waiter_was_on_disk: bool,
-) -> bool {
-    let its_tasks = || tasks.values().filter(|task| task.order.service == dependency);
-    let tasks_to_run = || its_tasks().filter(|task| task.order.should_run);
-    if tasks_to_run().next().is_some() {
-        return tasks_to_run().all(|task| task.is_on_its_way_to(condition));
-    }
-    // If the dependency only has tasks that must stop, an update may be replacing them.
-    waiter_was_on_disk && its_tasks().next().is_some()
-}
-
 /// Returns the runtime call that fetches the images for the task `number` of `service`, with the
 /// login for the registry if the project has one among its `secrets`.
 fn fetch_call(
@@ -814,24 +642,6 @@ fn start_with_secrets(
     }
 }
 
-/// Whether the service `from` waits for `to`, directly or through other tasks of this node.
-fn depends_transitively_on(
-    entries: &BTreeMap<TaskNumber, SupervisedTask>,
-    from: &str,
-    to: &str,
-) -> bool {
-    let mut to_visit = vec![from];
-    let mut reached = BTreeSet::new();
-    while let Some(service) = to_visit.pop() {
-        let awaited = entries
-            .values()
-            .filter(|entry| entry.order.service == service)
-            .flat_map(|entry| entry.spec().start_dependencies());
-        to_visit.extend(awaited.filter(|next| reached.insert(*next)));
-    }
-    reached.contains(to)
-}
-
 /// Whether the task is up or asleep. An update then waits for the next image.
 fn is_up_or_asleep(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
     entries.get(&task).is_some_and(|entry| {
@@ -840,8 +650,4 @@ fn is_up_or_asleep(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNum
             TaskPhase::Up { .. } | TaskPhase::FallingAsleep | TaskPhase::Asleep { .. }
         )
     })
-}
-
-fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
-    entries.get(&task).is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. }))
 }

@@ -1,0 +1,248 @@
+//! Compares the cloud provider's list of machines with the cluster's own records.
+//!
+//! A machine is identified by the id of the operation that launched it.
+
+use super::LeaderObservations;
+use disco_model::{
+    base::ids::OperationId,
+    machines::instance::{InstanceObservation, InstanceState},
+};
+
+/// An instance is marked as unlisted once the provider has omitted it from this many consecutive
+/// answers, over a period of at least `UNLISTED_AFTER_MS`. One answer is not enough, because EC2
+/// lists a new machine only after a delay.
+const UNLISTED_AFTER: u32 = 3;
+const UNLISTED_AFTER_MS: u64 = 10_000;
+
+/// The provider's newest information about an instance, beyond what the state records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ListedInstance {
+    pub id: Option<String>,
+    pub address: String,
+    /// `InstanceObservation::public_address`. `None` until the provider has described the instance.
+    pub public_address: Option<String>,
+    pub state: Option<InstanceState>,
+    pub problem: String,
+    /// In bytes.
+    pub memory: Option<u64>,
+    pub zone: Option<String>,
+    /// The provider does not list the instance. That does not prove that the instance has ended:
+    /// providers sometimes omit machines temporarily, and with another account's credentials no
+    /// machine is visible.
+    pub unlisted: bool,
+    absent: u32,
+    absent_since: u64,
+}
+
+/// An instance that is recorded in the state, to be compared with the provider's answer.
+#[derive(Clone, Debug)]
+pub struct RecordedInstance {
+    pub operation: OperationId,
+    pub id: Option<String>,
+    /// True if the instance's node has sent messages recently, or if the provider has not answered
+    /// the launch call yet. In either case, the instance's absence from the provider's answer
+    /// proves nothing.
+    pub expected: bool,
+    /// The address of the instance's node, once a node has joined from it.
+    pub node_address: Option<String>,
+}
+
+impl RecordedInstance {
+    /// Returns whether `machine` has this instance's launch operation or its id.
+    fn matches(&self, machine: &InstanceObservation) -> bool {
+        machine.operation == Some(self.operation) || self.id.as_ref() == Some(&machine.id)
+    }
+
+    /// Returns the machines in `listed` that belong to this instance and are not terminated.
+    fn live_machines<'a>(
+        &self,
+        listed: &'a [InstanceObservation],
+    ) -> impl Iterator<Item = &'a InstanceObservation> {
+        listed
+            .iter()
+            .filter(|machine| self.matches(machine) && machine.state != InstanceState::Terminated)
+    }
+
+    /// Returns the live machine from which this instance's node has joined the cluster.
+    fn joined_machine<'a>(
+        &self,
+        listed: &'a [InstanceObservation],
+    ) -> Option<&'a InstanceObservation> {
+        self.live_machines(listed)
+            .find(|machine| Some(&machine.address) == self.node_address.as_ref())
+    }
+
+    /// Finds this instance in the provider's list. A repeated launch call can create several
+    /// machines, so this prefers the one whose node has joined, then the one with the recorded id,
+    /// and then any live one.
+    fn find_machine<'a>(
+        &self,
+        listed: &'a [InstanceObservation],
+    ) -> Option<&'a InstanceObservation> {
+        if let Some(joined) = self.joined_machine(listed) {
+            return Some(joined);
+        }
+        if let Some(recorded) = listed.iter().find(|machine| Some(&machine.id) == self.id.as_ref())
+        {
+            return Some(recorded);
+        }
+        if let Some(live) = self.live_machines(listed).next() {
+            return Some(live);
+        }
+        listed.iter().find(|machine| self.matches(machine))
+    }
+}
+
+impl LeaderObservations {
+    pub fn found(&self, operation: OperationId) -> Option<&ListedInstance> {
+        self.found.get(&operation)
+    }
+
+    pub fn find(&mut self, operation: OperationId) -> &mut ListedInstance {
+        self.found.entry(operation).or_default()
+    }
+
+    /// Handles the provider's answer to a request to describe (list) the cluster's machines.
+    /// `listed` is the answer, and `began` is when it was requested.
+    ///
+    /// Compares it with the cluster's own records, `recorded_instances`. This updates what is known
+    /// about each machine, and finds machines that cost money but should not exist.
+    pub fn described(
+        &mut self,
+        listed: &[InstanceObservation],
+        recorded_instances: &[RecordedInstance],
+        began: u64,
+    ) {
+        self.described_at = Some(began);
+        let is_recorded = |operation: OperationId| {
+            recorded_instances.iter().any(|record| record.operation == operation)
+        };
+
+        // Machines without a record are strays, and must be terminated.
+        self.strays = Vec::new();
+        for machine in listed {
+            if let Some(operation) = machine.operation
+                && machine.state != InstanceState::Terminated
+                && !is_recorded(operation)
+            {
+                self.strays.push((operation, machine.id.clone()));
+            }
+        }
+        // `strays` is a to-do list, from which a machine is removed when the call to terminate it
+        // begins. But it is still billed then, so `unaccounted` remembers it until the provider's
+        // next answer.
+        self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
+
+        // A repeated launch call can create two machines for one record. `record_duplicates` then
+        // sets `has_duplicates`. Once it is known which machine has joined the cluster, it also
+        // adds the other to `duplicates_to_terminate`.
+        self.duplicates_to_terminate = Vec::new();
+        self.has_duplicates = false;
+        for record in recorded_instances {
+            self.record_duplicates(record, listed);
+            match record.find_machine(listed) {
+                Some(machine) => self.record_listed(record, machine, began),
+                None => self.record_absent(record, began),
+            }
+        }
+
+        // `found` holds what the provider has said about each machine. Drop those whose record is
+        // gone.
+        self.found.retain(|operation, _| is_recorded(*operation));
+    }
+
+    /// Notes the duplicate machines ("twins") in `listed` that the launch of `record` has created.
+    /// A cloud without idempotency keys may create two machines if a launch call is repeated. Only
+    /// one of them can join the cluster, and the machine that has joined stays.
+    fn record_duplicates(&mut self, record: &RecordedInstance, listed: &[InstanceObservation]) {
+        self.has_duplicates |= record.live_machines(listed).count() > 1;
+        let Some(joined) = record.joined_machine(listed) else { return };
+        for machine in record.live_machines(listed) {
+            if machine.id != joined.id {
+                self.duplicates_to_terminate.push((record.operation, machine.id.clone()));
+            }
+        }
+    }
+
+    /// Stores what the provider's list, requested at `listed_at`, says about the `machine` of
+    /// `record`.
+    fn record_listed(
+        &mut self,
+        record: &RecordedInstance,
+        machine: &InstanceObservation,
+        listed_at: u64,
+    ) {
+        let known = self.found.entry(record.operation).or_default();
+        if known.state != Some(machine.state) {
+            self.machines_changed_at = self.machines_changed_at.max(listed_at);
+            // The provider may abort a launch, by terminating the machine on its own.
+            if let Some(abort) = &machine.aborted {
+                known.problem.clone_from(&abort.reason);
+                let never_joined = record.node_address.is_none();
+                if never_joined {
+                    self.aborts.record(record.operation, abort.reason.clone(), listed_at);
+                }
+                if abort.affects_all_zones {
+                    self.failed_in_all_zones.insert(record.operation);
+                }
+            }
+        }
+
+        // Reset the count of consecutive lists that lacked the machine, and the flag that is set
+        // when that count gets too high.
+        known.absent = 0;
+        known.unlisted = false;
+        known.memory = machine.memory.or(known.memory);
+        known.zone.clone_from(&machine.zone);
+        known.id = Some(machine.id.clone());
+        known.address = machine.address.clone();
+        known.public_address = Some(machine.public_address.clone());
+        known.state = Some(machine.state);
+    }
+
+    /// Notes that the provider's list, requested at `listed_at`, lacks the machine of `record`.
+    /// Providers list new machines late, so the machine counts as unlisted only after it has been
+    /// missing from several lists for some time.
+    fn record_absent(&mut self, record: &RecordedInstance, listed_at: u64) {
+        let known = self.found.entry(record.operation).or_default();
+        // The absence proves nothing while the node sends messages or its launch is unanswered.
+        if record.expected {
+            (known.absent, known.unlisted) = (0, false);
+            return;
+        }
+        if known.absent == 0 {
+            known.absent_since = listed_at;
+        }
+        known.absent += 1;
+        known.unlisted =
+            known.absent >= UNLISTED_AFTER && known.absent_since + UNLISTED_AFTER_MS <= listed_at;
+    }
+
+    /// Instances that are being billed, but had no live record in the state when the provider was
+    /// last asked. The plan decides which of them belong to this cluster and must end.
+    pub(crate) fn strays(&self) -> &[(OperationId, String)] {
+        &self.strays
+    }
+
+    /// Returns the duplicate machines of launches whose node has joined from another machine.
+    pub(in crate::logic::plan) fn twins(&self) -> &[(OperationId, String)] {
+        &self.duplicates_to_terminate
+    }
+
+    pub(in crate::logic::plan) fn has_twins(&self) -> bool {
+        self.has_duplicates
+    }
+
+    pub(in crate::logic::plan) fn machines_changed_at(&self) -> u64 {
+        self.machines_changed_at
+    }
+
+    /// Machines that are being billed, but had no live record when the provider was last asked.
+    pub(crate) fn unaccounted(&self) -> &[OperationId] {
+        &self.unaccounted
+    }
+
+    pub(crate) fn described_at(&self) -> Option<u64> {
+        self.described_at
+    }
+}

@@ -1,0 +1,78 @@
+//! Decides whether a task must wait for other tasks on this node before it starts.
+//!
+//! A service's option `after` lists the services that must come up first, like Compose's
+//! `depends_on`.
+
+use crate::logic::task::{SupervisedTask, TaskPhase};
+use disco_model::services::{
+    health::WaitCondition,
+    task::{TaskNumber, TaskOrder},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Whether the task of `order` should delay its start, because it would fail and use up its
+/// restarts. `tasks` are all tasks on this node.
+pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
+    // A task cannot share the network of a task that does not run.
+    if order.shares_network_with.is_some_and(|network_owner| !is_up(tasks, network_owner)) {
+        return true;
+    }
+
+    // A service's option `after` lists the services that must come up before it, like Compose's
+    // `depends_on`. After a boot, for example, they may still be starting on this node. The wait
+    // for them is limited, and applies only while the task has a `dependency_wait_deadline`.
+    let Some(task) =
+        tasks.get(&order.number).filter(|task| task.dependency_wait_deadline.is_some())
+    else {
+        return false;
+    };
+    order.spec.after.iter().flatten().any(|(dependency, condition)| {
+        // Wait if the dependency is on its way to the required `condition`, such as being healthy.
+        // A task that was found on disk after a daemon restart also waits for a dependency that an
+        // update may be replacing, because no leader has timed its start.
+        //
+        // But never wait in a cycle of dependencies, which a rollback can create.
+        is_expected_soon(tasks, dependency, *condition, task.was_found_on_disk)
+            && !depends_transitively_on(tasks, dependency, &order.service)
+    })
+}
+
+/// Whether the service `dependency` is likely to reach `condition` soon on this node, so that it is
+/// worth waiting for. `waiter_was_on_disk` says that the waiting task dates from before this daemon
+/// started, so that no leader has chosen the moment of its start.
+fn is_expected_soon(
+    tasks: &BTreeMap<TaskNumber, SupervisedTask>,
+    dependency: &str,
+    condition: WaitCondition,
+    waiter_was_on_disk: bool,
+) -> bool {
+    let its_tasks = || tasks.values().filter(|task| task.order.service == dependency);
+    let tasks_to_run = || its_tasks().filter(|task| task.order.should_run);
+    if tasks_to_run().next().is_some() {
+        return tasks_to_run().all(|task| task.is_on_its_way_to(condition));
+    }
+    // If the dependency only has tasks that must stop, an update may be replacing them.
+    waiter_was_on_disk && its_tasks().next().is_some()
+}
+
+/// Whether the service `from` waits for `to`, directly or through other tasks of this node.
+fn depends_transitively_on(
+    entries: &BTreeMap<TaskNumber, SupervisedTask>,
+    from: &str,
+    to: &str,
+) -> bool {
+    let mut to_visit = vec![from];
+    let mut reached = BTreeSet::new();
+    while let Some(service) = to_visit.pop() {
+        let awaited = entries
+            .values()
+            .filter(|entry| entry.order.service == service)
+            .flat_map(|entry| entry.spec().start_dependencies());
+        to_visit.extend(awaited.filter(|next| reached.insert(*next)));
+    }
+    reached.contains(to)
+}
+
+pub(super) fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
+    entries.get(&task).is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. }))
+}

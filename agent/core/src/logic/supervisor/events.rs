@@ -1,0 +1,146 @@
+//! Updates this node's tasks with the reports of the runtime, which runs their processes.
+//!
+//! An *order* is the leader's instruction to run or stop a task.
+
+use super::{HELD, TaskSupervisor};
+use crate::logic::{
+    task::{FETCH_AGAIN_MS, SupervisedTask, TaskPhase, exponential_backoff_ms},
+    task_note::DetailedNote,
+};
+use disco_model::{
+    projects::secret,
+    services::{
+        sleep::ASLEEP,
+        task::{ProcessExit, SHUT_DOWN, TaskEvent, TaskNumber, TaskOrder},
+        task_note::TaskNote,
+    },
+    volumes::lease::LAPSED,
+};
+
+impl TaskSupervisor {
+    /// Takes over the tasks that the previous daemon process left behind, which the runtime has
+    /// found on disk. `saved_orders` are the orders with which those tasks were started. The leader
+    /// may already have sent newer ones, which are in `self.orders`.
+    pub fn handle_found(&mut self, saved_orders: Vec<TaskOrder>, now: u64) {
+        self.has_listed_tasks_on_disk = true;
+        for saved_order in saved_orders {
+            let number = saved_order.number;
+            let current_order = self.orders.get(&number);
+
+            // A current order to run the task replaces the saved order.
+            let order = match current_order {
+                Some(current) if current.should_run => current.clone(),
+                _ => saved_order,
+            };
+            let mut entry = SupervisedTask::new(order, now);
+
+            // Assume that the task should run, unless a current order says that it must stop. The
+            // saved order's own flag may be outdated, so it is overwritten.
+            let is_ordered_to_stop = current_order.is_some_and(|current| !current.should_run);
+            entry.order.should_run = !is_ordered_to_stop;
+            entry.was_found_on_disk = true;
+            self.tasks.entry(number).or_insert(entry);
+        }
+
+        // Handle the runtime's events that had to wait until the tasks were known.
+        for (number, event) in std::mem::take(&mut self.queued_events) {
+            self.handle(number, event, now);
+            // If the event shows that the task still runs, the previous daemon may have left its
+            // processes paused. So set `paused` to `None`, which means unknown.
+            if let Some(entry) = self.tasks.get_mut(&number).filter(|entry| entry.runs()) {
+                entry.paused = None;
+            }
+        }
+    }
+
+    /// Updates the task `number` with an event from the runtime, such as a start, an exit or a
+    /// health check's result. The next `poll` makes any calls that follow from it. Events are
+    /// queued until the runtime has listed the tasks on disk, and ignored for unknown tasks.
+    pub fn handle(&mut self, number: TaskNumber, event: TaskEvent, now: u64) {
+        if !self.has_listed_tasks_on_disk {
+            return self.queued_events.push((number, event));
+        }
+        let Some(task) = self.tasks.get_mut(&number) else { return };
+        if matches!(event, TaskEvent::Ended(_) | TaskEvent::Failed { .. }) {
+            task.is_exiting = false;
+        }
+        match event {
+            TaskEvent::Up { pid, ports, ready, limits, attachment } => {
+                task.pid = pid;
+                task.ports = ports;
+                task.attachment = attachment;
+                task.health.begin(limits);
+                task.handle_up(ready, now);
+            }
+            TaskEvent::Ended(exit) => {
+                let failed = exit != ProcessExit::Code(0) || task.awaits_first_response();
+                task.handle_end(
+                    Some(exit),
+                    DetailedNote::new(TaskNote::of_exit(exit), ""),
+                    failed,
+                    now,
+                );
+            }
+
+            // These reasons are not the program's fault, so its restart policy does not apply: the
+            // lease has expired, the task is on hold or idle, or the machine is shutting down.
+            TaskEvent::Failed { reason, .. } | TaskEvent::NotStarted { reason }
+                if reason == LAPSED =>
+            {
+                self.lease.mark_rejected_by_runtime();
+                task.handle_lease_expiry(now);
+            }
+            TaskEvent::Failed { exit, reason } if reason == HELD || reason == SHUT_DOWN => {
+                task.handle_interruption(Some(exit), now)
+            }
+            TaskEvent::NotStarted { reason } if reason == SHUT_DOWN => {
+                // Retry after a delay, because every start is refused during the shutdown.
+                task.handle_interruption(None, now + FETCH_AGAIN_MS)
+            }
+            TaskEvent::Failed { reason, .. } if reason == ASLEEP => task.handle_asleep(),
+
+            // Any other reason is a failure of the task.
+            TaskEvent::Failed { exit, reason } => {
+                let was_stopped_as_unhealthy = task.phase == TaskPhase::Stopping { failed: true };
+                let note =
+                    if was_stopped_as_unhealthy { TaskNote::Unhealthy } else { TaskNote::Failed };
+                task.handle_failure(Some(exit), DetailedNote::new(note, &reason), now);
+            }
+            TaskEvent::NotStarted { mut reason } => {
+                if let Some(order) = self.orders.get(&number)
+                    && let Ok(secrets) = secret::of_task(&order.service, &order.spec, &self.secrets)
+                {
+                    reason = secret::with_declared_program(reason, &order.spec, &secrets);
+                }
+                task.handle_failure(None, DetailedNote::new(TaskNote::NotStarted, &reason), now)
+            }
+
+            TaskEvent::HeldFiles(files) => {
+                task.held_files = Some(files).filter(|files| !files.is_empty())
+            }
+            TaskEvent::NewVolume(used) => task.handle_new_volume(used, now),
+            TaskEvent::Building => task.phase = TaskPhase::Starting,
+            TaskEvent::Exiting => task.is_exiting = true,
+            TaskEvent::LacksSecrets => task.lacks_secrets = true,
+            TaskEvent::Checked { failure } => task.handle_health_result(failure.as_deref(), now),
+            TaskEvent::Fetching(percent) => task.handle_image_progress(percent),
+            TaskEvent::Fetched => task.handle_image_fetched(now),
+            TaskEvent::NotFetched { reason } => task.handle_image_not_fetched(&reason, now),
+            // This is about the image of the service's next version, which is fetched in advance.
+            TaskEvent::Next { version, image } => {
+                let retry_delay = |failures| exponential_backoff_ms(FETCH_AGAIN_MS, failures);
+                self.next_images.handle(number, version, image, now, retry_delay);
+            }
+            TaskEvent::Listening(ports) => {
+                if task.runs() {
+                    task.listening = Some(ports);
+                }
+            }
+            TaskEvent::OutputLost { lines, bytes } => {
+                if task.runs() {
+                    task.error = Some(DetailedNote::new(TaskNote::OutputLost { lines, bytes }, ""));
+                }
+            }
+        }
+    }
+}
