@@ -11,11 +11,11 @@
 //! - `outbox.rs`, `applied_log.rs`: the effects that wait for the drivers; how far the log is
 //!   applied, and its compaction
 //! - `cluster/seat.rs`: joining and leaving the Raft group
-//! - `requests.rs`: client requests, writes
+//! - `requests/`: client requests, writes
 //! - `proposals.rs`: commands become log entries
 //! - `cluster/join.rs`: joins by token
 //! - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
-//! - `leader.rs`, `machines/launch.rs`: the leader's work; its requests to launch machines
+//! - `leader/`, `machines/launch.rs`: the leader's work; its requests to launch machines
 //! - `reports.rs`: reports from other nodes
 //! - `cluster/contact.rs`: reports that this node sends when it does not hear from a leader
 //! - `cluster/manager_addresses.rs`: new addresses of managers while no node leads

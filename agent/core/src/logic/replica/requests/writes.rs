@@ -1,0 +1,346 @@
+//! Turns a client's authorized write request into a command for the Raft log.
+
+use crate::logic::{
+    compat, kinds, plan,
+    replica::{
+        Replica,
+        batches::{batch_of, dry_run},
+        projects::secret_encryption::{seal_run, seal_secret, seal_secrets, seal_version},
+    },
+    token,
+};
+use disco_model::{
+    base::ids::{RequestId, RequestTicket},
+    cluster::{admin::PublicKey, node::Role},
+    command::{Command, ProjectChange},
+    projects::{
+        permissions::Permissions, project::ProjectName, secret::SecretName, version::ProjectVersion,
+    },
+    query::{Answer, WriteOp, WriteResult},
+    refusal::RefusalReason,
+    volumes::volume::VolumeChange,
+};
+
+const ONLY_MANAGER: &str = "it is the only manager, and no other node can become one; to delete \
+                            the whole cluster, run `disco destroy`";
+
+impl Replica {
+    /// Turns an already authorized write request into a log command, and proposes it. The client
+    /// gets its answer when the entry is applied. A node that does not lead redirects the client.
+    ///
+    /// `sender` is the key of the client's certificate, which identifies the author of events.
+    /// `fence` is set for a script's write, and is the only Raft term in which the write may take
+    /// effect. `permissions` are those of the client's deploy certificate, if it has one.
+    pub(in crate::logic::replica) fn handle_write(
+        &mut self,
+        ticket: RequestTicket,
+        id: RequestId,
+        op: WriteOp,
+        sender: Option<PublicKey>,
+        fence: Option<u64>,
+        permissions: Option<Permissions>,
+    ) {
+        if self.leading.is_none() {
+            let answer = self.redirect();
+            return self.outbox.reply(ticket, answer);
+        }
+
+        // A new leader must apply all earlier entries before it may rely on its state.
+        if Self::depends_on_state(&op) && !self.is_caught_up_leader() {
+            return self.ask_again(ticket);
+        }
+
+        // Build the command. Node names are resolved and secrets are encrypted here.
+        let mut token = None;
+        let mut command = match op {
+            // Until the whole cluster is upgraded, fall back to the command that older builds know.
+            WriteOp::Command(Command::Project {
+                project,
+                change: ProjectChange::ServiceReject(name),
+            }) if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) => {
+                Command::ServiceRollback(name)
+            }
+            // Older builds have separate commands for changes to the first project, so convert such
+            // a change to the matching command.
+            WriteOp::Command(Command::Project { project, change }) => {
+                Command::within(project, change)
+            }
+            WriteOp::Command(Command::ImageSet { name, digest, bytes, .. })
+                if !self.state.allows(kinds::BUILDS) =>
+            {
+                Command::ImageSet { name, digest, bytes, architectures: None }
+            }
+            WriteOp::Command(Command::Volume(change)) => {
+                match self.with_plan_input(|input| plan::mirrors::check_request(input, &change)) {
+                    Some(Err(reason)) => return self.outbox.refuse(ticket, "invalid", reason),
+                    _ => Command::Volume(change),
+                }
+            }
+            WriteOp::Command(command) => command,
+            WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
+                let new_token = token::person_token(keyring, &self.state.ca, id);
+                token = Some(new_token.text);
+                let (hash, key) =
+                    compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
+                // Older builds cannot restrict a token's labels. So until the upgrade is finished,
+                // an empty list of labels means no restriction.
+                let labels = labels
+                    .filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
+                Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
+            }
+            WriteOp::NodeRemove(text) => {
+                let Some(node) = self.state.find_node(&text).map(|record| record.id) else {
+                    return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
+                };
+                Command::NodeRemove(node)
+            }
+            WriteOp::Batch(writes) => match batch_of(&self.state, writes) {
+                Ok(commands) => Command::Batch(commands),
+                Err(refused) => return self.outbox.reply(ticket, *refused),
+            },
+            WriteOp::DryRun(writes) => return self.handle_dry_run(ticket, writes),
+            WriteOp::NodeDrain { node, drain } => {
+                let Some(node) = self.state.find_node(&node).map(|record| record.id) else {
+                    return self.outbox.reply(ticket, RefusalReason::NoNode { node }.into());
+                };
+                Command::NodeDrain { node, drain }
+            }
+            WriteOp::CaRotate(keys) => return self.handle_ca_rotate(ticket, id, sender, *keys),
+            WriteOp::SecretSet { project, name, value } => {
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
+                match seal_secret(keyring, SecretName { project, name }, &value) {
+                    Ok(command) => command,
+                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
+                }
+            }
+            WriteOp::SecretsSet { project, values } => {
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
+                match seal_secrets(keyring, project, values) {
+                    Ok(command) => command,
+                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
+                }
+            }
+            WriteOp::Apply { project, draft } => {
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
+                match seal_version(keyring, &self.state, &project, *draft) {
+                    Ok(version) => Command::Project {
+                        project,
+                        change: ProjectChange::Apply(Box::new(version)),
+                    },
+                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
+                }
+            }
+            WriteOp::Run { project, mut run, secrets, compositions } => {
+                let Some(keyring) = &self.config.keyring else {
+                    return self.outbox.reply(ticket, Answer::Busy);
+                };
+                match seal_run(keyring, &self.state, &project, secrets, &compositions) {
+                    Ok(sealed) => run.secrets = sealed,
+                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
+                }
+                Command::Project { project, change: ProjectChange::Run(run) }
+            }
+            WriteOp::UpgradeFinish => match self.with_plan_input(plan::log_version_to_allow) {
+                // The state still records an older build for some node, or this build is still on
+                // trial. Allowing only the older commands would not finish the upgrade.
+                Some(Ok(kinds)) if kinds < self.config.build.newest_log_version => {
+                    return self.outbox.refuse(
+                        ticket,
+                        "too_old",
+                        "the cluster has not yet recorded that its nodes run the new release; try \
+                         again in a moment"
+                            .to_owned(),
+                    );
+                }
+                Some(Ok(kinds)) => Command::KindsAllow(kinds),
+                Some(Err(reason)) => return self.outbox.refuse(ticket, "too_old", reason),
+                None => return self.ask_again(ticket),
+            },
+            WriteOp::NodePrefer { node: text, role } => {
+                let Some(node) = self.state.find_node(&text).map(|record| record.id) else {
+                    return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
+                };
+                if let Some(Err(reason)) =
+                    self.with_plan_input(|input| plan::can_change_role(input, node, role))
+                {
+                    return self.outbox.refuse(ticket, "no_partner", reason);
+                }
+                Command::NodePrefer { node, role }
+            }
+        };
+
+        if let Command::ServiceSet { name, spec }
+        | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } =
+            &mut command
+        {
+            self.state.clear_options_newer_than_version(
+                self.state
+                    .script_of(&ProjectName::from_full_name(name))
+                    .and_then(|script| script.current()),
+                spec,
+            );
+        }
+
+        // The user may have moved a service's host folder while the service was stopped. Have the
+        // nodes check their folders again while the client retries.
+        if self.state.may_resume_with_folder(&command)
+            && let Some(leading) = &mut self.leading
+            && !leading.observed.host_paths.try_refresh(&self.state, self.now.mono)
+        {
+            self.plan_soon();
+            return self.outbox.reply(ticket, Answer::Busy);
+        }
+
+        // Restrict the command to the permissions of the deploy certificate.
+        let command = match permissions {
+            Some(permissions) => match restrict_to_permissions(command, permissions) {
+                Some(command) => command,
+                None => {
+                    return self.outbox.refuse(
+                        ticket,
+                        "denied",
+                        "only administrators may do this".into(),
+                    );
+                }
+            },
+            None => command,
+        };
+
+        // The leader must hand over leadership before its own node is removed.
+        let leader_removal = Command::NodeRemove(self.config.node);
+        match command {
+            Command::Batch(batch) if batch.contains(&leader_removal) => {
+                self.hand_over_before_removal(ticket, batch)
+            }
+            single if single == leader_removal => {
+                self.hand_over_before_removal(ticket, vec![single])
+            }
+            _ => self.propose_for(ticket, Some(id), sender, fence, command, token),
+        }
+    }
+
+    /// Whether the leader reads its state to handle this write, for example to look up a node by
+    /// its name.
+    fn depends_on_state(op: &WriteOp) -> bool {
+        let names_node = matches!(
+            op,
+            WriteOp::NodeRemove(_) | WriteOp::NodeDrain { .. } | WriteOp::NodePrefer { .. }
+        );
+        names_node
+            || matches!(
+                op,
+                WriteOp::TokenCreate { .. }
+                    | WriteOp::CaRotate(_)
+                    | WriteOp::UpgradeFinish
+                    | WriteOp::Batch(_)
+                    | WriteOp::DryRun(_)
+                    | WriteOp::Command(Command::Volume(VolumeChange::Promote { .. }))
+            )
+    }
+
+    /// Tells the client whether `writes` would succeed as one batch, without changing the state.
+    fn handle_dry_run(&mut self, ticket: RequestTicket, writes: Vec<WriteOp>) {
+        // Removing a node is refused if services mount host folders that exist only there. The user
+        // may just have copied such a folder to another node, so get fresh reports first.
+        // `try_refresh` returns false until they have arrived, and the client retries meanwhile.
+        if writes.iter().all(|write| matches!(write, WriteOp::NodeRemove(_)))
+            && let Some(leading) = &mut self.leading
+            && !leading.observed.host_paths.try_refresh(&self.state, self.now.mono)
+        {
+            // Run the leader's reconciliation loop, which asks the nodes for the reports.
+            self.plan_soon();
+            return self.outbox.reply(ticket, Answer::Busy);
+        }
+        let answer =
+            match batch_of(&self.state, writes).and_then(|batch| dry_run(&self.state, batch)) {
+                Ok(()) => Answer::Written { index: self.applied(), result: WriteResult::Done },
+                Err(refused) => *refused,
+            };
+        self.outbox.reply(ticket, answer);
+    }
+
+    /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it
+    /// transfers leadership, and the client must repeat the request to the next leader. If the
+    /// leader is the only voter, another node must become a voter first.
+    fn hand_over_before_removal(&mut self, ticket: RequestTicket, commands: Vec<Command>) {
+        let can_leave = self
+            .with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok())
+            .unwrap_or_default();
+        let Some(consensus) = self.raft.consensus_mut() else { return };
+        let local_member = consensus.member();
+        let other_voters: Vec<_> = consensus
+            .membership()
+            .voters
+            .into_iter()
+            .filter(|voter| *voter != local_member)
+            .collect();
+        let successor = consensus.most_caught_up(&other_voters);
+        if successor.is_none() && !can_leave {
+            return self.outbox.refuse(ticket, "invalid", ONLY_MANAGER.into());
+        }
+
+        // Do not give up leadership for a request that the next leader would refuse.
+        if let Err(refused) = dry_run(&self.state, commands) {
+            return self.outbox.reply(ticket, *refused);
+        }
+        match successor {
+            Some(successor) => consensus.transfer(successor),
+            None => self.ask_to_step_down(),
+        }
+        self.outbox.reply(
+            ticket,
+            Answer::Unavailable {
+                reason: "that node is the leader, and is transferring leadership now; try again"
+                    .into(),
+            },
+        );
+    }
+}
+
+/// Restricts a command from a client with a deploy certificate, such as a CI pipeline. If the
+/// command applies or rolls back a version of a project, the certificate's `permissions` are
+/// attached to it, so that the state enforces them. Returns `None` if such a client may not send
+/// the command.
+fn restrict_to_permissions(command: Command, permissions: Permissions) -> Option<Command> {
+    let (project, change) = match command {
+        Command::Project { project, change } => (project, change),
+        // These commands name no project, and apply to the default one.
+        Command::ModulesPut(files) => (ProjectName::FIRST, ProjectChange::ModulesPut(files)),
+        Command::ModulesRollback => (ProjectName::FIRST, ProjectChange::ModulesRollback),
+        _ => return None,
+    };
+    let apply = |version| {
+        ProjectChange::Apply(Box::new(ProjectVersion { permissions: Some(permissions), ..version }))
+    };
+    let roll_back_to = |number| ProjectChange::LimitedReturn { number, permissions };
+    let change = match change {
+        // These need no restriction: a progress report of a deploy, a request from `disco deploy`,
+        // and a request to bind ports again that were in use.
+        unchanged @ (ProjectChange::DeployReport(_)
+        | ProjectChange::DeployWish(_)
+        | ProjectChange::PortsRetry) => unchanged,
+        // A new version, either complete or as its script files alone.
+        ProjectChange::Apply(version) => apply(*version),
+        ProjectChange::ModulesPut(files) => {
+            apply(ProjectVersion { files, ..ProjectVersion::default() })
+        }
+        // A rollback to the previous version (`None`), or to the one with the given number.
+        ProjectChange::ModulesRollback => roll_back_to(None),
+        ProjectChange::ReturnTo(number) => roll_back_to(Some(number)),
+        // A rollback that the user has previewed.
+        ProjectChange::PlannedReturn { number, base, .. } => {
+            ProjectChange::PlannedReturn { number, base, permissions: Some(permissions) }
+        }
+        _ => return None,
+    };
+    Some(Command::Project { project, change })
+}
