@@ -69,18 +69,16 @@ impl State {
             return period_ms;
         }
 
-        // The first project is the one from which the cluster was created, and `self.script` holds
-        // its configuration. Another project inherits its `verify`, unless it has a backup location
-        // of its own.
+        // A project without a backup location of its own uses the `verify` of the cluster's first
+        // project.
         let has_own_location = options.is_some_and(|options| options.external_storage().is_some());
-        let of_first_project = self.script.backups.as_ref().and_then(|options| options.verify_ms);
+        let first_project = &self.script;
+        let of_first_project = first_project.backups.as_ref().and_then(|options| options.verify_ms);
         if !has_own_location && let Some(period_ms) = of_first_project {
             return period_ms;
         }
 
-        // Use the default period. Buckets have a separate one, which applies once the whole cluster
-        // runs the release that introduced it (`PLACES`). The other constant is the general
-        // default.
+        // Use the default period. Since the release `PLACES`, buckets have one of their own.
         if repository.is_in_bucket() && self.allows(kinds::PLACES) {
             BUCKET_READ_WITHIN_MS
         } else {
@@ -151,40 +149,43 @@ impl State {
     /// Returns a sort key for the order of backups. Databases come first, and each service comes
     /// before the services that call it or wait for it. Files that a database refers to are then
     /// also in the later backup of the service that stores them.
-    pub(crate) fn backup_order_key(&self, service: &str) -> (bool, usize, usize) {
-        let spec = |name: &str| self.services.get(name).map(|service| service.spec());
-        let image = spec(service)
-            .and_then(|spec| spec.container.as_ref())
-            .map_or("", |container| container.image.name.as_str());
+    pub(crate) fn backup_order_key(&self, service: &str) -> impl Ord + use<> {
+        let spec = self.services.get(service).map(|service| service.spec());
+        let container = spec.and_then(|spec| spec.container.as_ref());
+        let image = container.map_or("", |container| container.image.name.as_str());
 
-        // Count what the service depends on, directly or indirectly. If `web` calls `api` and `api`
-        // calls `db`, then `db` has the lowest count and `web` the highest, so dependencies sort
-        // first.
-        //
-        // Calls form a graph whose vertices (`Hop`) are services and named networks. A service
-        // leads to the services that it calls and the networks that it joins. A network leads to
-        // its members.
-        let called = reachable([Hop::Service(service)], |current| match current {
-            Hop::Service(current) => spec(current).into_iter().flat_map(hops).collect(),
-            Hop::Network(_) => {
-                let members = self
-                    .services
-                    .values()
-                    .filter(|other| hops(other.spec()).any(|hop| hop == current));
+        // If `web` calls `api` and `api` calls `db`, then `db` has the fewest dependencies and
+        // sorts first. But in a Compose project all services can call each other, so databases are
+        // also recognized by their image.
+        let is_application = !is_database(image);
+        (is_application, self.count_callable_from(service), self.count_awaited_by(service))
+    }
+
+    /// Counts the services and networks that `service` can reach, directly or through others.
+    fn count_callable_from(&self, service: &str) -> usize {
+        let next_hops = |from| match from {
+            // A service reaches the services that it calls, and the networks that it joins.
+            Hop::Service(name) => {
+                self.services.get(name).into_iter().flat_map(|it| hops(it.spec())).collect()
+            }
+            // Through a network, it reaches all services that have joined that network.
+            network @ Hop::Network(_) => {
+                let members =
+                    self.services.values().filter(|it| hops(it.spec()).any(|hop| hop == network));
                 members.map(|member| Hop::Service(&member.name)).collect()
             }
+        };
+        reachable([Hop::Service(service)], next_hops).len()
+    }
+
+    /// Counts `service` and the services that must be up before it starts, directly or indirectly.
+    fn count_awaited_by(&self, service: &str) -> usize {
+        let awaited = reachable([service], |name| {
+            let spec = self.services.get(name).map(|service| service.spec());
+            let dependencies = spec.into_iter().flat_map(|spec| spec.after.iter().flatten());
+            dependencies.map(|(dependency, _)| dependency.as_str()).collect()
         });
-        // Likewise, follow the services that must be up before this one starts.
-        let awaited = reachable([service], |current| {
-            spec(current)
-                .into_iter()
-                .flat_map(|spec| spec.after.iter().flatten())
-                .map(|(name, _)| name.as_str())
-                .collect()
-        });
-        // In a Compose project all services can call each other, so their counts are equal.
-        // Databases are therefore recognized by their image.
-        (!is_database(image), called.len(), awaited.len())
+        awaited.len()
     }
 
     fn zone_rule(&self, node: NodeId) -> Option<&str> {

@@ -52,7 +52,7 @@ impl State {
     }
 
     /// The value of `is_filled` for a volume that gets its name only after its data has arrived.
-    pub(super) fn is_filled_after_transfer(&self) -> Option<bool> {
+    pub(super) fn filled_flag_if_supported(&self) -> Option<bool> {
         self.allows(kinds::FILLED_VOLUMES).then_some(true)
     }
 

@@ -1,10 +1,5 @@
 //! Decides which backup repositories belong to a volume, and how long they stay. A volume has one
-//! repository for each location in which it has been backed up.
-//!
-//! Backups belong to a volume's name. Whatever data gets that name, for example by a restore or an
-//! import, also gets its repositories. If no volume has the name, they stay for the retention
-//! period (the option `keep`), and can still be restored. `is_obsolete` marks a repository for
-//! deletion.
+//! repository for each backup location. `is_obsolete` marks a repository for deletion.
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
@@ -35,8 +30,8 @@ impl State {
         self.project_backup_options(volume).map_or(COPIES_KEPT_MS, BackupOptions::retention_ms)
     }
 
-    /// Returns the repositories that removed volumes have left behind. Their retention period
-    /// (`keep`) counts from `changed_ms`.
+    /// Returns the repositories that removed volumes have left behind. They can still be restored
+    /// during the retention period (`keep`), which counts from `changed_ms`.
     pub fn orphaned_repositories(&self) -> impl Iterator<Item = (u64, &Repository)> {
         let with_backups = self.repositories().filter(|(_, repository)| {
             self.allows(kinds::HISTORY) && !repository.is_obsolete && repository.newest.is_some()
@@ -45,6 +40,7 @@ impl State {
     }
 
     /// Attaches the repositories under `name` to the volume that has just received this name.
+    /// Backups belong to a name, and not to the data from which they were made.
     /// `restored_ms` is the time of the backup from which the volume was restored, if any.
     ///
     /// Suppose that `db` was volume 5, and an import has replaced it with volume 9. The
@@ -152,28 +148,12 @@ impl State {
     /// deleted by mistake, so Monday's backup is saved as its repository's `last_before_data_loss`.
     /// It and all older backups then stay until the data is back, or a user accepts the loss.
     pub(super) fn protect_backups_if_shrunk(&mut self, volume: u64, new_backup: &BackupRecord) {
-        // Some volumes shrink on purpose, like a queue that is emptied. `shrinkage` holds the small
-        // sizes that a user has accepted as normal, and also the latest one that awaits acceptance.
-        // An accepted size does not count as a loss.
-        let shrinkage = self.volume_by_number(volume).and_then(|(_, it)| it.shrinkage.as_ref());
-        let is_accepted = shrinkage.is_some_and(|shrinkage| shrinkage.allows(new_backup));
-        // Compare with the previous backup. `fuller_repository` is that backup's repository if
-        // there is a new loss, and otherwise `None`.
-        let fuller_repository = match self.current_backup(volume) {
-            Some((number, before)) if new_backup.has_lost_most_of(before) && !is_accepted => {
-                Some(number)
-            }
-            _ => None,
-        };
-        // Remember the new size, so that the user can confirm it later.
-        if fuller_repository.is_some()
-            && let Some(shrinkage) = self.shrinkage_mut(volume)
-        {
-            shrinkage.record_fall(new_backup);
+        let repository_before_loss = self.detect_data_loss(volume, new_backup);
+        if repository_before_loss.is_some() {
+            self.remember_size_for_acceptance(volume, new_backup);
         }
 
-        // If a backup is already saved as `last_before_data_loss`, and its data is still missing,
-        // keep protecting that one.
+        // If the data of an earlier loss is still missing, keep protecting that backup.
         if let Some(protected) = self.backup_before_shrinkage(volume)
             && new_backup.has_lost_most_of(protected)
         {
@@ -182,8 +162,30 @@ impl State {
 
         // Otherwise lift any earlier protection, and protect the backup from before the new loss.
         self.release_backups(volume);
-        if let Some(repository) = fuller_repository.and_then(|number| self.repository_mut(number)) {
+        if let Some(number) = repository_before_loss
+            && let Some(repository) = self.repository_mut(number)
+        {
             repository.last_before_data_loss.clone_from(&repository.newest);
+        }
+    }
+
+    /// If `new_backup` lacks most of the data of the volume's previous backup, returns the number
+    /// of the repository with that previous backup.
+    fn detect_data_loss(&self, volume: u64, new_backup: &BackupRecord) -> Option<u64> {
+        // Some volumes shrink on purpose, like a queue that is emptied. A size that a user has
+        // accepted as normal does not count as a loss.
+        let shrinkage = self.volume_by_number(volume).and_then(|(_, it)| it.shrinkage.as_ref());
+        if shrinkage.is_some_and(|shrinkage| shrinkage.allows(new_backup)) {
+            return None;
+        }
+        let (number, previous) = self.current_backup(volume)?;
+        new_backup.has_lost_most_of(previous).then_some(number)
+    }
+
+    /// Remembers the size of `small_backup`, so that `disco volume accept` can declare it normal.
+    fn remember_size_for_acceptance(&mut self, volume: u64, small_backup: &BackupRecord) {
+        if let Some(shrinkage) = self.shrinkage_mut(volume) {
+            shrinkage.record_fall(small_backup);
         }
     }
 
@@ -266,24 +268,26 @@ impl State {
         }
     }
 
-    /// Removes the repositories that must not be deleted from `older`, a list of the volume's
-    /// repositories other than its newest.
+    /// Narrows `older`, the volume's repositories other than its newest, down to those that may be
+    /// deleted.
     fn retain_deletable_repositories(&self, volume: u64, older: &mut Vec<(u64, &Repository)>) {
-        // Keep the last undamaged one: after a long time without backups, it is the whole history.
+        // The most recent undamaged repository is still needed. If backups have only just resumed
+        // after a long pause, the newest repository has no history yet.
         let last_undamaged = older
             .iter()
             .filter(|(_, repository)| repository.damaged_ms.is_none())
             .max_by_key(|(_, repository)| repository.at_ms())
             .map(|(number, _)| *number);
 
-        // If the volume has suddenly lost most of its data, keep everything from before that.
+        // So are the repositories from before the volume suddenly lost most of its data.
         let last_full_backup_ms = self.backup_before_shrinkage(volume).map(|backup| backup.at_ms);
         older.retain(|(number, repository)| {
             let predates_data_loss =
                 last_full_backup_ms.is_some_and(|ms| repository.created_ms <= ms);
-            Some(*number) != last_undamaged
-                && !predates_data_loss
-                && !self.is_needed_by_restore(*number)
+            let is_needed = Some(*number) == last_undamaged
+                || predates_data_loss
+                || self.is_needed_by_restore(*number);
+            !is_needed
         });
     }
 
@@ -388,39 +392,57 @@ impl State {
     }
 
     /// Shortens the repositories' lists of older backups, so that the replicated state stays small.
-    /// The backups themselves are not deleted. Those that a user may need to choose stay listed:
-    /// the ones from before an update or a sudden loss of data, and the newest verified one.
+    /// The backups themselves are not deleted.
     pub(super) fn shorten_backup_lists(&mut self) {
-        let listed_max = (EARLIER_COPIES_MAX / self.repositories().count().max(1))
-            .min(EARLIER_COPIES_PER_REPOSITORY_MAX);
-        let before_data_loss = self
-            .repositories()
-            .filter_map(|(_, repository)| Some(repository.last_before_data_loss.as_ref()?.at_ms));
-        // Keeping the verified backup listed is a newer rule, which came with the feature
-        // `PRUNING`. It matters only for lists that will be shortened.
-        let too_long = self.repositories().filter(|(_, repository)| {
-            repository.older_backups.len() > listed_max && self.allows(kinds::PRUNING)
-        });
-        let verified = too_long.filter_map(|(_, repository)| self.verified_ms(repository.volume));
-        let protected_times: BTreeSet<u64> =
-            self.update_backup_times().chain(before_data_loss).chain(verified).collect();
+        // The repositories share the cluster's limit on listed backups equally.
+        let equal_share = EARLIER_COPIES_MAX / self.repositories().count().max(1);
+        let listed_max = equal_share.min(EARLIER_COPIES_PER_REPOSITORY_MAX);
+        let protected_times = self.backup_times_to_keep_listed(listed_max);
         for repository in
             self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut())
         {
-            thin_out(&mut repository.older_backups, listed_max, self.stamp_ms, &protected_times);
+            shorten_list(
+                &mut repository.older_backups,
+                listed_max,
+                self.stamp_ms,
+                &protected_times,
+            );
         }
+    }
+
+    /// Returns the times of the backups that a user may need to choose, and that therefore stay
+    /// listed when the lists are shortened to `listed_max`.
+    fn backup_times_to_keep_listed(&self, listed_max: usize) -> BTreeSet<u64> {
+        // The backups from before an update, and from before a sudden loss of data.
+        let before_data_loss = self
+            .repositories()
+            .filter_map(|(_, repository)| Some(repository.last_before_data_loss.as_ref()?.at_ms));
+        let mut times: BTreeSet<u64> = self.update_backup_times().chain(before_data_loss).collect();
+
+        // The newest verified backup of each volume whose list will be shortened.
+        if self.allows(kinds::PRUNING) {
+            let too_long =
+                self.repositories().filter(|(_, it)| it.older_backups.len() > listed_max);
+            times
+                .extend(too_long.filter_map(|(_, repository)| self.verified_ms(repository.volume)));
+        }
+        times
     }
 }
 
 /// Drops backups from the list until `max` are left, so that recent backups stay dense and old ones
 /// become sparse. Each step drops the backup whose removal leaves the smallest gap, relative to the
-/// age of that gap.
-///
-/// The first and last backups are always kept, and so are those made at `protected_times`. Backups
-/// of a frequent schedule (with a `round_ms`) stay listed and do not count, because `thinning.rs`
-/// deletes them.
-fn thin_out(backups: &mut Vec<BackupRef>, max: usize, now: u64, protected_times: &BTreeSet<u64>) {
-    while backups.iter().filter(|backup| backup.round_ms.is_none()).count() > max {
+/// age of that gap. The first and last backups stay, and so do those made at `protected_times`.
+fn shorten_list(
+    backups: &mut Vec<BackupRef>,
+    max: usize,
+    now: u64,
+    protected_times: &BTreeSet<u64>,
+) {
+    // Backups of a schedule that is more frequent than hourly have a `round_ms`. They have a
+    // separate limit, so they are neither counted nor dropped here.
+    let is_counted = |backup: &BackupRef| backup.round_ms.is_none();
+    while backups.iter().filter(|backup| is_counted(backup)).count() > max {
         let relative_gap = |index: &usize| {
             let before = backups[index - 1].at_ms;
             let after = backups[index + 1].at_ms;
@@ -429,13 +451,10 @@ fn thin_out(backups: &mut Vec<BackupRef>, max: usize, now: u64, protected_times:
             (u128::from(after.saturating_sub(before)) << 20)
                 / u128::from(now.saturating_sub(before).max(1))
         };
-        let Some(index) = (1..backups.len() - 1)
-            .filter(|index| {
-                backups[*index].round_ms.is_none()
-                    && !protected_times.contains(&backups[*index].at_ms)
-            })
-            .min_by_key(relative_gap)
-        else {
+        let may_drop = |index: &usize| {
+            is_counted(&backups[*index]) && !protected_times.contains(&backups[*index].at_ms)
+        };
+        let Some(index) = (1..backups.len() - 1).filter(may_drop).min_by_key(relative_gap) else {
             return;
         };
         backups.remove(index);

@@ -1,9 +1,8 @@
 //! Moves a backup repository to another node, so that its backups survive the removal of the node
 //! that stores them.
 //!
-//! The files are copied into a new repository that has no name yet. Meanwhile the old repository
-//! gets no backups. A single log entry then transfers the old repository's record to the new one,
-//! so a failed move needs no rollback. `is_obsolete` marks a repository for deletion.
+//! The files are copied into a new repository, and meanwhile the old one gets no backups. A single
+//! log entry then switches to the new repository, so a failed move needs no rollback.
 
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
@@ -93,11 +92,13 @@ impl State {
         if self.is_needed_by_restore(old_number) {
             return CommandOutcome::Done;
         }
+
+        // The new repository has the same backups, so it gets a copy of the old one's record.
         let repositories = &mut self.volumes.get_or_insert_default().repositories;
         let record = Repository { moves_to: None, ..old };
         repositories.insert(to, Repository { location: new_location, ..record.clone() });
-        // Delete the old repository. `last_before_data_loss` protects backups from deletion, and
-        // that protection has passed to the new repository.
+        // Mark the old repository for deletion. Clear `last_before_data_loss`, which would protect
+        // its backups.
         repositories.insert(
             old_number,
             Repository { is_obsolete: true, last_before_data_loss: None, ..record },
@@ -105,8 +106,8 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Cancels the moves of backups whose old or new repository is gone. Then deletes the nameless
-    /// repositories that were created for a move which no longer exists.
+    /// Cancels the moves of backups whose old or new repository is gone. Then deletes the
+    /// repositories that were created for a cancelled move, which have an empty name.
     pub(super) fn check_backup_moves(&mut self) {
         let broken = self.moving_backups().filter(|moving| {
             moving.repository.is_obsolete || self.repository(moving.successor).is_none()

@@ -165,18 +165,17 @@ impl State {
     /// meanwhile.
     pub(super) fn replace_by_backup(&mut self, number: u64) -> CommandOutcome {
         // Do nothing if the restore has been cancelled or completed meanwhile.
-        let Ok(TrashedVolume { name, import, restore_source: Some(source), .. }) =
+        let Ok(TrashedVolume { name, import: restore_id, restore_source: Some(source), .. }) =
             self.trashed_volume(number).cloned()
         else {
             return CommandOutcome::Done;
         };
 
+        // 0 means that no volume has the name.
         let current_number = self.volume(&name).map_or(0, |volume| volume.number);
         let outcome = if current_number == 0 || current_number == source.replaces {
-            // Only the transfer that has filled a volume may take it out of the trash, so pass that
-            // transfer's ID, `import`.
-            let replace = true;
-            self.take_volume_from_trash(number, replace, import)
+            // `true` permits replacing the volume that has the name now.
+            self.take_volume_from_trash(number, true, restore_id)
         } else {
             CommandOutcome::refused(
                 "taken",
@@ -184,13 +183,7 @@ impl State {
             )
         };
         if let CommandOutcome::Refused { why: reason, .. } = outcome {
-            let is_disk_full = false;
-            return self.record_backup_or_restore_failure(
-                source.repository,
-                Some(number),
-                reason,
-                is_disk_full,
-            );
+            return self.record_failure(source.repository, Some(number), reason);
         }
 
         if current_number != 0
@@ -239,34 +232,15 @@ impl State {
     /// Monday's.
     fn next_source(&self, new: &TrashedVolume) -> Option<(SourceBackup, u64)> {
         let tried = new.restore_source.clone()?;
-        // `began_with` is the repository in which the restore began. It is `None` if the restore
-        // must not switch backups, as when a user has asked for a particular one.
+        // Only a restore that may switch backups records the repository in which it began. It may
+        // not switch if a user has asked for a particular backup.
         let first_number = tried.began_with?;
         let first_repository = self.repository(first_number)?;
-
-        // Normally, look for a backup from before `tried_ms`. But if the restore asked restic for
-        // `latest`, it may have read a newer snapshot that the cluster never recorded. The backup
-        // from `tried_ms` may then be intact, so add 1 ms to include it.
         let tried_ms = new.record.restored_ms?;
-        let before_ms = if tried.snapshot == LATEST { tried_ms + 1 } else { tried_ms };
 
-        // `together` lists the volumes of an automatic failover, and is empty in a user's restore.
-        let is_automatic = !tried.together.is_empty();
-        // No user supervises a failover, so it must not bring back data that a user has replaced.
-        // It may use only backups made since the lost volume was created, or the one from which
-        // that volume was itself restored.
-        let lost_volume = if is_automatic { self.volume(&new.name) } else { None };
-        let is_of_current_data = |at_ms: u64| match lost_volume {
-            Some(volume) => at_ms >= volume.created_ms || Some(at_ms) == volume.restored_ms,
-            None => true,
-        };
-
-        // Search all of the volume's repositories, except those on offline nodes.
-        let next_older = self
-            .reachable_related_backups(first_repository)
-            .filter(|(_, backup)| backup.at_ms < before_ms && is_of_current_data(backup.at_ms))
-            .max_by_key(|(_, backup)| backup.at_ms);
-        if let Some((repository, backup)) = next_older {
+        if let Some((repository, backup)) =
+            self.next_older_backup(&new.name, first_repository, &tried, tried_ms)
+        {
             let source = SourceBackup { repository, snapshot: backup.snapshot(), ..tried };
             return Some((source, backup.at_ms));
         }
@@ -275,8 +249,8 @@ impl State {
         if first_repository.volume_name() == new.name {
             return None;
         }
-        // The user restores under another name, so the original is not at risk. Go back to the
-        // newest backup, to salvage the files that are still readable.
+        // The user restores under another name, so the original is not at risk. As a last attempt,
+        // salvage the readable files of the newest backup.
         let newest_snapshot = first_repository.snapshot(None)?;
         let source = SourceBackup {
             repository: first_number,
@@ -285,6 +259,34 @@ impl State {
             ..tried
         };
         Some((source, first_repository.at_ms()?))
+    }
+
+    /// Returns the backup before the damaged one, `tried`, with the number of its repository.
+    /// `name` is the volume that is being restored, and `tried_ms` is the time of `tried`.
+    fn next_older_backup(
+        &self,
+        name: &str,
+        first_repository: &Repository,
+        tried: &SourceBackup,
+        tried_ms: u64,
+    ) -> Option<(u64, BackupRef)> {
+        // restic's `latest` may have been a newer snapshot that the cluster never recorded. The
+        // backup from `tried_ms` is then still worth trying.
+        let is_untried =
+            |at_ms: u64| at_ms < tried_ms || (at_ms == tried_ms && tried.snapshot == LATEST);
+
+        // No user supervises a failover, so it must not bring back data that a user has replaced.
+        // Only a failover lists volumes that are restored `together`.
+        let is_failover = !tried.together.is_empty();
+        let lost_volume = if is_failover { self.volume(name) } else { None };
+        let is_of_current_data = |at_ms: u64| match lost_volume {
+            Some(volume) => at_ms >= volume.created_ms || Some(at_ms) == volume.restored_ms,
+            None => true,
+        };
+
+        self.reachable_related_backups(first_repository)
+            .filter(|(_, backup)| is_untried(backup.at_ms) && is_of_current_data(backup.at_ms))
+            .max_by_key(|(_, backup)| backup.at_ms)
     }
 
     /// Returns the backups in all repositories of the same volume as `first`, each with its

@@ -120,37 +120,36 @@ impl State {
     }
 }
 
-/// Whether the version `set` must be kept, because it is deployed or a rollback may need it.
-/// `script` is the project's record, which holds all its versions.
-///
-/// A version has two IDs: `number` is the one that users see, and `version` is its index in the
-/// Raft log.
-fn is_needed(script: &ScriptRecord, set: &ModuleSet) -> bool {
-    // The version that was submitted last (`current`) may not have taken effect yet, so it can
-    // differ from the one that the services run (`deployed`). Each has a predecessor to which a
-    // rollback would return.
+/// Whether the project version `candidate` must be kept, because it is deployed or a rollback may
+/// need it. `script` is the project's record, which holds all its versions.
+fn is_needed(script: &ScriptRecord, candidate: &ModuleSet) -> bool {
+    // Versions that an older release has stored have no number, and are always kept.
+    if candidate.number.is_none() {
+        return true;
+    }
+    // The version that was submitted last may not be deployed yet.
+    let submitted = script.current();
+    let deployed = script.deployed();
+    // Without the newest stored version, its number would be given out again.
+    let newest_stored = script.versions.back();
+
+    let needed = [submitted, deployed, newest_stored].into_iter().chain(rollback_targets(script));
+    needed.flatten().any(|other| other.version == candidate.version)
+}
+
+/// Returns the versions of a project to which a rollback may return.
+fn rollback_targets(script: &ScriptRecord) -> [Option<&ModuleSet>; 3] {
+    let before_submitted = script.previous_version();
     let before_deployed = script
         .deployed()
-        .and_then(|set| script.previous_of(set))
+        .and_then(|deployed| script.previous_of(deployed))
         .and_then(|number| script.with_number(number));
-    let before_current = script.previous_version();
 
     // A rollback may also skip failed versions. That needs `effect`, the record of what a version
     // has changed, which older releases did not store.
-    let deployed_with_effect = script.deployed().filter(|set| set.effect.is_some());
-    let last_good = deployed_with_effect.and_then(|set| last_working_version(script, set));
-
-    // The next version's number follows from that of the newest stored version.
-    let newest_stored = script.versions.back();
-    let needed = [
-        script.current(),
-        script.deployed(),
-        before_current,
-        before_deployed,
-        last_good,
-        newest_stored,
-    ];
-
-    // Versions that an older release has stored have no number, and are always kept.
-    set.number.is_none() || needed.into_iter().flatten().any(|other| other.version == set.version)
+    let last_working = match script.deployed() {
+        Some(deployed) if deployed.effect.is_some() => last_working_version(script, deployed),
+        _ => None,
+    };
+    [before_submitted, before_deployed, last_working]
 }

@@ -1,10 +1,9 @@
-//! Volumes that are stored on a cloud disk (an AWS EBS volume), which can follow its services to
-//! another node. A disk does not keep its node in the cluster, because it outlives the machine.
+//! Volumes that are stored on a cloud disk (an AWS EBS volume). Such a disk outlives its machine,
+//! so it can follow its services to another node, and does not prevent a node's removal.
 //!
-//! Each disk goes through steps (`DiskStep`). The provider creates it and attaches it to a machine,
-//! and the node opens (mounts) it. It is then `Ready`, and only then may tasks use it. To leave the
-//! node, it is closed and detached, and is then `Free`. A sequence number, `generation`, rises with
-//! each step, so that outdated requests are refused.
+//! Each disk goes through steps (`DiskStep`): it is created, attached and mounted ("opened"), and
+//! only once it is `Ready` may tasks use it. A closed and detached disk is `Free`. The counter
+//! `generation` rises with each step, so that outdated requests are refused.
 
 use super::{backup_schedule::reachable, records::Volumes};
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
@@ -54,7 +53,8 @@ impl State {
     }
 
     /// Returns the volume with this number together with its cloud disk, or `None` if it has no
-    /// disk. The volume may be in the trash.
+    /// disk. The volume may be in the trash. Services cannot mount it by its name then, so
+    /// `is_named` is false.
     pub(crate) fn disk_volume(&self, number: u64) -> Option<DiskVolume<'_>> {
         let disk = self.disk(number)?;
         let volumes = self.volumes.as_ref()?;
@@ -401,8 +401,8 @@ impl State {
     /// full names.
     ///
     /// # Errors
-    /// The option differs from what an existing volume has, or a service mixes volumes with and
-    /// without a disk.
+    /// The declaration would add, remove or resize the disk of an existing volume, or a service
+    /// mixes volumes with and without a disk.
     pub(crate) fn check_disks(
         &self,
         project: &ProjectName,

@@ -1,8 +1,6 @@
-//! Tracks the Compose stacks that a user has moved from Docker to Disco, or back.
-//!
-//! The `disco` command records each such move as JSON in the project's key-value store. The cluster
-//! reads some of its fields, to know which side has the newest data, and to report unfinished
-//! moves.
+//! Tracks the Compose stacks that a user has moved from Docker to Disco (this orchestrator), or
+//! back. The `disco` command records each such move as JSON in the project's key-value store. From
+//! that record, the cluster learns which side has the newest data, and whether a move is finished.
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
@@ -85,27 +83,26 @@ impl State {
         })
     }
 
-    /// Returns a problem for each Compose stack whose move from Docker to Disco (this
-    /// orchestrator), or back, is not finished. Such a stack may be running nowhere.
-    ///
-    /// A move from Docker passes through the phases `Between`, `Starting` (the data is copied, and
-    /// the services are being deployed) and `AtDisco`.
+    /// Returns a problem for each Compose stack whose move from Docker to Disco, or back, is not
+    /// finished. Such a stack may be running nowhere.
     pub(crate) fn move_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (project, moved) in self.docker_moves() {
             let services = self.services_of_move(project, &moved);
+            // A move back to Docker has stopped Disco's services, and got no further.
+            let is_return_unfinished = || {
+                moved.is_returning
+                    && (services.is_empty() || services.iter().any(|it| self.is_halted(it)))
+            };
             let is_unfinished = match moved.phase {
                 // Docker's containers may be stopped, and Disco has not taken over.
                 MovePhase::Between => true,
+                // The data is copied to Disco, and the services should be deployed next.
+                MovePhase::Starting => services.is_empty() || is_return_unfinished(),
+                // The move to Disco is complete.
+                MovePhase::AtDisco => is_return_unfinished(),
+                // Docker runs the stack again.
                 MovePhase::AtDocker => false,
-                // The data was copied, but no service has been deployed.
-                MovePhase::Starting if services.is_empty() => true,
-                // A move back to Docker has stopped Disco's services, and got no further.
-                MovePhase::Starting | MovePhase::AtDisco => {
-                    let is_down =
-                        services.is_empty() || services.iter().any(|it| self.is_halted(it));
-                    moved.is_returning && is_down
-                }
             };
             if is_unfinished {
                 let stack = project.full_name(&moved.stack);
@@ -120,12 +117,16 @@ impl State {
     /// names, both the current ones and those at the time of the move.
     pub fn moved_stacks(&self, node: NodeId) -> Vec<MovedStack> {
         let mut stacks = Vec::new();
+        if !self.allows(kinds::MOVE_PHASES) {
+            return stacks;
+        }
         for (project, moved) in self.docker_moves() {
             // If the move's node is unknown, as after a restore, any server may have the old
             // containers.
             let node_of_move = self.nodes.keys().find(|id| id.to_string() == moved.node);
-            let may_be_on_node = node_of_move.is_none_or(|id| *id == node);
-            if !self.allows(kinds::MOVE_PHASES) || !moved.phase.is_at_disco() || !may_be_on_node {
+            let was_on_other_node = node_of_move.is_some_and(|id| *id != node);
+            let docker_has_newest_data = !moved.phase.is_at_disco();
+            if was_on_other_node || docker_has_newest_data {
                 continue;
             }
 
@@ -168,12 +169,11 @@ impl State {
     /// stack. It lies in no volume and has no backup options, so it would be lost with that server.
     pub(crate) fn paths_left_by_moves(&self) -> BTreeSet<&str> {
         let mut paths_left = BTreeSet::new();
-        // Skip stacks whose node is the machine with the user's project folder (`is_local`),
-        // because their mounts are the user's own files.
+        // Skip stacks on the user's own computer, because they mount the project's own files.
         for (project, moved) in self.docker_moves().filter(|(_, moved)| !moved.is_local) {
             let is_unprotected = |path: &&str| {
                 // `folders` has the path on the node of each bind mount that the stack had in
-                // Docker.
+                // Docker. `contains(a, b)` says that the path `b` is `a` or lies below it.
                 let was_mounted_in_docker =
                     moved.folders.values().any(|folder| contains(folder, path));
                 // A writable bind mount is listed as a volume, with its path as its name.

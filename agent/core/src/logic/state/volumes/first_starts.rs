@@ -24,7 +24,7 @@ use disco_model::{
 
 impl State {
     /// The value of `VolumeRecord::is_new` for a volume that is created without data.
-    pub(super) fn is_new_for_empty_volume(&self) -> Option<bool> {
+    pub(super) fn new_flag_if_supported(&self) -> Option<bool> {
         self.allows(kinds::FIRST_STARTS).then_some(true)
     }
 

@@ -1,12 +1,8 @@
-//! Bind mounts of paths in the user's project folder, like `./data`.
+//! Mounts of paths in the user's project folder, like `./data`. `disco apply` uploads such a path
+//! as an archive: `LocalFiles` is the mount, and `packed` is its archive. If a service may write to
+//! the path, the node unpacks the archive into a volume, at the mount's `location_in_volume`.
+//! A `Declaration` is the list of services that results from running the project's cluster.js.
 //!
-//! That folder is on the user's computer, so `disco apply` uploads its files. `LocalFiles` is one
-//! such mount, and `packed` is its uploaded archive. If a service may write to the path, the node
-//! unpacks the archive into a volume, and `location_in_volume` says where in the volume the path
-//! lies. This file decides which upload each mount gets, and merges the volumes of nested paths.
-//!
-//! Each apply creates a *version* of the project. The cluster runs its script, cluster.js, to get a
-//! `Declaration` of its services, and may run it again later, for example after a leader change.
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
 use crate::logic::{kinds, state::State};
@@ -61,25 +57,31 @@ impl State {
                 self.reuse_deployed_content(project, files, deployed_spec);
             }
         }
-        // Record which services mount the same host folders, so that they are placed on one node.
-        // This rule came in the same release as implicit volumes, so one check covers both. A
-        // project that was last applied before that release skips it, so that an upgrade changes no
-        // service.
-        let follows_current_rules = self.uses_implicit_volumes(project, is_dry_run);
-        if follows_current_rules {
-            // Work out the shared folders afresh for a version that is not in effect yet, which
-            // includes a preview. If the script merely runs again for the current version, existing
-            // services keep the folders that are recorded for them.
-            let is_new_version = is_dry_run
-                || self.script_of(project).is_some_and(|script| script.applied != script.version);
-            self.share_folders(declaration, is_new_version);
+        self.record_shared_folders(project, declaration, is_dry_run);
+    }
+
+    /// Records in `declaration` which services mount the same host folders, so that they are placed
+    /// on one node.
+    fn record_shared_folders(
+        &self,
+        project: &ProjectName,
+        declaration: &mut Declaration,
+        is_dry_run: bool,
+    ) {
+        // An upgrade must change no service, so skip a project that an older release has applied.
+        let is_from_older_release = !self.uses_implicit_volumes(project, is_dry_run);
+        if is_from_older_release {
+            return;
         }
+        // cluster.js may also run again without a new apply, for example after a leader change.
+        // Existing services then keep the folders that are recorded for them.
+        let has_unapplied_version =
+            self.script_of(project).is_some_and(|script| script.applied != script.version);
+        self.share_folders(declaration, is_dry_run || has_unapplied_version);
     }
 
     /// Lets the mount `files` keep the archive that it has in the service's `deployed_spec`, unless
-    /// the user has changed the files. Otherwise each `disco apply` would restart the service.
-    ///
-    /// This function looks up two facts in the cluster's state, and `keep_content` then decides.
+    /// the user has changed the files. A new archive would restart the service.
     fn reuse_deployed_content(
         &self,
         project: &ProjectName,
@@ -87,16 +89,35 @@ impl State {
         deployed_spec: Option<&ServiceSpec>,
     ) {
         let deployed = deployed_spec.and_then(|spec| same_mount_in(spec, files));
-        // Is the path stored in a volume already? Then the user can apply from a computer that
-        // lacks the folder, and the mount keeps its archive.
         let has_volume = files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
 
-        // Has the node held back changes of the last upload, because they would overwrite what the
-        // service has written? Then applying without the folder means that the user withdraws that
-        // upload.
-        let can_be_withdrawn = self.allows(kinds::WITHDRAWN_UPLOADS)
-            && self.has_unapplied_upload(project, files.declared_path());
-        keep_content(files, deployed, has_volume, can_be_withdrawn);
+        // Earlier releases did not set `location_in_volume`. They fill a volume only once, when it
+        // is created, so ignore new uploads for such a mount.
+        if has_volume && files.location_in_volume.is_none() {
+            files.packed = deployed.and_then(|deployed| deployed.packed);
+            return;
+        }
+        let Some(deployed) = deployed else {
+            set_first_archive(files, None);
+            return;
+        };
+
+        // The fingerprint ignores modification times, which change the archive at each checkout.
+        let has_same_content =
+            files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint;
+        // A user may also apply from a computer that lacks the folder, once a volume has its files.
+        let is_only_in_volume = has_volume && files.packed.is_none();
+        if has_same_content || (is_only_in_volume && !self.can_cancel_upload(project, files)) {
+            reuse_archive(files, deployed);
+        }
+        set_first_archive(files, Some(deployed));
+    }
+
+    /// Whether applying without the folder of the mount `files` cancels its last upload. That is so
+    /// while a node holds back changes of that upload, which would overwrite the service's files.
+    fn can_cancel_upload(&self, project: &ProjectName, files: &LocalFiles) -> bool {
+        self.allows(kinds::WITHDRAWN_UPLOADS)
+            && self.has_unapplied_upload(project, files.declared_path())
     }
 
     /// Whether a node reports that it has not applied all changes of this mounted path.
@@ -179,28 +200,35 @@ impl State {
             || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
-    /// Returns the volumes that must be merged into a volume of `declaration`. Writable paths
-    /// beside cluster.js are stored in volumes. If `./data/db` had its own volume and the
-    /// declaration now mounts `./data`, the inner volume's files must be copied into the outer one.
+    /// Returns the project's paths that may have a volume of their own, each with whether it is a
+    /// single file.
+    fn paths_that_may_have_volumes(
+        &self,
+        project: &ProjectName,
+        declaration: &Declaration,
+    ) -> LocalVolumes {
+        let mut is_file_by_path = self.local_volumes(project);
+
+        // Earlier releases forgot a path when its service was removed, although its volume stayed.
+        // The declaration may mount such a folder again, so add its folders too.
+        for files in declaration.services.values().flat_map(local_files) {
+            if files.location_in_volume.as_ref().is_some_and(|location| !location.is_file) {
+                is_file_by_path.entry(files.declared_path().to_owned()).or_insert(false);
+            }
+        }
+        is_file_by_path
+    }
+
+    /// Returns the volumes that must be merged into a volume of `declaration`. If `./data/db` had
+    /// its own volume and the declaration now mounts `./data`, the inner volume's files must be
+    /// copied into the outer one.
     pub(crate) fn merges_for(
         &self,
         project: &ProjectName,
         declaration: &Declaration,
     ) -> Vec<VolumeMerge> {
         let mounts = || declaration.services.values().flat_map(local_files);
-
-        // List the paths that may have their own volume, each with whether it is a single file.
-        // Start with those that the cluster has on record.
-        let mut is_file_by_path = self.local_volumes(project);
-        // Earlier releases kept no record of a path once its service was removed, although its
-        // volume stayed. To find such volumes, also add each declared folder that is stored in a
-        // volume. The default value, `false`, marks it as a folder.
-        let is_folder_in_volume = |files: &&LocalFiles| {
-            files.location_in_volume.as_ref().is_some_and(|location| !location.is_file)
-        };
-        for files in mounts().filter(is_folder_in_volume) {
-            is_file_by_path.entry(files.declared_path().to_owned()).or_default();
-        }
+        let is_file_by_path = self.paths_that_may_have_volumes(project, declaration);
 
         // A volume is merged if no declared service uses it, and its path lies in a declared
         // volume.
@@ -236,8 +264,8 @@ impl State {
     ///
     /// # Errors
     /// Returns a message with advice if volumes that must be merged or used together are on
-    /// different nodes, if a volume that will be merged has options, or if there would be too many
-    /// volumes.
+    /// different nodes, or if there would be too many volumes. Also refuses options, such as a
+    /// size, for a volume that will disappear in a merge.
     pub fn check_volumes_are_colocated(
         &self,
         project: &ProjectName,
@@ -246,15 +274,15 @@ impl State {
         let mut volume_nodes: BTreeMap<&str, NodeId> =
             self.volumes().map(|(name, volume)| (name, volume.node)).collect();
 
-        // The outer volume of a merge must be on the node of the inner one.
+        // If `./data/db` has a volume and `./data` is now mounted, the first is merged into the
+        // volume of `./data`. Both must be on the same node.
         let merges = self.merges_for(project, declaration);
         for merge in &merges {
             let node = self.check_volume_merge(project, declaration, merge, &volume_nodes)?;
             volume_nodes.insert(&merge.into, node);
         }
 
-        // The first service that determines a new volume's node wins, as when the declaration is
-        // applied.
+        // Each check may assign nodes to new volumes, which then also bind the later services.
         for (name, spec) in &declaration.services {
             self.check_service_volumes_colocated(project, name, spec, &mut volume_nodes)?;
         }
@@ -307,12 +335,14 @@ impl State {
         Ok(inner_node)
     }
 
-    /// Checks that the volumes of the service `name` are all on one node, because a container can
-    /// mount only local data. `volume_nodes` maps each volume to its node, and new volumes may be
-    /// added to it.
+    /// Checks that the volumes of the service `name` are all on one node, if the service is bound
+    /// to a node in one of two ways that the user may not expect:
     ///
-    /// For example, a service that mounts `./data`, which is stored in a volume on n1, cannot also
-    /// mount a volume on n2.
+    /// - It mounts a project path like `./data`, which is stored in a volume.
+    /// - An update adds a volume at a path where the old container has stored files. These are
+    ///   copied into the volume, so it must be created on that container's node.
+    ///
+    /// `volume_nodes` maps each volume to its node. In the second case, the new volumes are added.
     ///
     /// # Errors
     /// Returns a message that names a volume on another node.
@@ -323,8 +353,6 @@ impl State {
         spec: &'a ServiceSpec,
         volume_nodes: &mut BTreeMap<&'a str, NodeId>,
     ) -> Result<(), String> {
-        // If an update adds a volume at a path where the old container has stored files, these are
-        // copied into the volume. A new volume must then be created on that container's node.
         let is_new_volume = |mount: &&Mount| {
             mount.source.volume().is_some_and(|volume| !volume_nodes.contains_key(volume))
         };
@@ -333,23 +361,18 @@ impl State {
             _ => None,
         };
 
-        // `existing` yields each of the service's volumes that already has a node, with that node.
-        let mut existing =
-            spec.stateful_mounts().filter_map(|data| Some((data, *volume_nodes.get(data)?)));
-        // The service must run on the old container's node, or else on that of its first volume.
-        // `next` consumes that volume, which needs no comparison with itself.
-        let Some(service_node) = old_container_node.or_else(|| Some(existing.next()?.1)) else {
+        let stores_project_path = local_files(spec).any(|files| files.location_in_volume.is_some());
+        if old_container_node.is_none() && !stores_project_path {
             return Ok(());
-        };
+        }
 
-        // This check covers only the two cases in which the user may not expect the service to be
-        // bound to a node: the old container's files, and a project path like `./data`.
-        let stores_project_path_in_volume =
-            || local_files(spec).any(|files| files.location_in_volume.is_some());
-        let must_check = old_container_node.is_some() || stores_project_path_in_volume();
-        if must_check
-            && let Some((data, other_node)) = existing.find(|(_, node)| *node != service_node)
-        {
+        // The service must run on the old container's node, or else on that of its first volume.
+        let placed_volumes =
+            || spec.stateful_mounts().filter_map(|data| Some((data, *volume_nodes.get(data)?)));
+        let first_volume_node = placed_volumes().next().map(|(_, node)| node);
+        let Some(service_node) = old_container_node.or(first_volume_node) else { return Ok(()) };
+
+        if let Some((data, other_node)) = placed_volumes().find(|(_, node)| *node != service_node) {
             let name = project.short_name(name);
             let data = project.short_name(data);
             let service_node = self.volume_node_label(service_node);
@@ -501,62 +524,25 @@ impl State {
     }
 }
 
-/// Gives the newly declared mount `files` the archive of the `deployed` mount, unless the user has
-/// changed the files. A different archive would restart the service on each `disco apply`.
-///
-/// `has_volume` says that a volume already stores this path. `can_be_withdrawn` says that the node
-/// has not fully applied the deployed archive yet, so the user can still take it back.
-fn keep_content(
-    files: &mut LocalFiles,
-    deployed: Option<&LocalFiles>,
-    has_volume: bool,
-    can_be_withdrawn: bool,
-) {
-    // Earlier releases of Disco did not set `location_in_volume`. The volume of such a mount is
-    // filled only once, when it is created, so ignore new uploads.
-    let is_from_earlier_release = files.location_in_volume.is_none();
-    if is_from_earlier_release && has_volume {
-        files.packed = deployed.and_then(|deployed| deployed.packed);
-        return;
-    }
+/// Gives the newly declared mount `files` the archive of the `deployed` mount.
+fn reuse_archive(files: &mut LocalFiles, deployed: &LocalFiles) {
+    files.packed = deployed.packed;
+    files.fingerprint = deployed.fingerprint;
 
-    // Suppose that the user applies from a computer that has no `./data`, so nothing is uploaded.
-    // The data is in the volume, so keep the deployed archive. But if the node has not fully
-    // applied that archive, take the missing folder as the user's way to withdraw it.
-    let keeps_without_upload = has_volume && files.packed.is_none() && !can_be_withdrawn;
-    let has_same_files = |deployed: &LocalFiles| {
-        files.fingerprint.is_some() && files.fingerprint == deployed.fingerprint
-    };
-    let unchanged = deployed.filter(|deployed| keeps_without_upload || has_same_files(deployed));
-    if let Some(unchanged) = unchanged {
-        files.packed = unchanged.packed;
-        files.fingerprint = unchanged.fingerprint;
+    // A user consents to overwriting files in one `disco apply`, and does not repeat that in the
+    // next. Keep the consent, because a changed spec would restart the service.
+    if let Some(location) = &mut files.location_in_volume
+        && location.overwrite.is_none()
+    {
+        location.overwrite = deployed.location_in_volume.as_ref().and_then(|it| it.overwrite);
     }
-    // Also carry over the settings that say which files in the volume the archive may overwrite.
-    keep_overwrite_settings(files, deployed, unchanged);
 }
 
-/// Copies two settings from the `deployed` mount to the newly declared mount `files`. The node uses
-/// them to decide which files in the volume an upload may overwrite.
-///
-/// `unchanged` equals `deployed` if the new mount keeps the same archive, and is `None` if not.
-fn keep_overwrite_settings(
-    files: &mut LocalFiles,
-    deployed: Option<&LocalFiles>,
-    unchanged: Option<&LocalFiles>,
-) {
+/// Records in the mount `files` from which archive an old release has filled its volume, if the
+/// `deployed` mount shows that. The node compares the volume with that archive, to find the files
+/// that the service has changed. An archive is stored as an image layer, and named by its digest.
+fn set_first_archive(files: &mut LocalFiles, deployed: Option<&LocalFiles>) {
     let Some(location) = &mut files.location_in_volume else { return };
-    // A user gives consent to overwrite files in one `disco apply`, and does not repeat it in the
-    // next. Keep it while the archive is the same. Otherwise the spec would change, which restarts
-    // the service.
-    if location.overwrite.is_none() {
-        location.overwrite =
-            unchanged.and_then(|unchanged| unchanged.location_in_volume.as_ref()?.overwrite);
-    }
-
-    // `first_layer` matters for a volume that an old release of Disco has created. It identifies
-    // the archive with which the volume was filled. The node compares the volume with that archive,
-    // to find the files that the service has changed.
     location.first_layer = deployed.and_then(|deployed| match &deployed.location_in_volume {
         Some(deployed_location) => deployed_location.first_layer,
         // Only an old release leaves a mount with a volume but no `location_in_volume`. So this
@@ -590,31 +576,32 @@ fn counts_as_restart_upload(
     service: Option<&ServiceRecord>,
     origin: &VersionOrigin,
 ) -> bool {
-    // `packed` is the uploaded archive.
-    let has_content = files.packed.is_some();
-    if !has_content {
+    if files.packed.is_none() {
         return false;
     }
     let deployed = service.and_then(|service| same_mount_in(service.spec(), files));
-    let was_from_restart = deployed.is_some_and(is_from_restart);
+    let is_deployed_marked = deployed.is_some_and(is_from_restart);
 
-    // The archive is the same as before. Keep its mark if this is another restart, or if the
-    // cluster merely runs the script again for the current version (`is_already_applied`).
+    // An unchanged archive keeps its mark until the user runs `disco apply`.
     if deployed.is_some_and(|deployed| deployed.packed == files.packed) {
-        return was_from_restart && (origin.is_restart || origin.is_already_applied);
+        return is_deployed_marked && (origin.is_restart || origin.is_already_applied);
     }
-    // A newly uploaded archive is marked if `disco restart` has sent it.
-    if !origin.is_rollback {
-        return origin.is_restart;
+    if origin.is_rollback {
+        return is_deployed_marked && rolls_back_to_unconfirmed_upload(files, service, origin);
     }
+    origin.is_restart
+}
 
-    // A rollback normally restores the old files exactly, so it gets no mark. But suppose that a
-    // user runs `disco restart` twice, and the second one fails, so the cluster rolls back to the
-    // first. The user has never confirmed the first one's deletions, so mark it again. That is
-    // unnecessary if the same archive has been applied before without the mark.
-    let undoes_failed_restart = origin.is_restart && origin.is_after_failure;
+/// Whether the cluster rolls back by itself to an upload, `files`, whose deletions the user has
+/// never confirmed. Such a rollback must not delete files either. Any other rollback restores the
+/// old files exactly.
+fn rolls_back_to_unconfirmed_upload(
+    files: &LocalFiles,
+    service: Option<&ServiceRecord>,
+    target: &VersionOrigin,
+) -> bool {
     let was_fully_applied = service.is_some_and(|service| has_fully_applied(service, files));
-    undoes_failed_restart && was_from_restart && !was_fully_applied
+    target.is_restart && target.is_after_failure && !was_fully_applied
 }
 
 /// Whether the service's last completed version had the same content as `files`, and applied all of

@@ -192,7 +192,8 @@ impl State {
     /// repository for the transfer. Returns this volume's entry for the record of the move.
     fn prepare_move_target(&mut self, name: String, old: VolumeRecord, to: NodeId) -> MovingVolume {
         let now = self.stamp_ms;
-        let is_filled = self.is_filled_after_transfer();
+        // Mark the volume as having data already, because nothing uses it before the data arrives.
+        let is_filled = self.filled_flag_if_supported();
         let old_number = old.number;
 
         // Volumes and repositories share one sequence of numbers.
@@ -201,7 +202,8 @@ impl State {
         let repository = volumes.last + 2;
         volumes.last = repository;
 
-        // The new volume waits in the trash, like an unfinished import.
+        // Until its data has arrived, the new volume is listed in the trash, where services cannot
+        // see it. `import` marks it as the target of a transfer, and may be any unique ID.
         let record = VolumeRecord {
             node: to,
             number: new_number,

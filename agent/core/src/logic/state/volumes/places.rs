@@ -59,28 +59,31 @@ impl State {
     }
 
     /// Returns the bucket or folder that the project's backups would go to if it had these
-    /// `options`. Without a location of its own, it may inherit that of the first project. `None`
-    /// means a node's data folder.
+    /// `options`. Returns `None` if there is neither, so that the nodes store the backups.
     pub(crate) fn backup_location_with_options(
         &self,
         project: &ProjectName,
         options: Option<&BackupOptions>,
     ) -> Option<BackupDestination> {
-        // An upgrade must not redirect the backups of a deployed project. So such a project
-        // inherits only once its flag `uses_default_storage` is set, which happens elsewhere, at
-        // the latest when the first project is applied again. A new project inherits from the
-        // start.
+        if let Some(declared) = options.and_then(BackupOptions::external_storage) {
+            return Some(declared);
+        }
+        if !self.may_inherit_backup_location(project) {
+            return None;
+        }
+        let first_project = &self.script;
+        self.inherited_backup_location(project, options, first_project.backups.as_deref())
+    }
+
+    /// Whether the project may use the backup location of the cluster's first project.
+    fn may_inherit_backup_location(&self, project: &ProjectName) -> bool {
         let is_deployed = |script: &ScriptRecord| script.applied != 0;
-        let takes_default = match self.script_of(project) {
+        match self.script_of(project) {
+            // An upgrade must not redirect the backups of a deployed project. So this flag is set
+            // only by an apply, at the latest by the next one of the first project.
             Some(script) if is_deployed(script) => script.uses_default_storage.is_some(),
+            // A new project inherits from the start.
             _ => self.allows(kinds::PLACES),
-        };
-        match options.and_then(BackupOptions::external_storage) {
-            None if takes_default => {
-                let first_project_options = self.script.backups.as_deref();
-                self.inherited_backup_location(project, options, first_project_options)
-            }
-            declared => declared,
         }
     }
 

@@ -174,12 +174,14 @@ impl State {
     /// requires a scan of all services.
     fn describe_volumes_on(&self, node: NodeId) -> Vec<String> {
         let current = self.volumes_on(node).map(|name| self.volume_text(name));
+        // A replaced volume may have writes that the restored backup lacks.
         let replaced = self.replaced_volumes_kept_on(node).map(|old| {
             format!("{}.{} (may be newer than its backup)", old.name, old.record.number)
         });
         let mut descriptions = Vec::new();
         let mut total_bytes = 0;
         for text in current.chain(replaced) {
+            // The list may end well past the limit. The caller cuts it to length.
             let is_over_limit = total_bytes > EVENT_TEXT_BYTES_MAX;
             total_bytes += text.len();
             descriptions.push(text);
@@ -353,12 +355,13 @@ impl State {
             return;
         }
         // `is_new` records that the volume has yet to be used for the first time.
-        let is_new = self.is_new_for_empty_volume();
+        let is_new = self.new_flag_if_supported();
         let volumes = self.volumes.get_or_insert_default();
         volumes.last += 1;
         let number = volumes.last;
         let record = VolumeRecord { is_new, ..VolumeRecord::new(node, self.stamp_ms, number) };
         volumes.by_name.insert(name.to_owned(), record);
+        // `None`: the volume was not restored from any of those backups.
         self.attach_backups_to_volume(name, None);
         self.add_disk(name, number, node);
         let node_name =

@@ -88,12 +88,13 @@ impl State {
 
         for repository in self.active_repositories_mut() {
             if is_own(repository) {
-                // `owner` sets the name under which the repository is listed, its `volume_name()`.
+                // `owner` holds the name of the repository's volume, and `volume` its number.
                 repository.owner = Some(new_name.to_owned());
             } else if repository.volume == number {
-                // This repository was displaced when the volume got its old name. It stays under
-                // that name, and goes back to the volume that made its backups (`replaced_volume`).
-                repository.volume = repository.replaced_volume.take().unwrap_or_default();
+                // An earlier rename has displaced this repository, so it stays behind. Link it to
+                // the deleted volume again, whose backups it holds.
+                let deleted_volume = repository.replaced_volume.take();
+                repository.volume = deleted_volume.unwrap_or_default();
                 repository.is_displaced = None;
             } else if repository.volume_name() == new_name {
                 // An earlier volume has left this repository under the new name.

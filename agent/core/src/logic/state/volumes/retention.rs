@@ -1,10 +1,6 @@
 //! Decides which backups of volumes are deleted: those older than the retention period (the option
-//! `keep`), and the oldest ones on a disk that is running out of space.
-//!
-//! The cluster lists the backups in each repository: the `newest`, and separately the
-//! `older_backups`. `listed()` yields them all. A backup is identified by its time, `at_ms`. It is
-//! first taken off the list, so that no restore can choose it. Then the repository is pruned, as in
-//! restic. A standby is a backup that another node has unpacked in advance, to take over quickly.
+//! `keep`), and the oldest ones on a disk that is running out of space. The cluster lists the
+//! backups of each restic repository, and identifies them by their time, `at_ms`.
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
@@ -80,23 +76,23 @@ impl State {
     /// Returns the time of the newest verified backup in this repository. A backup is verified by
     /// reading its data back from the storage.
     fn newest_verified_ms_in(&self, repository: &Repository) -> Option<u64> {
-        // A backup normally reads back the data that it has just added. That is enough to count it
-        // as verified, unless some read in this repository has failed. This rule came in the same
-        // release as the feature `PLACES`.
-        let newest_was_read_back =
-            repository.newest.as_ref()?.details.unwrap_or_default().has_verified_packs;
+        let newest = repository.newest.as_ref()?;
+
+        // A backup normally reads back the files (restic's packs) that it has just added. Newer
+        // releases count that as verified, unless some read in this repository has failed.
+        let has_read_new_packs = newest.details.unwrap_or_default().has_verified_packs;
         let has_failed_read = repository.unverified_ms.is_some();
-        if self.allows(kinds::PLACES) && newest_was_read_back && !has_failed_read {
-            return repository.at_ms();
+        let is_newer_release = self.allows(kinds::PLACES);
+        if is_newer_release && has_read_new_packs && !has_failed_read {
+            return Some(newest.at_ms);
         }
 
-        // Otherwise rely on the periodic check of all data, which has covered everything stored up
-        // to `verified_ms`.
-        let verified_until_ms = repository.verified_ms?;
+        // Otherwise rely on the periodic check of all data.
+        let checked_until_ms = repository.verified_ms?;
         repository
             .listed()
             .map(|backup| backup.at_ms)
-            .filter(|at_ms| *at_ms <= verified_until_ms)
+            .filter(|at_ms| *at_ms <= checked_until_ms)
             .max()
     }
 
@@ -115,62 +111,64 @@ impl State {
     }
 
     /// Returns the backups of the volume that are never deleted for their age or to free space.
-    ///
-    /// The newest backup is not enough, because it may be damaged, hold the wrong data, or be lost
-    /// with the volume's disk. So this also protects the newest backup that is safe from each such
-    /// risk.
     fn protected_backups(&self, volume: u64) -> Protected {
+        let mut times_ms: BTreeSet<u64> =
+            self.newest_backup_times(volume).into_iter().flatten().collect();
+        times_ms.extend(self.standby_backup_ms(volume));
+        // Rollbacks need the backups that were made before updates.
+        times_ms.extend(self.update_backup_times());
+        Protected { times_ms, all_until_ms: self.protected_until_ms(volume) }
+    }
+
+    /// Returns the time of the volume's newest backup, and the times of the backups that stand in
+    /// for it if it is damaged, holds the wrong data, or is lost with the volume's disk.
+    fn newest_backup_times(&self, volume: u64) -> [Option<u64>; 5] {
         let repositories = || self.repositories_of(volume).map(|(_, repository)| repository);
         let newest = repositories().filter_map(Repository::at_ms).max();
-        let newest_undamaged = repositories()
+        let undamaged = repositories()
             .filter(|repository| repository.damaged_ms.is_none())
             .filter_map(Repository::at_ms)
             .max();
-        // After an import or a restore, the newest backup may hold the data that was replaced. This
-        // is the newest backup of the data that the volume has now.
-        let current = self.current_backup(volume).map(|(_, backup)| backup.at_ms);
-        // The backup that the standby has unpacked. The list has only prefixes of snapshot IDs.
-        let standby_id = self.standby_of(volume).and_then(|standby| standby.snapshot.as_deref());
-        let unpacked = repositories()
-            .flat_map(Repository::listed)
-            .find(|backup| standby_id.is_some_and(|id| id.starts_with(&backup.snapshot())));
-
-        // The newest backup in a regular location, such as another node or a bucket. A newer one on
-        // the volume's own disk is no substitute for it.
-        let newest_regular = self.volume_by_number(volume).and_then(|(name, volume)| {
+        // After an import or a restore, the newest backup may hold the data that was replaced.
+        let of_current_data = self.current_backup(volume).map(|(_, backup)| backup.at_ms);
+        // On another node, in a bucket, or in the project's backup folder.
+        let in_regular_location = self.volume_by_number(volume).and_then(|(name, volume)| {
             self.regular_backups(name, volume).filter_map(Repository::at_ms).max()
         });
-        let protected_times = [
-            newest,
-            newest_undamaged,
-            current,
-            newest_regular,
-            // The newest backup that was verified, which means read back successfully.
-            self.verified_ms(volume),
-            unpacked.map(|backup| backup.at_ms),
-        ]
-        .into_iter()
-        .flatten();
-        Protected {
-            // Also keep the backups that were made before updates, for rollbacks.
-            times_ms: protected_times.chain(self.update_backup_times()).collect(),
-            // If the volume's backups have suddenly become much smaller, or could not be read back,
-            // keep all backups from before that happened.
-            all_until_ms: self.protected_until_ms(volume),
-        }
+        let verified = self.verified_ms(volume);
+        [newest, undamaged, of_current_data, in_regular_location, verified]
+    }
+
+    /// Returns the time of the backup that the volume's standby has unpacked. A standby is a copy
+    /// that another node prepares in advance, to take over quickly.
+    fn standby_backup_ms(&self, volume: u64) -> Option<u64> {
+        let snapshot_id = self.standby_of(volume)?.snapshot.as_deref()?;
+        let mut backups =
+            self.repositories_of(volume).flat_map(|(_, repository)| repository.listed());
+        // The state stores only a prefix of each backup's snapshot ID.
+        let unpacked = backups.find(|backup| snapshot_id.starts_with(&backup.snapshot()))?;
+        Some(unpacked.at_ms)
+    }
+
+    /// Whether none of the backups in the repository `number` may be deleted separately now.
+    fn must_stay_untouched(&self, number: u64, repository: &Repository) -> bool {
+        let is_being_deleted = repository.is_obsolete;
+        // After `disco restore`, the new cluster only reads the old cluster's repositories.
+        let is_of_earlier_cluster = repository.origin.is_some();
+        // `disco volume move` transfers the data through a temporary repository.
+        let is_used_by_move = self
+            .moving()
+            .is_some_and(|moving| moving.volumes.iter().any(|part| part.repository == number));
+        is_being_deleted
+            || is_of_earlier_cluster
+            || is_used_by_move
+            || self.is_needed_by_restore(number)
     }
 
     /// Returns the backups in the repository `number` that may be deleted, oldest first. If they
     /// include the repository's newest backup, the whole repository may be deleted.
     pub(super) fn deletable_backups(&self, number: u64, repository: &Repository) -> Vec<BackupRef> {
-        // Leave a repository alone if it is carrying a volume to another node, belongs to another
-        // cluster, or is being restored from.
-        let is_moved = self
-            .moving()
-            .is_some_and(|moving| moving.volumes.iter().any(|part| part.repository == number));
-        let is_being_deleted = repository.is_obsolete;
-        let is_inherited = repository.origin.is_some();
-        if is_being_deleted || is_inherited || is_moved || self.is_needed_by_restore(number) {
+        if self.must_stay_untouched(number, repository) {
             return Vec::new();
         }
         // Spare the backups that a restore may need, such as the volume's newest.
@@ -178,9 +176,9 @@ impl State {
         let deletable: Vec<BackupRef> =
             repository.listed().filter(|backup| !protected.has(backup)).collect();
 
-        // The newest backup can go only with the whole repository, and not while a new backup into
-        // that has been requested (`is_due`).
-        if includes_all_backups(&deletable, repository) && !repository.is_due {
+        // The newest backup can be deleted only together with the whole repository.
+        let awaits_new_backup = repository.is_due;
+        if includes_all_backups(&deletable, repository) && !awaits_new_backup {
             return deletable;
         }
 
@@ -200,27 +198,18 @@ impl State {
         let name = last.volume_name().to_owned();
         let retention_ms = self.backup_retention_ms(&name);
 
-        // A backup's age is the sum of the gaps between it and the newest backup, and each gap
-        // counts as at most `gap_max_ms`. Otherwise the first backup after a long outage would
-        // expire the whole history. The cap is generous enough not to affect the schedule's normal
-        // gaps.
-        let gap_max_ms = match self.volume_backup_options(&name).every_ms {
-            Some(interval_ms) => interval_ms.saturating_mul(2).max(retention_ms / 4),
-            None => retention_ms,
-        };
+        let gap_max_ms = self.longest_counted_gap_ms(&name, retention_ms);
         let times: BTreeSet<u64> = self
             .repositories_of(volume)
             .flat_map(|(_, repository)| repository.listed())
             .map(|backup| backup.at_ms)
             .collect();
 
-        // Pruning is expensive, so it is done in batches. Wait until the oldest backup has been
-        // expired for a grace period (it is then overdue), and then delete all expired ones. Each
-        // cutoff is the time of the newest backup that has the given age, or `None` if none is that
-        // old.
+        // Pruning is expensive, so it is done in batches: once the oldest backup is overdue by
+        // `grace_ms`, delete all that have expired.
         let grace_ms = (retention_ms / 16).min(DAY_MS);
-        let expired_until_ms = newest_of_age(&times, retention_ms, gap_max_ms);
-        let overdue_until_ms = newest_of_age(&times, retention_ms + grace_ms, gap_max_ms);
+        let expired_until_ms = age_cutoff_ms(&times, retention_ms, gap_max_ms);
+        let overdue_until_ms = age_cutoff_ms(&times, retention_ms + grace_ms, gap_max_ms);
         let is_expired = |backup: &BackupRef| expired_until_ms.is_some_and(|ms| backup.at_ms <= ms);
         let is_overdue = |backup: &BackupRef| overdue_until_ms.is_some_and(|ms| backup.at_ms <= ms);
         for number in numbers {
@@ -232,6 +221,16 @@ impl State {
             if deletable.first().is_some_and(is_overdue) {
                 self.unlist(number, &deletable);
             }
+        }
+    }
+
+    /// Returns how much one gap between two backups of the volume `name` may add to the age of the
+    /// earlier ones. Without this limit, the first backup after a long outage would expire the
+    /// whole history. The limit is longer than the schedule's normal gaps.
+    fn longest_counted_gap_ms(&self, name: &str, retention_ms: u64) -> u64 {
+        match self.volume_backup_options(name).every_ms {
+            Some(interval_ms) => interval_ms.saturating_mul(2).max(retention_ms / 4),
+            None => retention_ms,
         }
     }
 
@@ -333,34 +332,40 @@ impl State {
 
     /// Returns the instructions for pruning this repository: which snapshots to delete, and which
     /// must stay regardless.
-    ///
-    /// For example, the snapshots up to March 10 may have expired, but the volume lost most of its
-    /// data after March 3. Then only those after March 3 and up to March 10 are deleted.
     pub fn retention(&self, repository: &Repository) -> Retention {
-        // If the volume's backups have suddenly become much smaller, or could not be read back,
-        // `keep_until_ms` is the last time before that happened. All backups up to then must stay.
-        let keep_until_ms = self.protected_until_ms(repository.volume);
-        let must_stay = |backup: &BackupRef| keep_until_ms.is_some_and(|ms| backup.at_ms <= ms);
-
-        // `thinned` are single snapshots that were chosen for deletion, to reduce frequent backups
-        // to one per hour or day. Spare the one that the standby has unpacked, because a slow
-        // standby may have finished it after it was chosen.
-        let unpacked = self.standby_of(repository.volume).and_then(|it| it.snapshot.as_deref());
-        let mut thinned = repository.thinned_snapshots.clone().unwrap_or_default();
-        thinned.retain(|id_prefix| unpacked.is_none_or(|id| !id.starts_with(id_prefix)));
-
         let newest_expired = repository.pruning.and_then(|pruning| pruning.up_to);
-        let newest_protected = repository.listed().filter(must_stay).last();
+
+        // If backups have suddenly become much smaller, or could not be read back, the earlier ones
+        // may be the only good ones.
+        let last_good_ms = self.protected_until_ms(repository.volume);
+        let is_before_trouble =
+            |backup: &BackupRef| last_good_ms.is_some_and(|ms| backup.at_ms <= ms);
+        let last_good = repository.listed().filter(is_before_trouble).last();
+
         Retention {
-            thinned,
-            // The end of the range of expired snapshots, which begins with the oldest.
+            // Delete these snapshots.
+            thinned: self.thinned_snapshots_to_delete(repository),
+            // Delete this snapshot and all older ones.
             up_to: newest_expired.map(|backup| backup.snapshot()),
-            // The end of the range that must stay even if expired. Despite the name, this also
-            // covers the case of backups that could not be read back.
-            last_before_data_loss: newest_protected.map(|backup| backup.snapshot()),
-            // Backups that the cluster still lists can be restored, so they must stay too.
+            // But keep this snapshot and all older ones.
+            last_before_data_loss: last_good.map(|backup| backup.snapshot()),
+            // Also keep the backups that the cluster still lists, because they can be restored.
             protected: repository.listed().map(|backup| backup.snapshot()).collect(),
         }
+    }
+
+    /// Returns the ID prefixes of the snapshots that were chosen for deletion, to reduce frequent
+    /// backups to one per hour or day.
+    fn thinned_snapshots_to_delete(&self, repository: &Repository) -> Vec<String> {
+        let mut thinned = repository.thinned_snapshots.clone().unwrap_or_default();
+        // Spare the snapshot that the volume's standby (its prepared copy on another node) has
+        // unpacked. A slow standby may have finished after the snapshot was chosen.
+        if let Some(standby) = self.standby_of(repository.volume)
+            && let Some(unpacked_id) = &standby.snapshot
+        {
+            thinned.retain(|id_prefix| !unpacked_id.starts_with(id_prefix));
+        }
+        thinned
     }
 }
 
@@ -383,7 +388,7 @@ fn includes_all_backups(selection: &[BackupRef], repository: &Repository) -> boo
 /// Returns the newest of the backup `times` that is at least `age_ms` older than the last one. A
 /// gap between two backups counts as at most `gap_max_ms`, so that neither a long time without
 /// backups nor a jump of the clock expires a whole history.
-fn newest_of_age(times: &BTreeSet<u64>, age_ms: u64, gap_max_ms: u64) -> Option<u64> {
+fn age_cutoff_ms(times: &BTreeSet<u64>, age_ms: u64, gap_max_ms: u64) -> Option<u64> {
     let mut newest_first = times.iter().rev().copied();
     let mut later = newest_first.next()?;
     let mut age = 0;

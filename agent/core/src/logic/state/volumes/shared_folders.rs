@@ -72,7 +72,8 @@ impl State {
     }
 
     /// Returns the host folders that other services of the declaration write to, and that overlap a
-    /// bind mount of the service `name`.
+    /// bind mount of the service `name`. Leaves out the folders that `name` itself writes to,
+    /// because a separate rule already keeps all writers of a folder on one node.
     pub(crate) fn shared_folders<'a>(
         &self,
         declaration: &'a Declaration,
@@ -87,17 +88,16 @@ impl State {
 
         let mut shared = Vec::new();
         for (writer, writer_spec) in &declaration.services {
-            // Services that ask for different node labels are apart on purpose.
+            // Services that ask for different node labels are not meant to share files.
             let both_have_labels = !spec.labels.is_empty() && !writer_spec.labels.is_empty();
             if writer == name || (both_have_labels && spec.labels != writer_spec.labels) {
                 continue;
             }
             for (path, is_writable) in folders(writer_spec) {
-                // A folder that both services write to is tracked as one volume, which already
-                // keeps them together.
                 if !is_writable || also_writes_to(path) || !overlaps(path) {
                     continue;
                 }
+                // Note whether the two services already have data on different nodes.
                 let is_apart =
                     match (own_data_node, self.node_with_service_data(writer, writer_spec)) {
                         (Some(own_node), Some(writer_node)) => own_node != writer_node,

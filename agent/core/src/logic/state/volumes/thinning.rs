@@ -1,12 +1,8 @@
 //! Thins out the backups of schedules that run more often than hourly. All recent backups stay,
 //! then one for each hour, and then one for each day until the retention period (`keep`) ends.
 //!
-//! A round is one run of the schedule, identified by its time. Volumes that are backed up together
-//! share their rounds, and keep the same ones. Only a backup that belongs to a round is thinned
-//! out.
-//!
-//! The cluster chooses by its own time and names each snapshot to delete, so neither a node's wrong
-//! clock nor a gap in a repository's list of backups deletes anything.
+//! A *round* is one run of the schedule, identified by its time. Volumes that are backed up
+//! together share their rounds, and keep the same ones. Backups without a round are not thinned.
 
 // Details of the behaviour, as users see it:
 //
@@ -63,7 +59,7 @@ impl State {
     /// Whether the volume's next backup may belong to a round of its schedule, which allows
     /// thinning to delete it early. It may not if a user or an update waits for that backup too, or
     /// if too many such backups are listed already.
-    pub(super) fn may_join_round(&self, volume: u64) -> bool {
+    pub(super) fn may_thin_next_backup(&self, volume: u64) -> bool {
         let is_open = |repository: &Repository| {
             (!repository.is_due || repository.due_round_ms.is_some())
                 && rounds(repository).count() < THINNABLE_COPIES_PER_REPOSITORY_MAX
@@ -73,18 +69,18 @@ impl State {
         total < THINNABLE_COPIES_MAX && self.repositories_of(volume).all(|(_, it)| is_open(it))
     }
 
-    /// Thins out the backups of a frequent schedule in the repository `number`, after it has got a
-    /// new backup. Takes those that are no longer needed off its list, and requests their deletion.
+    /// Thins out the backups in the repository `number`, after it has got a new backup. Takes those
+    /// that are no longer needed off its list, and requests their deletion.
     ///
-    /// Backups are chosen by round. A round is one request of the schedule, for all volumes that
-    /// are backed up together.
+    /// Each snapshot to delete is named by its ID. So a node with a wrong clock cannot delete
+    /// others, and snapshots that the cluster does not list are safe.
     pub(super) fn thin_backups(&mut self, number: u64) {
         // `pruning` is set until the node has carried out the previous deletion. Do nothing
         // meanwhile. If the storage refuses deletions, its backups then stay listed and restorable.
         let Some(repository) = self.repository(number).filter(|it| it.pruning.is_none()) else {
             return;
         };
-        // Begin with the rounds that are neither recent, nor the one to keep for an hour or a day.
+        // Begin with all rounds except the recent, the hourly and the daily ones.
         let mut expendable: BTreeSet<u64> = rounds(repository).collect();
         expendable = &expendable - &rounds_to_keep(&expendable, self.stamp_ms);
 

@@ -1,10 +1,6 @@
 //! The trash for volumes. The data of a volume that a user has removed or replaced stays on its
 //! node for a week, so that the user can restore it. `is_expired` marks an entry for deletion.
-//!
-//! A new volume that is being filled, by an import, from a backup or by a move between nodes, is
-//! also listed in the trash. Its `import` is then the ID of that transfer. It gets its name only
-//! when all data has arrived, so services never see partial data. If the transfer is interrupted,
-//! its data is deleted like that of any other entry.
+//! The trash also holds new volumes while their data arrives, so services never see partial data.
 //!
 //! `state.allows(kinds::X)` is true once the whole cluster is upgraded to a release with feature X.
 
@@ -46,7 +42,21 @@ impl State {
         &mut self,
         change: VolumeChange,
     ) -> CommandOutcome {
-        let outcome = match change {
+        let outcome = self.dispatch_volume_change(change);
+
+        // Any change may affect the restores, moves and backups that are in progress.
+        self.cancel_obsolete_loss_recoveries();
+        self.cancel_move_if_impossible();
+        self.check_backup_moves();
+        self.check_standbys();
+        self.check_update_backups();
+        self.forget_unused_backups();
+        outcome
+    }
+
+    /// Calls the function that implements `change`.
+    fn dispatch_volume_change(&mut self, change: VolumeChange) -> CommandOutcome {
+        match change {
             VolumeChange::Remove { name, used } => self.volume_remove(&name, used),
             VolumeChange::Restore { number, replace, import } => {
                 self.take_volume_from_trash(number, replace, import)
@@ -120,16 +130,7 @@ impl State {
             VolumeChange::Unpacked { number, snapshot, problem, images } => {
                 self.standby_unpacked(number, snapshot, &problem, images)
             }
-        };
-
-        // Any change may affect the restores, moves and backups that are in progress.
-        self.cancel_obsolete_loss_recoveries();
-        self.cancel_move_if_impossible();
-        self.check_backup_moves();
-        self.check_standbys();
-        self.check_update_backups();
-        self.forget_unused_backups();
-        outcome
+        }
     }
 
     pub fn trashed_volumes(&self) -> impl Iterator<Item = &TrashedVolume> {
@@ -279,16 +280,14 @@ impl State {
         import: Option<u64>,
     ) -> Result<(), CommandOutcome> {
         let name = &volume.name;
-        // The caller's `import` must match the entry's. For a user who brings back a removed
-        // volume, both are `None`. If they differ, the volume belongs to a transfer that has not
-        // completed.
-        let is_other_transfer = volume.import != import;
+        // While a transfer fills a volume, only that transfer may take the volume out.
+        let is_filled_by_other_transfer = volume.import != import;
         // A move between nodes also fills a volume in the trash. `new` is the number of that
         // volume.
         let is_target_of_move = self
             .moving()
             .is_some_and(|moving| moving.volumes.iter().any(|part| part.new == number));
-        if is_other_transfer || is_target_of_move {
+        if is_filled_by_other_transfer || is_target_of_move {
             let reason = format!("the import of volume {name} has not ended: import it again");
             return Err(CommandOutcome::refused("stale", reason));
         }
@@ -349,7 +348,8 @@ impl State {
 
     /// Creates an empty volume on `node` for data that is about to arrive, from an import or a
     /// backup. It is listed in the trash until it is complete and gets the name `name`, so services
-    /// never see partial data. `import` identifies the transfer.
+    /// never see partial data. `import` identifies the transfer. If the transfer is interrupted,
+    /// the volume is deleted like any other in the trash.
     ///
     /// # Errors
     /// The name is invalid, the node cannot take the volume, or there are too many projects or
@@ -363,12 +363,7 @@ impl State {
         let volumes_max = self.capacity().volumes;
         let project = ProjectName::from_full_name(&name);
 
-        // Refuse malformed names. Since the feature `HISTORY`, also refuse a path like `/srv/data`,
-        // because that is the name under which a bind mount is backed up.
-        let is_invalid = !is_name(&project.short_name(&name))
-            || (name.starts_with('/') && self.allows(kinds::HISTORY));
-        // A path is allowed in one case: to recover a bind mount whose node has left the cluster.
-        if is_invalid && !self.is_lost_bind_mount(&name) {
+        if !self.is_valid_name_for_incoming_volume(&project, &name) {
             let name = bounded(&name, NAME_BYTES_MAX);
             let reason = format!(
                 "a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`"
@@ -388,9 +383,8 @@ impl State {
         self.ensure_project_exists(&project)?;
 
         let since_ms = self.stamp_ms;
-        // `is_filled` says that a volume has data, so a missing folder is an error and not a new,
-        // empty volume. Set it now, because nothing uses this volume before its data has arrived.
-        let is_filled = self.is_filled_after_transfer();
+        // Mark the volume as having data already, because nothing uses it before the data arrives.
+        let is_filled = self.filled_flag_if_supported();
         let volumes = self.volumes.get_or_insert_default();
         if volumes.by_name.len().max(volumes.trashed.len()) >= volumes_max {
             return Err(CommandOutcome::refused("limit", self.too_many_volumes()));
@@ -402,6 +396,17 @@ impl State {
         let volume =
             TrashedVolume { import: Some(import), ..TrashedVolume::new(name, record, since_ms) };
         Ok(self.volumes.get_or_insert_default().trashed.entry(number).or_insert(volume))
+    }
+
+    /// Whether an import or a restore may create a volume with the full name `name`.
+    fn is_valid_name_for_incoming_volume(&self, project: &ProjectName, name: &str) -> bool {
+        // A bind mount whose node has left the cluster can be recovered under its path.
+        if self.is_lost_bind_mount(name) {
+            return true;
+        }
+        // Any other path, like `/srv/data`, is reserved for the backups of that bind mount.
+        let is_reserved = name.starts_with('/') && self.allows(kinds::HISTORY);
+        is_name(&project.short_name(name)) && !is_reserved
     }
 
     /// Marks the volume `number` in the trash for deletion. From now on the volume cannot be

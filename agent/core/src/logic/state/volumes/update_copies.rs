@@ -124,8 +124,8 @@ impl State {
         plans
     }
 
-    /// Whether `image`, the image of `spec`, is the one with which the service `name` has last
-    /// written to the volume. Starting it again then needs no backup.
+    /// Whether the service `name` has last written to the volume with the same `image` that its new
+    /// `spec` uses. Starting that image again then needs no backup.
     fn image_has_written_to(
         &self,
         name: &str,
@@ -133,7 +133,8 @@ impl State {
         image: &Image,
         volume: &str,
     ) -> bool {
-        // The volume remembers the images of a service that was removed, as by `disco down`.
+        // If the service was removed, as by `disco down`, use the volume's record of the images
+        // that have written to it. Releases before `FEWER_INTERRUPTIONS` do not use that record.
         let Some(service) = self.services.get(name) else {
             return self.allows(kinds::FEWER_INTERRUPTIONS)
                 && self.is_newest_writer(name, spec, volume);
@@ -145,7 +146,7 @@ impl State {
         let last_run_spec =
             if was_stopped_by_backup { service.completed_spec() } else { Some(service.spec()) };
         last_run_spec
-            .is_some_and(|spec| has_image(spec, image) && spec.writable_mounts().contains(volume))
+            .is_some_and(|last| has_image(last, image) && last.writable_mounts().contains(volume))
     }
 
     /// Decides whether the volume `name` is backed up before an update, given the backup `options`,

@@ -207,9 +207,9 @@ impl State {
     /// Marks a backup of the volume as due in its repository at `location`, which is created if
     /// necessary. `is_automatic` is false if a user has asked for the backup.
     ///
-    /// `group_position` orders the backups of a group: it holds the group's first volume, and this
-    /// volume's index. `round_ms` is set if the backup may be thinned out later, and is the time of
-    /// the scheduled run (the "round") that requests it.
+    /// `group_position` holds the number of the group's first volume, and this volume's index.
+    /// `round_ms` is the time of the scheduled run, if the schedule is more frequent than hourly.
+    /// Such backups are later thinned out to one per hour or day.
     pub(super) fn mark_backup_due(
         &mut self,
         name: &str,
@@ -219,16 +219,14 @@ impl State {
         group_position: (u64, u32),
         round_ms: Option<u64>,
     ) {
-        // `may_join_round` exempts the backup from thinning in two cases. One is that a backup
-        // which must be kept, such as a user's, is already due, so this one serves both requests.
-        // The other is that the state already tracks the maximum number of backups for thinning.
-        let may_delete_early = round_ms.is_some() && self.may_join_round(volume.number);
+        let may_be_thinned = round_ms.is_some() && self.may_thin_next_backup(volume.number);
         let now = self.stamp_ms;
         let existing = self.writable_repository(volume, &location);
         // Failures are counted for the volume, so the count carries over to another repository.
         let failures = self.last_attempted_repository(volume).map_or(0, |last| last.failures);
         let new = self.new_repository(name, volume.number, location);
 
+        // A new repository gets the next number from the counter `last`.
         let volumes = self.volumes.get_or_insert_default();
         let number = existing.unwrap_or_else(|| {
             volumes.last += 1;
@@ -253,7 +251,7 @@ impl State {
         repository.failures = failures;
         repository.is_full = false;
         repository.group_position = group_position;
-        repository.due_round_ms = if may_delete_early { round_ms } else { None };
+        repository.due_round_ms = if may_be_thinned { round_ms } else { None };
         repository.problem.clear();
     }
 
@@ -269,7 +267,8 @@ impl State {
             .filter(|(_, repository)| repository.name == repository_name)
             .find_map(|(_, repository)| repository.is_password_saved);
 
-        // The volume's name is recorded separately only if it differs from the repository's.
+        // The repository's name differs from the volume's for a bind mount or a renamed volume.
+        // Only then does `owner` store the volume's name.
         let owner = if repository_name == name { None } else { Some(name.to_owned()) };
         Repository {
             is_password_saved,
@@ -281,22 +280,22 @@ impl State {
     /// Returns the name for a new repository of the volume `name`, which is usually the volume's
     /// own name.
     fn name_for_new_repository(&self, name: &str, volume: u64) -> String {
-        // A volume's name includes its project, but a bind mount's name is just its path, which may
-        // also have characters that S3 object names cannot. Use the project and a hash of the path
-        // instead.
+        // A bind mount is named by its path. A path does not include the project, and may have
+        // characters that S3 object names cannot. So use the project and a hash of the path.
         if name.starts_with('/') {
             let hashed_name = format!("folder.{:x}", fingerprint(name.as_bytes()));
             return self.project_of_volume(name).full_name(&hashed_name);
         }
 
-        // The password is derived from the repository's name, so a renamed volume keeps using the
-        // name of its current repository. Renaming a volume stores its new name in the repository's
-        // `owner`, so that field shows whether there was a rename.
+        // Each repository is encrypted with a password that is derived from its name. A renamed
+        // volume reuses its current repository's name, so that the password stays the same.
         if let Some((number, _)) = self.current_backup(volume)
             && let Some(current) = self.repository(number)
-            && current.owner.is_some()
         {
-            return current.name.clone();
+            let was_volume_renamed = current.owner.is_some();
+            if was_volume_renamed {
+                return current.name.clone();
+            }
         }
         name.to_owned()
     }

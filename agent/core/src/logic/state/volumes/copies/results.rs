@@ -13,18 +13,14 @@ use disco_model::{
 };
 
 impl State {
-    /// Records that `backup` has been stored in the repository `number`. Then cleans up what the
-    /// new backup has made unnecessary: first the volume's old backups, and then its old
-    /// repositories.
+    /// Records that `backup` has been stored in the repository `number`. Then deletes the older
+    /// backups and repositories that are no longer needed.
     pub(in crate::logic::state::volumes) fn record_backup(
         &mut self,
         number: u64,
         backup: BackupRecord,
     ) -> CommandOutcome {
         let now = self.stamp_ms;
-        // `HISTORY` introduced two rules that are used below: protecting backups after a loss of
-        // data, and deleting whole repositories by their age.
-        let has_retention_rules = self.allows(kinds::HISTORY);
         let Some(repository) = self.repository(number) else { return CommandOutcome::Done };
 
         // While this backup was being made, the repository may have been marked for deletion, or a
@@ -36,43 +32,49 @@ impl State {
         let verify_period_ms = self.verify_period_ms(repository);
 
         // If the volume has lost most of its data, protect the earlier backups.
-        if has_retention_rules {
+        if self.allows(kinds::HISTORY) {
             self.protect_backups_if_shrunk(volume, &backup);
         }
 
         let Some(repository) = self.repository_mut(number) else { return CommandOutcome::Done };
         record_verification(repository, &backup, verify_period_ms);
-        let is_verified = repository.unverified_ms.is_none();
+        let has_failed_read = repository.unverified_ms.is_some();
         add_newest_backup(repository, backup, now);
 
+        self.clean_up_older_backups(volume, number);
+        self.clean_up_other_repositories(volume, number, has_failed_read);
+        CommandOutcome::Done
+    }
+
+    /// Cleans up the volume's older backups, after the repository `number` has got a new one.
+    fn clean_up_older_backups(&mut self, volume: u64, number: u64) {
         // If backups are more frequent than hourly, reduce older ones to one per hour or day.
         self.thin_backups(number);
-        // `PRUNING` introduced deleting single backups from a repository. Delete those that are
-        // older than the retention period.
+        // Delete the backups that are older than the retention period.
         if self.allows(kinds::PRUNING) {
             self.expire_backups(volume);
         }
         // Limit how many backups the cluster's state lists. This deletes no data.
         self.shorten_backup_lists();
+    }
 
-        // If the volume's backups have changed location, delete repositories at earlier locations.
-        // Before `HISTORY`, a volume keeps at most two. Since then, they are deleted by age and
-        // count, and only once the new backup has been read back successfully.
-        if !has_retention_rules {
+    /// Deletes repositories that the volume no longer needs, after the repository `number` has got
+    /// a new backup. `has_failed_read` says that data in `number` could not be read back, so the
+    /// other repositories may still be needed.
+    fn clean_up_other_repositories(&mut self, volume: u64, number: u64, has_failed_read: bool) {
+        if !self.allows(kinds::HISTORY) {
+            // Older releases simply keep two repositories for each volume.
             self.end_third_repository(volume, number);
-        } else if is_verified {
+        } else if !has_failed_read {
             self.delete_old_repositories(volume, number);
         }
-        CommandOutcome::Done
     }
 
     /// Records that a backup or a restore has found the repository `number` damaged. The repository
-    /// gets no more backups, and one that was due goes into a new repository.
+    /// gets no more backups, and a backup that was due goes into a new repository.
     ///
-    /// For a restore, `restore_target` is the number of the volume that it was filling. The restore
-    /// then ends in one of three ways. If it has salvaged all files that could be read
-    /// (`has_readable_files`), it completes with those. Otherwise it switches to an older backup,
-    /// or else fails.
+    /// For a restore, `restore_target` is the number of the volume that it was filling.
+    /// `has_readable_files` says that the restore has salvaged all files that could be read.
     pub(in crate::logic::state::volumes) fn backups_damaged(
         &mut self,
         number: u64,
@@ -81,32 +83,20 @@ impl State {
         has_readable_files: bool,
     ) -> CommandOutcome {
         let now = self.stamp_ms;
-        // The cause of the failure is damage, and not a full disk.
-        let is_full = false;
         let Some(repository) = self.repository_mut(number) else {
-            return self.record_backup_or_restore_failure(number, restore_target, reason, is_full);
+            return self.record_failure(number, restore_target, reason);
         };
         let before = repository.clone();
         repository.damaged_ms.get_or_insert(now);
         repository.is_due = false;
         repository.pruning = None;
 
-        // A restore that has salvaged all readable files is completed with those.
+        // The user gets the salvaged files, and is still told about the damage below.
         if has_readable_files && let Some(target) = restore_target {
             self.finish_restore(target);
         }
 
-        // Switch to an older backup if possible. The target may also be a standby: a copy that
-        // another node unpacks in advance, in case the volume's node is lost. A standby is simply
-        // kept.
-        let restore_continues = match restore_target {
-            Some(target) => {
-                self.standby_by_number(target).is_some() || self.fall_back_to_older_backup(target)
-            }
-            None => false,
-        };
-        if restore_continues {
-            // Only tell the user that this particular backup could not be restored.
+        if restore_target.is_some_and(|target| self.try_continue_restore(target)) {
             let reason = format!("a backup is damaged: {reason}");
             self.event(
                 "volume.not_restored",
@@ -114,13 +104,30 @@ impl State {
                 &bounded(&reason, EVENT_TEXT_BYTES_MAX),
             );
         } else {
-            // Report the error, and discard the target of an unfinished restore. A volume that was
-            // completed above is no longer such a target, so it stays.
-            self.record_backup_or_restore_failure(number, restore_target, reason, is_full);
+            self.record_failure(number, restore_target, reason);
         }
 
         self.retry_in_new_repository(before);
         CommandOutcome::Done
+    }
+
+    /// Switches the restore into the volume `target` to an older backup, after it has found damage.
+    /// Returns whether `target` should stay.
+    fn try_continue_restore(&mut self, target: u64) -> bool {
+        // A standby is a copy that another node unpacks in advance, in case the volume's node is
+        // lost. It stays as it is.
+        let is_standby = self.standby_by_number(target).is_some();
+        is_standby || self.fall_back_to_older_backup(target)
+    }
+
+    /// Records that a backup or a restore has failed for a reason other than a full disk.
+    pub(in crate::logic::state::volumes) fn record_failure(
+        &mut self,
+        repository: u64,
+        restore_target: Option<u64>,
+        reason: String,
+    ) -> CommandOutcome {
+        self.record_backup_or_restore_failure(repository, restore_target, reason, false)
     }
 
     /// If a backup into the `damaged` repository was due, requests it again at once, in a new
@@ -135,23 +142,13 @@ impl State {
         }
         let Some((name, volume)) = self.volume_by_number(damaged.volume) else { return };
         let (name, volume) = (name.to_owned(), volume.clone());
-        // Repeat the original request, with the same position among the volumes of its group. That
-        // needs a new repository, and `has_repository_for` says whether the cluster's limit allows
-        // one.
+
+        // Repeat the original request, unless the cluster has reached its limit of repositories.
         let Repository { location, is_automatic, group_position, .. } = damaged;
-        let is_within_limit = self.has_repository_for(&volume, &location);
-        if is_within_limit {
-            // Only backups that carry the time of a scheduled run are thinned out. The retry gets
-            // none, so it is exempt.
-            let schedule_run_ms = None;
-            self.mark_backup_due(
-                &name,
-                &volume,
-                location,
-                is_automatic,
-                group_position,
-                schedule_run_ms,
-            );
+        let can_get_repository = self.has_repository_for(&volume, &location);
+        if can_get_repository {
+            // `None`: the retry is not part of a scheduled run.
+            self.mark_backup_due(&name, &volume, location, is_automatic, group_position, None);
         }
     }
 
@@ -205,8 +202,8 @@ impl State {
         Some(target.name.clone())
     }
 
-    /// Frees disk space for the next attempt, after a backup into the repository `number` has run
-    /// out of it. Does nothing if the repository has no backup yet.
+    /// Frees disk space for the next attempt, after a backup into the repository `number` has
+    /// failed on a full disk. Does nothing if the repository has no backup yet.
     fn free_space_after_failed_backup(&mut self, number: u64) {
         let supports_pruning = self.allows(kinds::PRUNING);
         let Some(repository) = self.repository_mut(number) else { return };
@@ -214,8 +211,10 @@ impl State {
             return;
         }
 
-        // Prune what the failed backup has stored, which would keep the disk full.
-        if supports_pruning && repository.damaged_ms.is_none() {
+        // Prune the partial data of the failed backup. With `None`, no snapshot is deleted. A
+        // damaged repository is never modified.
+        let is_damaged = repository.damaged_ms.is_some();
+        if supports_pruning && !is_damaged {
             ask_for_pruning(repository, None);
         }
 
@@ -227,26 +226,18 @@ impl State {
     }
 }
 
-/// Makes `backup` the repository's newest backup, and lists the previous one among the earlier
-/// backups.
+/// Makes `backup` the repository's newest backup, and ends the request for it.
 fn add_newest_backup(repository: &mut Repository, backup: BackupRecord, now_ms: u64) {
-    // A new request sets `changed_ms`. If that is later than the moment that this backup captures,
-    // the request asks for newer data, so another backup is still due.
+    // A request sets `changed_ms`. A request that came after this backup began asks for newer
+    // data, so it stays due.
     let was_requested_again = backup.at_ms < repository.changed_ms;
-    repository.is_due &= was_requested_again;
-
-    // `newest_round_ms` marks the previous backup as one that may be thinned out. But if an import
-    // or a restore has replaced the volume's data since, that backup is the last one of the old
-    // data. Remove the mark, so that it stays.
-    let was_data_replaced = repository.replaced_volume.is_some();
-    if was_data_replaced {
-        repository.newest_round_ms = None;
+    if !was_requested_again {
+        repository.is_due = false;
     }
-    // Append the previous backup, if there is one, to the list of older backups.
-    repository.older_backups.extend(repository.newest_listed());
+    move_newest_to_older_backups(repository);
 
     repository.newest = Some(backup);
-    // The new backup may be thinned out if its request was marked that way.
+    // If a run (a "round") of a frequent schedule has requested the backup, keep that run's time.
     repository.newest_round_ms = repository.due_round_ms;
     repository.changed_ms = now_ms;
     repository.failures = 0;
@@ -254,51 +245,67 @@ fn add_newest_backup(repository: &mut Repository, backup: BackupRecord, now_ms: 
     repository.problem.clear();
 }
 
-/// Records what the new `backup` has found out about whether the repository's data is readable.
+/// Appends the repository's newest backup, if it has one, to its list of older backups.
+fn move_newest_to_older_backups(repository: &mut Repository) {
+    // If an import or a restore has replaced the volume's data, this is the last backup of the old
+    // data, and must not be thinned out. Thinning skips backups that have no `round_ms`.
+    let was_data_replaced = repository.replaced_volume.is_some();
+    if was_data_replaced {
+        repository.newest_round_ms = None;
+    }
+    repository.older_backups.extend(repository.newest_listed());
+}
+
+/// Records whether the new `backup` could read the repository's data back.
 ///
-/// All stored data is read back once per `verify_period_ms`, a slice with each backup. Each moment
-/// of the period stands for a part of the data: with a period of a week, Monday stands for the
-/// first seventh, Tuesday for the second, and so on. `repository.read_until_ms` is the moment up to
-/// which these parts have been read.
-///
-/// The outcome is kept in two fields. Backups up to `verified_ms` are known to be readable.
-/// `unverified_ms` holds the times of the first and the last backup whose read failed.
+/// To detect damage, each backup reads a slice of the stored data, so that all data is read once
+/// per `verify_period_ms`. Some backups are also read back in full.
 fn record_verification(repository: &mut Repository, backup: &BackupRecord, verify_period_ms: u64) {
     let details = backup.details.unwrap_or_default();
     let has_read_failed = details.is_unverified.is_some();
     if has_read_failed {
-        let first_ms = repository.unverified_ms.map_or(backup.at_ms, |(first_ms, _)| first_ms);
-        repository.unverified_ms = Some((first_ms, backup.at_ms));
-
-        // Skip the unread slice. Otherwise the next one would be larger after each failure, and
-        // might never fit under a bucket's daily download limit.
-        repository.read_until_ms = Some(backup.at_ms);
+        record_failed_read(repository, backup.at_ms);
         return;
     }
-
-    // The backup has read its slice, and reports where that slice ended.
     if let Some(until_ms) = details.read_until_ms {
-        repository.read_until_ms = Some(until_ms);
-        // Data that was stored a full period ago has been read since.
-        let period_start_ms = until_ms.saturating_sub(verify_period_ms);
-        match repository.unverified_ms {
-            None => {
-                repository.verified_ms = repository.verified_ms.map(|ms| ms.max(period_start_ms))
-            }
-            // A full period has passed without a failure, so forget the earlier ones.
-            Some((_, last_failure_ms)) if period_start_ms >= last_failure_ms => {
-                repository.verified_ms = Some(period_start_ms);
-                repository.unverified_ms = None;
-            }
-            // The last failure is less than a period ago, so not all data has been read since.
-            Some(_) => {}
-        }
+        record_read_slice(repository, until_ms, verify_period_ms);
     }
 
-    // Apart from the slice, some backups are read back completely, which verifies them at once.
+    // A full read verifies everything up to this backup, and clears earlier failures.
     let was_read_in_full = backup.is_verified;
     if was_read_in_full {
         repository.verified_ms = Some(backup.at_ms);
         repository.unverified_ms = None;
+    }
+}
+
+/// Records that the backup made at `at_ms` could not read its slice of the stored data.
+fn record_failed_read(repository: &mut Repository, at_ms: u64) {
+    // `unverified_ms` holds the times of the first and the last failure.
+    let first_ms = repository.unverified_ms.map_or(at_ms, |(first_ms, _)| first_ms);
+    repository.unverified_ms = Some((first_ms, at_ms));
+
+    // Skip the unread slice. Otherwise the next one would be larger after each failure, and might
+    // never fit under a bucket's daily download limit.
+    repository.read_until_ms = Some(at_ms);
+}
+
+/// Records that all slices of the stored data that were due by `until_ms` have been read back.
+///
+/// With a period of a week, a seventh of the data is due each day. So after a week without a
+/// failure, all backups from before that week are verified.
+fn record_read_slice(repository: &mut Repository, until_ms: u64, verify_period_ms: u64) {
+    repository.read_until_ms = Some(until_ms);
+    let period_start_ms = until_ms.saturating_sub(verify_period_ms);
+    match repository.unverified_ms {
+        // No read has failed.
+        None => repository.verified_ms = repository.verified_ms.map(|ms| ms.max(period_start_ms)),
+        // A full period has passed since the last failure, so forget the failures.
+        Some((_, last_failure_ms)) if period_start_ms >= last_failure_ms => {
+            repository.verified_ms = Some(period_start_ms);
+            repository.unverified_ms = None;
+        }
+        // Not all data has been read since the last failure.
+        Some(_) => {}
     }
 }

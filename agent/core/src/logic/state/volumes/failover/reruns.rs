@@ -102,29 +102,35 @@ impl State {
 
     /// Returns the service's pending rerun if an attempt should begin now.
     ///
-    /// Each attempt is carried out as an update of the service, so the answer depends on whether
-    /// the service's latest update (`rollout`) is done, is in progress, or has failed (`Stopped`).
-    /// A service that a user has stopped gets no attempt.
+    /// Each attempt is carried out as an update of the service, so the answer depends on the state
+    /// of the service's latest update (`rollout`). A rerun that has succeeded is no longer pending.
     pub(crate) fn due_rerun(service: &ServiceRecord) -> Option<Rerun> {
         let rerun = *service.rerun.as_deref()?;
+        if service.manual_stop.is_some() {
+            return None;
+        }
         let needs_attempt = match service.rollout {
             Rollout::Done => true,
-            // An update is under way. If its migration is still pending (`service.migration`), that
-            // will migrate the restored data anyway. If it has run already, the failover has undone
-            // it, so it must run again.
+            // If this update has yet to run its migration, that will cover the restored data too.
             Rollout::InProgress => {
-                service.spec().migration_command.is_some() && service.migration.is_none()
+                let has_migration = service.spec().migration_command.is_some();
+                let is_migration_pending = service.migration.is_some();
+                has_migration && !is_migration_pending
             }
-            // No attempt was made yet, so the failed update is a user's. If the service has never
-            // been ready with this spec, its migration may be what failed, and must not be
-            // repeated.
-            Rollout::Stopped(_) if rerun.attempts == 0 => service.has_worked(),
-            // Retry only if the failed update was the rerun's own last attempt, and not a user's.
-            Rollout::Stopped(_) => {
-                rerun.version == Some(service.version) && rerun.attempts < ATTEMPTS_MAX
-            }
+            Rollout::Stopped(_) => Self::may_rerun_after_failed_update(service, &rerun),
         };
-        (needs_attempt && service.manual_stop.is_none()).then_some(rerun)
+        needs_attempt.then_some(rerun)
+    }
+
+    /// Whether an attempt at `rerun` may begin, although the service's latest update has failed.
+    fn may_rerun_after_failed_update(service: &ServiceRecord, rerun: &Rerun) -> bool {
+        if rerun.attempts == 0 {
+            // The failed update came from a user. If the service has never been ready since, the
+            // migration itself may be broken, and must not be repeated.
+            return service.has_worked();
+        }
+        let failed_update_was_rerun = rerun.version == Some(service.version);
+        failed_update_was_rerun && rerun.attempts < ATTEMPTS_MAX
     }
 
     /// Begins an attempt to repeat the migration or job of the service `name`, which a failover has

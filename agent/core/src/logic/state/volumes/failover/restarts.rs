@@ -187,11 +187,14 @@ impl State {
     pub(crate) fn awaited_before_restart(&self, service: &ServiceRecord) -> Option<&str> {
         let restart = service.pending_restart()?;
 
-        // Services that need each other restart together.
         let comes_first = |dependency: &&ServiceRecord| {
-            (dependency.rerun.is_some() || dependency.pending_restart().is_some())
-                && dependency.manual_stop.is_none()
-                && !self.needed_services(&dependency.name).contains(service.name.as_str())
+            let must_repeat_migration = dependency.rerun.is_some();
+            let must_restart = dependency.pending_restart().is_some();
+            let is_stopped_by_user = dependency.manual_stop.is_some();
+            // Services that need each other restart together, so neither waits.
+            let is_mutual =
+                || self.needed_services(&dependency.name).contains(service.name.as_str());
+            (must_repeat_migration || must_restart) && !is_stopped_by_user && !is_mutual()
         };
         let unfinished_dependency = || {
             let needed = self.needed_services(&service.name).into_iter();

@@ -201,9 +201,6 @@ impl State {
     /// copy on n2 is kept meanwhile, in the new standby's field `previous`. A failover can still
     /// use it.
     fn move_standby(&mut self, name: String, volume: u64, node: NodeId) {
-        // Before the feature `STACK_FAILOVER`, the old copy was deleted at once, and standbys were
-        // never pinned to a node.
-        let is_upgraded = self.allows(kinds::STACK_FAILOVER);
         let current = self.standby_of(volume);
         let failures = current.map_or(0, |current| current.failures);
         let has_failed = current.is_some_and(|current| !current.problem.is_empty());
@@ -211,21 +208,8 @@ impl State {
         // The cluster normally gathers the standbys of related volumes on one node. That could send
         // this one back to a node on which it has failed, so after a failure pin it to its new
         // node.
-        let is_pinned = (is_upgraded && has_failed).then_some(true);
-
-        // Remove the volume's standbys from the state: the current one, and any that it was
-        // replacing. Set aside a usable one as `previous`, and delete those that are unusable.
-        let mut previous = None;
-        for old in self.take_standbys(volume) {
-            let is_usable = old.snapshot.is_some()
-                && old.problem.is_empty()
-                && self.nodes.get(&old.node).is_some_and(|node| self.takes_tasks(node));
-            if is_upgraded && is_usable {
-                previous = Some(old);
-            } else {
-                self.delete_standby(old);
-            }
-        }
+        let is_pinned = (self.allows(kinds::STACK_FAILOVER) && has_failed).then_some(true);
+        let previous = self.take_usable_standby(volume);
 
         let volumes = self.volumes.get_or_insert_default();
         let standby = match previous {
@@ -248,6 +232,26 @@ impl State {
             }
         };
         volumes.standbys.get_or_insert_default().insert(volume, standby);
+    }
+
+    /// Removes the volume's standby from the state, and also the one that it was replacing, if any.
+    /// Returns the one that a failover could use, and deletes those that it could not. At most one
+    /// is usable, because a standby that has unpacked a backup no longer has a predecessor.
+    fn take_usable_standby(&mut self, volume: u64) -> Option<StandbyVolume> {
+        // Older releases always delete the old standby at once.
+        let may_keep = self.allows(kinds::STACK_FAILOVER);
+        let mut usable = None;
+        for old in self.take_standbys(volume) {
+            let is_usable = old.snapshot.is_some()
+                && old.problem.is_empty()
+                && self.nodes.get(&old.node).is_some_and(|node| self.takes_tasks(node));
+            if may_keep && is_usable {
+                usable = Some(old);
+            } else {
+                self.delete_standby(old);
+            }
+        }
+        usable
     }
 
     /// Records a node's attempt to unpack the backup `snapshot` into the standby with this

@@ -8,9 +8,9 @@ use disco_model::{
 };
 
 impl State {
-    /// Checks that a project's new configuration, `declaration`, does not resize a volume that has
-    /// yet to be proved identical to its mirror. Resizing rebuilds the mirror, which would
-    /// overwrite what may be the only undamaged copy.
+    /// Checks that a project's new configuration, `declaration`, does not resize a volume whose
+    /// data has yet to be compared with its mirror. A bug in release 88f832cc may have damaged
+    /// either copy, and resizing would overwrite the mirror's.
     ///
     /// This runs when a change is planned, and not when its log entry is applied. Earlier releases
     /// accept such an entry, and all managers must compute the same state.
@@ -18,19 +18,19 @@ impl State {
     /// # Errors
     /// Returns a message that names the volume.
     pub(crate) fn check_sizes_of_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
-        // `backups` holds all options of volumes, including their sizes and mirrors.
+        // Despite its name, `backups` holds all options of volumes.
         let Some(options) = &declaration.backups else { return Ok(()) };
-        for (name, bytes) in
-            options.sizes.iter().filter(|(name, _)| options.for_volume(name).mirrors.is_some())
-        {
-            // The size is new if it is neither the mirror's actual size (`record.bytes`), nor the
-            // one in the configuration that is in effect (`size_of`).
-            if let Some(volume) = self.volume(name)
-                && let Some(record) = self.mirror(volume.number)
-                && self.needs_mirror_comparison(record)
-                && record.bytes != *bytes
-                && self.size_of(name) != Some(*bytes)
-            {
+        for (name, &new_bytes) in &options.sizes {
+            if options.for_volume(name).mirrors.is_none() {
+                continue;
+            }
+            let Some(volume) = self.volume(name) else { continue };
+            let Some(record) = self.mirror(volume.number) else { continue };
+
+            let has_that_size = record.bytes == new_bytes;
+            let is_already_configured = self.size_of(name) == Some(new_bytes);
+            let is_resized = !has_that_size && !is_already_configured;
+            if is_resized && self.needs_mirror_comparison(record) {
                 let reason = self.reason_mirror_cannot_change(volume.number);
                 return Err(format!("volume `{name}` cannot change its size yet: {reason}"));
             }
@@ -52,8 +52,7 @@ impl State {
     }
 
     /// Checks that the node's disk can hold `bytes` more, beside the declared sizes of its volumes
-    /// and mirrors. `is_new` selects the volumes that `bytes` already includes, so that they are
-    /// not counted twice.
+    /// and mirrors. `is_included_in_bytes` keeps a volume from being counted twice.
     ///
     /// # Errors
     /// Returns a message that says how much space is missing.
@@ -61,11 +60,11 @@ impl State {
         &self,
         node: &NodeRecord,
         bytes: u64,
-        is_new: impl Fn(&str) -> bool,
+        is_included_in_bytes: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
         let others = self.volumes_on(node.id).chain(self.mirrors_on(node.id));
         let reserved_bytes: u64 =
-            others.filter(|name| !is_new(name)).flat_map(|it| self.size_of(it)).sum();
+            others.filter(|name| !is_included_in_bytes(name)).flat_map(|it| self.size_of(it)).sum();
         let disk_bytes = node.offer().allocatable.disk.unwrap_or(u64::MAX);
         let missing_bytes = (reserved_bytes + bytes).saturating_sub(disk_bytes);
         if missing_bytes > 0 {
@@ -81,10 +80,13 @@ impl State {
     /// # Errors
     /// Returns a message that names each such service.
     pub(crate) fn check_mirrors(&self, declaration: &Declaration) -> Result<(), String> {
-        let Some(backups) = &declaration.backups else { return Ok(()) };
-        let has_mirror = |name: &&str| backups.for_volume(name).mirrors.is_some();
+        // Despite its name, `backups` holds all options of volumes.
+        let Some(options) = &declaration.backups else { return Ok(()) };
+        let has_mirror = |name: &&str| options.for_volume(name).mirrors.is_some();
         let mut mixed = Vec::new();
         for (service, spec) in &declaration.services {
+            // Find the volumes and writable bind mounts that would stay behind in a failover.
+            // Those that exist separately on each node need not follow the service.
             let unmirrored: Vec<&str> = self
                 .node_bound_data(spec)
                 .filter(|name| !has_mirror(name) && !spec.is_on_each_node(name))

@@ -33,8 +33,8 @@ impl State {
         }
     }
 
-    /// Creates the mirror record for the volume with this `name`, `number` and size. The
-    /// node that gets the mirror is chosen later.
+    /// Creates the mirror record for the volume with this `name`, `number` and size. `stage` is
+    /// `Starting` or `Postponed`. The node that gets the mirror is chosen later.
     fn begin_mirror(&mut self, name: String, number: u64, bytes: u64, stage: MirrorStage) {
         // The tasks must stop, so that the node can put DRBD between them and the volume's file. A
         // postponed mirror does not touch the volume yet.
@@ -43,8 +43,8 @@ impl State {
         }
         let mirrors = self.volumes.get_or_insert_default().mirrors.get_or_insert_default();
 
-        // Continue the generation of an earlier mirror, and remember which nodes still
-        // have its files.
+        // If the volume has had a mirror before, continue its revision number (`generation`), and
+        // remember which nodes still have its files.
         let (last_generation, former_mirrors) = mirrors
             .remove(&number)
             .map(|old| (old.generation, old.former_mirrors))
@@ -58,7 +58,9 @@ impl State {
             // The generation in which the writer got its current partner. A new value forces a full
             // resync.
             pairing: last_generation + 1,
+            // The mirror is not in sync yet.
             synced_attachment: None,
+            // The writer has no permission to continue without the mirror.
             released: None,
             behind_since_ms: None,
             is_moving: false,
@@ -100,9 +102,8 @@ impl State {
         Some(if begins { MirrorStage::Starting } else { MirrorStage::Postponed })
     }
 
-    /// Brings the mirror record of the volume `number` up to date after changes elsewhere in the
-    /// state: a node has left the cluster, the volume was deleted, or the project's configuration
-    /// no longer declares this mirror.
+    /// Brings the mirror record of the volume `number` up to date, after a node has left the
+    /// cluster, the volume was deleted, or the project's configuration has changed.
     ///
     /// Makes the first change that is due, and then calls itself for the next.
     fn update_mirror(&mut self, number: u64) {
@@ -110,36 +111,39 @@ impl State {
         // `former_mirrors` are earlier mirror nodes that have yet to delete their files.
         let is_removed = |node: &NodeId| !self.nodes.contains_key(node);
         let names_removed_node = record.mirror.iter().chain(&record.former_mirrors).any(is_removed);
+        let are_files_deleted = record.former_mirrors.is_empty();
         let is_volume_deleted = self.mirrored_volume(number).is_none();
-        let is_started = matches!(record.stage, MirrorStage::Starting | MirrorStage::Active);
-        // A mirror cannot be resized, so one with another size counts as no longer declared. It
-        // ends, the writer resizes its file, and a new mirror begins.
-        let is_still_declared = self.declared_mirror_size(number) == Some(record.bytes);
+        // A mirror cannot be resized. If its size changes, it ends, and a new mirror begins.
+        let is_wanted = self.declared_mirror_size(number) == Some(record.bytes);
 
-        if names_removed_node {
-            self.forget_removed_mirror_nodes(number);
-        } else if record.stage == MirrorStage::Postponed && !is_still_declared {
-            // The mirror was still waiting for the DRBD module, so there is nothing to take down.
-            self.cancel_postponed_mirror(number);
-        } else if is_volume_deleted && record.stage != MirrorStage::Off {
-            self.end_mirror_of_deleted_volume(number);
-        } else if is_volume_deleted && record.former_mirrors.is_empty() {
-            // No node has files of this mirror any more, so the record can go.
-            let mirrors = &mut self.volumes.get_or_insert_default().mirrors;
-            if let Some(mirrors) = mirrors {
-                mirrors.remove(&number);
+        match record.stage {
+            _ if names_removed_node => self.forget_removed_mirror_nodes(number),
+            MirrorStage::Postponed if !is_wanted => self.cancel_postponed_mirror(number),
+            MirrorStage::Off => {
+                if is_volume_deleted && are_files_deleted {
+                    self.remove_mirror_record(number);
+                }
+                return;
             }
-            mirrors.take_if(|mirrors| mirrors.is_empty());
-            return;
-        } else if is_started && !is_still_declared && !self.group_awaits_comparison(number) {
-            // The user no longer wants this mirror. Ending it discards its copy, which may be the
-            // only undamaged one. That is why the condition above waits for any comparison of this
-            // volume, and of the volumes that fail over together with it.
-            self.begin_ending_mirror(number);
-        } else {
-            return;
+            _ if is_volume_deleted => self.end_mirror_of_deleted_volume(number),
+            MirrorStage::Starting | MirrorStage::Active if !is_wanted => {
+                // Until it is compared with the volume, the mirror may be the only undamaged copy.
+                if self.group_awaits_comparison(number) {
+                    return;
+                }
+                self.begin_ending_mirror(number);
+            }
+            _ => return,
         }
         self.update_mirror(number);
+    }
+
+    fn remove_mirror_record(&mut self, number: u64) {
+        let mirrors = &mut self.volumes.get_or_insert_default().mirrors;
+        if let Some(mirrors) = mirrors {
+            mirrors.remove(&number);
+        }
+        mirrors.take_if(|mirrors| mirrors.is_empty());
     }
 
     /// Returns the size of the volume `number`, if cluster.js declares a mirror for it. After a
@@ -170,11 +174,7 @@ impl State {
         self.edit_mirror_record(number, |record| {
             record.former_mirrors = former_mirrors;
             if is_mirror_removed {
-                // `assign_mirror_node` resets the sync state, and adds the outgoing mirror to
-                // `former_mirrors`. A removed node must not be added there, so clear the field
-                // first.
-                record.mirror = None;
-                assign_mirror_node(record, None);
+                forget_mirror_node(record);
             }
         });
     }
@@ -230,7 +230,7 @@ impl State {
 
     /// Marks the roles of all mirrors as uncertain, after the cluster was recovered from the loss
     /// of most managers. Log entries that only those managers had may have swapped the roles. Each
-    /// record's sequence number advances by `jump`, past any number that such entries used.
+    /// record's `generation` advances by `jump`, past any number that such entries used.
     pub(in crate::logic::state) fn recover_mirrors(&mut self, jump: u64) {
         for number in self.mirrors().map(|(number, _)| number).collect::<Vec<_>>() {
             self.edit_mirror_record(number, |record| {
@@ -244,4 +244,11 @@ impl State {
             });
         }
     }
+}
+
+/// Removes the mirror node from the record, without waiting for that node to delete its files.
+fn forget_mirror_node(record: &mut MirrorRecord) {
+    // Clear the field first, so that the node is not added to `former_mirrors`.
+    record.mirror = None;
+    assign_mirror_node(record, None);
 }

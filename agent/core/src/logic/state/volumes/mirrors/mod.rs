@@ -125,8 +125,7 @@ impl State {
         on_node.filter_map(move |(number, record)| {
             let (name, volume) = self.volume_by_number(number)?;
             let is_mirror_offline = !self.is_present(node);
-            let writer_continues_alone =
-                self.is_present(volume.node) && record.synced_attachment.is_none();
+            let writer_continues_alone = self.is_present(volume.node) && !is_in_sync(record);
             let may_have_better_data = || record.may_lack_writes || self.mirror_differs(number);
             let is_dispensable =
                 is_mirror_offline && writer_continues_alone && !may_have_better_data();
@@ -152,40 +151,33 @@ impl State {
         self.stop_users_if(name, |task| task.last_report.state != TaskState::Exited);
     }
 
-    /// Applies `change` to the mirror record of the volume `number`, and raises the record's
-    /// `generation`, so that requests based on the earlier record are refused. Also updates the
-    /// fields that follow from whether the mirror is in sync.
+    /// Applies `change` to the mirror record of the volume `number`. Raises the record's revision
+    /// number, `generation`, so that of two conflicting requests only the first succeeds.
     fn edit_mirror_record(&mut self, number: u64, change: impl FnOnce(&mut MirrorRecord)) {
         let now_ms = self.stamp_ms;
         let mirrors = self.volumes.as_mut().and_then(|volumes| volumes.mirrors.as_mut());
         let Some(record) = mirrors.and_then(|mirrors| mirrors.get_mut(&number)) else { return };
-        let was_in_step = record.synced_attachment.is_some();
-        // A comparison of the two copies is under way, and has found no difference so far.
+        let was_in_sync = is_in_sync(record);
         let was_being_compared = record.comparison.is_some() && !record.differs();
-        // `pairing` is an ID that changes when the two nodes must start over with a full resync,
-        // for example because the volume gets a new mirror node.
-        let pairing = record.pairing;
+        let old_pairing = record.pairing;
+
         record.generation += 1;
-        // A writer that loses its mirror is frozen until `released` permits it to continue alone.
-        // That permission is valid for only one generation, so clear it.
+        // The writer's permission to continue without its mirror lasts for one generation.
         record.released = None;
         change(record);
+        update_sync_fields(record, was_in_sync, now_ms);
 
-        let is_in_step = record.synced_attachment.is_some();
-        if was_in_step != is_in_step {
-            record.behind_since_ms = if is_in_step { None } else { Some(now_ms) };
+        // A new `pairing` makes DRBD copy the whole volume again.
+        let needs_full_resync = record.pairing != old_pairing;
+        if was_being_compared && needs_full_resync {
+            self.report_cancelled_comparison(number);
         }
-        // A planned handover to the mirror is possible only while it is in sync.
-        if !is_in_step {
-            record.is_switching_roles = false;
-        }
+    }
 
-        // A full resync overwrites one node's data with the other's. Tell the user if that cuts
-        // their comparison short.
-        if was_being_compared
-            && record.pairing != pairing
-            && let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned())
-        {
+    /// Tells the user that a full resync has cut short the comparison of the volume `number` with
+    /// its mirror.
+    fn report_cancelled_comparison(&mut self, number: u64) {
+        if let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned()) {
             self.event(
                 "volume.not_compared",
                 &name,
@@ -193,6 +185,27 @@ impl State {
             );
         }
     }
+}
+
+/// Whether the mirror has every write that the writer has acknowledged.
+fn is_in_sync(record: &MirrorRecord) -> bool {
+    record.synced_attachment.is_some()
+}
+
+/// Updates the fields that follow from whether the mirror is in sync.
+fn update_sync_fields(record: &mut MirrorRecord, was_in_sync: bool, now_ms: u64) {
+    if is_in_sync(record) != was_in_sync {
+        record.behind_since_ms = if was_in_sync { Some(now_ms) } else { None };
+    }
+    // A planned handover to the mirror is possible only while it is in sync.
+    if !is_in_sync(record) {
+        record.is_switching_roles = false;
+    }
+}
+
+/// Makes DRBD copy the whole volume to its mirror again, by treating the two nodes as a new pair.
+fn force_full_resync(record: &mut MirrorRecord) {
+    assign_mirror_node(record, record.mirror);
 }
 
 /// Makes `node` the mirror, or removes the mirror for `None`. A new pairing begins, in which the

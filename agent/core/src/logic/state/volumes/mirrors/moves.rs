@@ -1,7 +1,7 @@
 //! Lets a user choose the nodes of a mirrored volume. DRBD replicates such a volume from its own
 //! node (the *writer*) to a second node (the *mirror*).
 
-use super::assign_mirror_node;
+use super::{assign_mirror_node, force_full_resync, is_in_sync};
 use crate::logic::state::{State, apply::CommandOutcome, events::bounded};
 use disco_model::{
     base::{ids::NodeId, limits::NAME_BYTES_MAX},
@@ -59,13 +59,13 @@ impl State {
                 let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
                 name.iter().for_each(|name| self.restart_users_of(name));
             } else {
+                // The chosen node may be a former mirror. Make it the current one, and then swap.
                 self.edit_mirror_record(number, |record| assign_mirror_node(record, Some(node)));
                 self.swap_writer_and_mirror(number, "as chosen by a user");
             }
             self.edit_mirror_record(number, |record| {
-                // The copies may differ in blocks that DRBD has not tracked. Assigning the same
-                // mirror again makes the nodes a new pair, which forces a full resync.
-                assign_mirror_node(record, record.mirror);
+                // The copies may differ in blocks that DRBD has not tracked.
+                force_full_resync(record);
                 // The user has accepted the chosen node's data as complete.
                 record.may_lack_writes = false;
             });
@@ -130,32 +130,30 @@ impl State {
             ));
         }
         let records = || group.iter().filter_map(|number| self.mirror(*number));
-
-        // Keep a mirror that may be the only undamaged copy. That is so if the comparison has found
-        // differences, or if the mirror is in sync and its comparison is unfinished.
-        let would_end_comparison = |record: &MirrorRecord| {
-            record.comparison.is_some()
-                && record.synced_attachment.is_some()
-                && record.mirror != Some(to)
-        };
-        if records().any(|record| record.differs() || would_end_comparison(record)) {
+        if records().any(|record| Self::may_lose_undamaged_copy(record, to)) {
             return Err(self.reason_mirror_cannot_change(group[0]).into());
         }
-
-        // A new mirror needs a working writer to copy from. There is none in these cases:
-        // - DRBD is still being set up or is being removed, so the stage is not `Active`.
-        // - A fault such as a failed disk may have cost the writer data (`may_lack_writes`), so it
-        //   is stopped until a user chooses which copy to keep.
-        // - The writer is handing over its role to the old mirror.
-        let is_writer_paused = |record: &MirrorRecord| {
-            let is_handing_over_elsewhere = record.is_switching_roles && record.mirror != Some(to);
-            record.stage != MirrorStage::Active
-                || record.may_lack_writes
-                || is_handing_over_elsewhere
-        };
-        if !self.is_present(writer) || records().any(is_writer_paused) {
+        // The new mirror needs a working writer to copy from.
+        if !self.is_present(writer) || records().any(|record| Self::is_writer_paused(record, to)) {
             return Err("no node writes to it now; `disco status` says why".into());
         }
         check_support(target)
+    }
+
+    /// Whether moving the mirror to the node `to` might discard the only undamaged copy. A bug in
+    /// release 88f832cc may have damaged either copy, so the two must first be proved identical.
+    fn may_lose_undamaged_copy(record: &MirrorRecord, to: NodeId) -> bool {
+        let changes_node = record.mirror != Some(to);
+        let is_being_compared = record.comparison.is_some() && is_in_sync(record);
+        record.differs() || (is_being_compared && changes_node)
+    }
+
+    /// Whether the writer cannot supply the data for a mirror on the node `to` now.
+    fn is_writer_paused(record: &MirrorRecord, to: NodeId) -> bool {
+        let is_drbd_running = record.stage == MirrorStage::Active;
+        // After a fault such as a failed disk, a user must choose which copy to keep.
+        let awaits_user_choice = record.may_lack_writes;
+        let is_handing_over_to_other_node = record.is_switching_roles && record.mirror != Some(to);
+        !is_drbd_running || awaits_user_choice || is_handing_over_to_other_node
     }
 }

@@ -2,25 +2,29 @@
 //! from its own node (the *writer*) to a second node (the *mirror*), which can take over while it
 //! is in sync.
 
-use super::assign_mirror_node;
+use super::{assign_mirror_node, is_in_sync};
 use crate::logic::state::{State, apply::CommandOutcome};
 use disco_model::{
     base::ids::NodeId,
     volumes::mirror::{MirrorChange, MirrorRecord, MirrorStage},
 };
 
+/// A volume's number, and the `generation` (revision number) of its mirror record that the leader
+/// has seen.
+type VolumeAndGeneration = (u64, u64);
+
 impl State {
-    /// Applies `change` to the mirrors of a group of volumes, or to none of them. `group` has each
-    /// volume's number, and the sequence number of its mirror record that the leader saw. Refuses
-    /// if any record has changed since, or if the change does not fit its state.
+    /// Applies `change` to the mirrors of a whole `group` of volumes, or to none of them. Refuses
+    /// if the change does not fit a mirror's state, or if a record's revision number (`generation`)
+    /// has changed since the leader made the request.
     pub(in crate::logic::state::volumes) fn change_mirrors(
         &mut self,
-        group: &[(u64, u64)],
+        group: &[VolumeAndGeneration],
         change: MirrorChange,
     ) -> CommandOutcome {
-        for &(number, seen_sequence) in group {
+        for &(number, seen_generation) in group {
             let is_valid = self.mirror_record(number).is_some_and(|record| {
-                record.generation == seen_sequence
+                record.generation == seen_generation
                     && self.mirror_accepts(number, record, change, group)
             });
             if !is_valid {
@@ -36,113 +40,63 @@ impl State {
         CommandOutcome::Done
     }
 
-    /// Whether the requested `change` makes sense for `record`, the mirror of the volume `number`.
-    /// For example, a mirror that is not in sync cannot take over.
-    ///
-    /// `group` lists all volumes that the request changes, as pairs of volume number and
-    /// generation.
+    /// Whether the requested `change` is valid for `record`, the mirror of the volume `number`.
+    /// `group` lists all volumes that the request changes.
     fn mirror_accepts(
         &self,
         number: u64,
         record: &MirrorRecord,
         change: MirrorChange,
-        group: &[(u64, u64)],
+        group: &[VolumeAndGeneration],
     ) -> bool {
         match change {
-            // In a `Takeover`, the mirror becomes the writer. With `Yield`, the writer prepares a
-            // planned handover to it. Both need a mirror that is in sync, and must include all
-            // volumes that are used together.
+            // The mirror may become the writer, at once or in a planned handover (`Yield`), only if
+            // it is in sync. Volumes that are used together must all switch together.
             MirrorChange::Takeover | MirrorChange::Yield => {
                 let requested = group.iter().map(|(number, _)| number);
-                record.synced_attachment.is_some()
-                    && self.mirror_group_of(number).iter().eq(requested)
+                is_in_sync(record) && self.mirror_group_of(number).iter().eq(requested)
             }
-            // The mirror has caught up, and is now in sync.
+            // To get in sync (`InStep`), the mirror must have a node.
             MirrorChange::InStep(_) => record.mirror.is_some(),
-            // The comparison of the two copies has made progress.
+            // Only an unfinished comparison of the two copies can make progress.
             MirrorChange::Compared(_) => record.comparison.is_some(),
-            // The DRBD kernel module has loaded, so a mirror that was postponed for lack of it can
-            // begin.
+            // Only a postponed mirror waits for the DRBD kernel module to load.
             MirrorChange::Loaded => {
                 record.stage == MirrorStage::Postponed
                     && self.check_can_start_mirroring(number).is_ok()
             }
-            // The setup ends: either DRBD is running (`Started`), or its module did not load
-            // (`Postpone`).
             MirrorChange::Started | MirrorChange::Postpone => record.stage == MirrorStage::Starting,
-            // The writer has finished removing DRBD from the volume.
             MirrorChange::Ended => record.stage == MirrorStage::Ending,
             // The mirror must be on another node than the volume.
             MirrorChange::Assign(node) => {
                 self.nodes.contains_key(&node)
                     && self.mirrored_volume(number).is_some_and(|volume| volume.node != node)
             }
-            // These can happen in any stage:
-            // - `Alone`: the writer continues without its mirror.
-            // - `Doubt`: the writer's data is in doubt, for example because its disk has failed.
-            // - `Deleted`: a former mirror node has deleted its files.
+            // At any time, the writer may lose its mirror (`Alone`) or some data (`Doubt`), and a
+            // former mirror node may delete its files.
             MirrorChange::Alone(_) | MirrorChange::Doubt | MirrorChange::Deleted(_) => true,
         }
     }
 
     /// Applies one `change`, which the caller has checked, to the mirror of the volume `number`.
-    /// First updates the record, and then carries out the consequences: a swap of roles, a restart
-    /// of the volume's tasks, or an event.
+    /// First updates the record, and then carries out the consequences.
     fn change_mirror(&mut self, number: u64, change: MirrorChange) {
-        let was_in_step =
-            self.mirror(number).is_some_and(|record| record.synced_attachment.is_some());
-        self.edit_mirror_record(number, |record| match change {
-            // The writer has lost its mirror, and stays frozen until the record permits it to
-            // continue alone. Mark the mirror as out of sync, and store that permission in
-            // `released`. `stamp` is the ID of the writer's status report, so the permission cannot
-            // end a later freeze.
-            MirrorChange::Alone(stamp) => {
-                record.synced_attachment = None;
-                record.released = Some(stamp);
-                record.may_lack_writes = false;
-            }
-            // The mirror has caught up, and is now in sync. `attachment` is an ID that changes when
-            // the mirror reopens its file with DRBD, which reveals later that it may have lost
-            // writes.
-            MirrorChange::InStep(attachment) => record.synced_attachment = Some(attachment),
-            // The roles are swapped below.
-            MirrorChange::Takeover => {}
-            // The DRBD kernel module has loaded on two nodes, or has failed to load on the writer.
-            MirrorChange::Loaded => record.stage = MirrorStage::Starting,
-            MirrorChange::Postpone => record.stage = MirrorStage::Postponed,
-            MirrorChange::Started => record.stage = MirrorStage::Active,
-            MirrorChange::Ended => {
-                assign_mirror_node(record, None);
-                record.stage = MirrorStage::Off;
-            }
-            MirrorChange::Assign(node) => assign_mirror_node(record, Some(node)),
-            // The writer yields its role: it begins a planned handover to the mirror.
-            MirrorChange::Yield => record.is_switching_roles = true,
-            // The writer's data is in doubt, for example because its disk has failed.
-            MirrorChange::Doubt => record.may_lack_writes = true,
-            MirrorChange::Compared(comparison) => {
-                let are_identical = comparison.offset >= record.bytes && comparison.differing == 0;
-                record.comparison = if are_identical { None } else { Some(comparison) };
-            }
-            MirrorChange::Deleted(node) => record.former_mirrors.retain(|former| *former != node),
-        });
+        let was_in_sync = self.mirror(number).is_some_and(is_in_sync);
+        self.edit_mirror_record(number, |record| update_record(record, change));
 
         let name = self.volume_by_number(number).map(|(name, _)| name.to_owned());
         match (change, name) {
-            (MirrorChange::Takeover, _) => {
-                // This text ends the event that tells the user which node has taken over.
-                let event_suffix = "its mirror";
-                self.swap_writer_and_mirror(number, event_suffix)
-            }
-            // The volume must be unmounted for a handover (`Yield`), and also to set up DRBD on it
-            // (`Loaded`). So restart the tasks that use it.
+            (MirrorChange::Takeover, _) => self.swap_writer_and_mirror(number, "its mirror"),
+            // The volume must be unmounted for a planned handover (`Yield`), and to set up DRBD
+            // once its kernel module has `Loaded`. So restart the tasks that use the volume.
             (MirrorChange::Yield | MirrorChange::Loaded, Some(name)) => {
                 self.restart_users_of(&name)
             }
-            (MirrorChange::Alone(_), Some(name)) if was_in_step => {
+            // Tell the user when the mirror falls behind, and when it has caught up.
+            (MirrorChange::Alone(_), Some(name)) if was_in_sync => {
                 self.event("volume.alone", &name, "")
             }
-            (MirrorChange::InStep(_), Some(name)) if !was_in_step => {
+            (MirrorChange::InStep(_), Some(name)) if !was_in_sync => {
                 self.event("volume.in_step", &name, "")
             }
             _ => {}
@@ -150,8 +104,8 @@ impl State {
     }
 
     /// Moves the volume `number` to the node of its mirror, makes its old node the mirror, and
-    /// replaces its tasks. `how` ends the text of the event.
-    pub(super) fn swap_writer_and_mirror(&mut self, number: u64, how: &str) {
+    /// replaces its tasks. The event for the user reads "to NODE, " and then `explanation`.
+    pub(super) fn swap_writer_and_mirror(&mut self, number: u64, explanation: &str) {
         let Some(to) = self.mirror(number).and_then(|record| record.mirror) else { return };
         let Some(from) = self.mirrored_volume(number).map(|volume| volume.node) else { return };
         self.edit_mirror_record(number, |record| {
@@ -159,12 +113,13 @@ impl State {
             // The new mirror counts as out of sync until it has caught up.
             record.synced_attachment = None;
             record.is_moving = false;
+            // Any doubt about the data concerned the old writer.
             record.may_lack_writes = false;
         });
         self.set_node_of_volume(number, to);
         if let Some(name) = self.volume_by_number(number).map(|(name, _)| name.to_owned()) {
             self.restart_users_of(&name);
-            let to = self.nodes.get(&to).map(|node| format!("to {}, {how}", node.name));
+            let to = self.nodes.get(&to).map(|node| format!("to {}, {explanation}", node.name));
             self.event("volume.moved", &name, &to.unwrap_or_default());
         }
     }
@@ -178,4 +133,46 @@ impl State {
             self.edit_mirror_record(number, |record| record.may_lack_writes = true);
         }
     }
+}
+
+/// Sets the fields of `record` that the `change` concerns.
+fn update_record(record: &mut MirrorRecord, change: MirrorChange) {
+    match change {
+        MirrorChange::Alone(status_id) => let_writer_continue_alone(record, status_id),
+        // The mirror is in sync. Its attachment ID changes if it reopens its file, so storing the
+        // ID lets the leader notice that later.
+        MirrorChange::InStep(attachment_id) => record.synced_attachment = Some(attachment_id),
+        // The caller swaps the roles.
+        MirrorChange::Takeover => {}
+        // The DRBD kernel module has loaded on two nodes.
+        MirrorChange::Loaded => record.stage = MirrorStage::Starting,
+        // The module has failed to load on the writer.
+        MirrorChange::Postpone => record.stage = MirrorStage::Postponed,
+        MirrorChange::Started => record.stage = MirrorStage::Active,
+        MirrorChange::Ended => {
+            assign_mirror_node(record, None);
+            record.stage = MirrorStage::Off;
+        }
+        MirrorChange::Assign(node) => assign_mirror_node(record, Some(node)),
+        // The writer begins a planned handover to the mirror.
+        MirrorChange::Yield => record.is_switching_roles = true,
+        // The writer's data is in doubt, for example because its disk has failed.
+        MirrorChange::Doubt => record.may_lack_writes = true,
+        MirrorChange::Compared(comparison) => {
+            let are_identical = comparison.offset >= record.bytes && comparison.differing == 0;
+            record.comparison = if are_identical { None } else { Some(comparison) };
+        }
+        MirrorChange::Deleted(node) => record.former_mirrors.retain(|former| *former != node),
+    }
+}
+
+/// Marks the mirror as out of sync, and permits the writer to continue without it. A writer that
+/// loses its mirror blocks all writes until it has this permission.
+///
+/// `status_id` identifies the status in which the writer has reported the loss. The permission is
+/// valid only for that status, and not for a later loss.
+fn let_writer_continue_alone(record: &mut MirrorRecord, status_id: u64) {
+    record.synced_attachment = None;
+    record.released = Some(status_id);
+    record.may_lack_writes = false;
 }
