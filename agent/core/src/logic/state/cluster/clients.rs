@@ -1,8 +1,8 @@
 //! Remembers the last answers to each client, so that a repeated request is not applied twice.
 //!
-//! The state forgets a client only if there is little room for new clients, and only if the
-//! client's requests are too old to be repeated. The leader measures the age of requests with its
-//! own monotonic clock. If the list is full and no client can be forgotten, new clients must wait.
+//! The number of remembered clients is limited. Near that limit, the state forgets clients whose
+//! requests are too old to be repeated, by the leader's monotonic clock. If there are none, and the
+//! limit is reached, new clients must wait.
 
 use crate::logic::state::apply::CommandOutcome;
 use disco_model::{
@@ -133,24 +133,20 @@ impl ClientReplies {
     /// Returns a hash of each client's remembered answers, for the digest with which managers
     /// compare their states.
     pub(super) fn fingerprints(&self) -> impl Iterator<Item = u64> {
-        self.clients.iter().map(
-            |(
-                id,
-                Client { last_answer_index: used, answers, last_forgotten_sequence: forgotten },
-            )| {
-                let mut hash = fingerprint_of(&(id, used, forgotten));
-                for answer in answers {
-                    hash = match &answer.outcome {
-                        // Leave out the message, because different releases may word it differently.
-                        StoredOutcome::Refused(code, _message) => {
-                            fingerprint_of(&(hash, answer.sequence, answer.index, code))
-                        }
-                        _ => fingerprint_of(&(hash, answer)),
-                    };
-                }
-                hash
-            },
-        )
+        self.clients.iter().map(|(id, client)| {
+            let Client { last_answer_index, answers, last_forgotten_sequence } = client;
+            let mut hash = fingerprint_of(&(id, last_answer_index, last_forgotten_sequence));
+            for answer in answers {
+                hash = match &answer.outcome {
+                    // Leave out the message, because different releases may word it differently.
+                    StoredOutcome::Refused(code, _message) => {
+                        fingerprint_of(&(hash, answer.sequence, answer.index, code))
+                    }
+                    _ => fingerprint_of(&(hash, answer)),
+                };
+            }
+            hash
+        })
     }
 
     pub fn len(&self) -> usize {

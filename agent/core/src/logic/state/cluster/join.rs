@@ -278,12 +278,7 @@ impl State {
         operation: OperationId,
         node: NodeId,
     ) -> Result<Role, CommandOutcome> {
-        // If the cloud provider repeats a launch whose machine has ended, it may create a second
-        // machine with the same token. That machine must not join.
-        //
-        // All managers must decide alike, so this rule is off until the whole cluster is upgraded
-        // to the release that introduced it. `SCRIPT_PROVIDER` is just the name of that release.
-        let expires_with_machine = self.allows(kinds::SCRIPT_PROVIDER);
+        let expires_with_machine = self.launch_tokens_expire_with_machine();
         let Some(instance) = self.instances.get_mut(&operation) else {
             return Err(CommandOutcome::refused(
                 "token_unknown",
@@ -305,6 +300,13 @@ impl State {
         }
         instance.node = Some(node);
         Ok(Role::Manager)
+    }
+
+    /// Whether a launch token expires when its machine ends. A retried launch request may create a
+    /// second machine with the same token, which must not join.
+    fn launch_tokens_expire_with_machine(&self) -> bool {
+        // All managers must decide alike, so they must all run the release that added this rule.
+        self.allows(kinds::SCRIPT_PROVIDER)
     }
 
     /// Removes a node from the cluster for good, and marks its machine for termination if a

@@ -181,14 +181,17 @@ impl State {
     fn missing_items<'a>(&'a self, service: &str, spec: &'a ServiceSpec) -> Vec<MissingItem<'a>> {
         let Some(missing) = self.missing() else { return Vec::new() };
         let mut items = Vec::new();
-        if missing.nodes.contains_key(service) {
+        let node_counts_by_service = &missing.nodes;
+        if node_counts_by_service.contains_key(service) {
             items.push(MissingItem::Nodes);
         }
         let images = images_of(spec).filter_map(|image| missing.images.get(&image));
-        items.extend(images.map(|(name, _)| MissingItem::Image(name)));
+        items.extend(images.map(|(name, _digest)| MissingItem::Image(name)));
         let volumes = spec.stateful_mounts().filter(|name| self.is_volume_missing(name));
         items.extend(volumes.map(MissingItem::of_volume));
-        for (path, _) in spec.host_paths() {
+        for (path, _is_writable) in spec.host_paths() {
+            // A writable bind mount is recorded as a volume that is named after its path. So search
+            // the names of the missing volumes too.
             let missing_paths =
                 missing.paths.iter().map(String::as_str).chain(self.missing_volumes());
             items.extend(
@@ -258,6 +261,7 @@ impl State {
 
         let is_damaged = repository.damaged_ms.is_some();
         if is_damaged {
+            // Suggest a restore into a scratch volume, for which the message uses the name `rest`.
             let next_step = if is_host_path {
                 format!("copy those files to {name} and run `disco volume accept {name}`")
             } else {

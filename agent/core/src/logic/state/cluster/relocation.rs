@@ -1,12 +1,11 @@
-//! Adapts a cluster backup to what `disco restore` finds.
+//! Adapts a cluster backup (a copy of the cluster's state) to what `disco restore` finds.
 //!
-//! A *cluster backup* is a copy of the cluster's state. The data of each volume is backed up
-//! separately, as snapshots in a *repository* in a bucket or folder, and the state only lists them.
-//! By the time of a restore, that bucket or folder may have moved or have newer snapshots, and the
-//! project's folder may be at another path.
+//! The data of volumes is backed up separately, as snapshots in restic repositories, which the
+//! state only lists. By the time of a restore, the repositories may have moved or have newer
+//! snapshots, and the project's folder may be at another path.
 
 use super::restore::{ClusterBackup, UNKNOWN_DIGEST, expect_newer_backups};
-use crate::logic::state::State;
+use crate::logic::state::{State, volumes::records::Volumes};
 use disco_model::{
     base::{ids::ClusterId, limits::EARLIER_COPIES_PER_REPOSITORY_MAX},
     projects::{project::ProjectName, secret::SecretName},
@@ -127,11 +126,15 @@ impl ClusterBackup {
     ) {
         let cluster = self.state.cluster;
         let last_assigned_number = self.state.volumes.as_ref().map_or(0, |volumes| volumes.last);
-        for ((creator, number), (path, snapshots)) in found {
+        for (id, content) in found {
+            // A repository is identified by the cluster that created it, and its number there.
+            let (creator, number) = id;
+            let (path, snapshots) = content;
             let Some(repository) = self.state.repository_mut(*number) else {
                 let was_created_after_backup =
                     *creator == cluster && *number > last_assigned_number;
                 if was_created_after_backup {
+                    // Tell the user about a repository that the cluster backup does not know.
                     report.unknown.push(path.clone());
                 }
                 continue;
@@ -148,7 +151,10 @@ impl ClusterBackup {
 
             let expected_newest_ms = repository.at_ms();
             let has_newer_snapshots = reconcile_snapshots(repository, snapshots);
-            if has_newer_snapshots && repository.origin.is_none() {
+            // A cluster never writes to an inherited repository, so only its own can have newer
+            // data of its volumes.
+            let is_own_repository = repository.origin.is_none();
+            if has_newer_snapshots && is_own_repository {
                 report.newer_data.insert(repository.volume_name().to_owned());
             }
             if repository.at_ms() < expected_newest_ms {
@@ -199,16 +205,18 @@ impl ClusterBackup {
             if !options.external_storage().is_some_and(|location| location.has_address_of(from)) {
                 continue;
             }
+            let uses_folder = options.bucket.is_none();
             match (to, &mut options.bucket) {
                 (BackupDestination::Bucket(new), Some(old)) if !old.uses_role() => {
                     *old = Bucket { key: old.key.clone(), ..new.clone() }
                 }
-                (BackupDestination::Folder(new), None) => options.folder = Some(new.clone()),
+                (BackupDestination::Folder(new), _) if uses_folder => {
+                    options.folder = Some(new.clone())
+                }
                 _ => continue,
             }
-            // The leader will run cluster.js again, which still names `from`. If the hash of its
-            // last result is unknown, the leader only records the new hash and applies nothing, so
-            // `to` stays.
+            // cluster.js still names `from`. This special digest tells the leader not to apply the
+            // result of the script's next run, which would undo the change.
             script.digest = UNKNOWN_DIGEST;
             is_redirected = true;
         }
@@ -260,57 +268,30 @@ impl ClusterBackup {
     /// Copies the list of volume backups from a `newer` backup of the same cluster into this one.
     ///
     /// Suppose that a user restores Monday's cluster backup, and Friday's exists too. The services
-    /// are then restored as they were on Monday, but their volumes get the data that Friday's
-    /// lists.
+    /// are then restored as they were on Monday, but their volumes get Friday's data. The exception
+    /// is a volume whose data was replaced in between, for example by an import. That volume gets
+    /// the last backup from before the replacement.
     pub fn adopt_volume_backups_of(&mut self, newer: &ClusterBackup) {
-        // `later` has Friday's records of volumes and repositories, and `volumes` has Monday's.
-        let Some(later) = &newer.state.volumes else { return };
+        let Some(newer_volumes) = &newer.state.volumes else { return };
         let volumes = self.state.volumes.get_or_insert_default();
-        // Copy the volumes that were created after Monday and have a backup (`source_of`), so that
-        // a later deploy does not create them empty. Each new volume gets the next number as its
-        // ID, and `last` is the highest number so far.
+
+        // Volumes are numbered in order of creation. Copy those that were created later and have a
+        // backup, so that a deploy does not create them empty.
         let last_assigned_number = volumes.last;
-        for (name, volume) in &later.by_name {
+        for (name, volume) in &newer_volumes.by_name {
             if volume.number > last_assigned_number && newer.source_of(name).is_some() {
                 volumes.by_name.entry(name.clone()).or_insert_with(|| volume.clone());
             }
         }
-
-        // A user may have replaced a volume's data since Monday, for example by an import. Collect
-        // the IDs that such volumes had before. The repositories with the earlier data record them.
-        let replaced_volumes = later
-            .repositories
-            .values()
-            .filter_map(|repository| repository.replaced_volume)
-            .collect::<BTreeSet<u64>>();
-        for (number, repository) in &later.repositories {
-            // Find the repository's volume in this backup: by number, which survives a rename, or
-            // else by name.
-            let by_number =
-                volumes.by_name.iter().find(|(_, volume)| volume.number == repository.volume);
-            let Some((name, volume)) =
-                by_number.or(volumes.by_name.get_key_value(repository.volume_name()))
-            else {
-                continue;
-            };
-            // If Monday's data has been replaced, restore the newest backup of that data, and skip
-            // the repositories of its replacement.
-            let has_old_data = repository.replaced_volume == Some(volume.number);
-            if replaced_volumes.contains(&volume.number) && !has_old_data {
-                continue;
-            }
-            volumes
-                .repositories
-                .insert(*number, attached_to_volume(repository, name, volume.number));
-        }
-        volumes.last = last_assigned_number.max(later.last);
+        adopt_repositories(volumes, newer_volumes);
+        volumes.last = last_assigned_number.max(newer_volumes.last);
     }
 
     /// Updates the bind mounts of a project whose folder is now at another path.
     ///
-    /// Suppose that the project has moved from `/home/shop` to `/srv/shop`, on the machine that
-    /// also runs the nodes. Its mount `./data` is stored as `/home/shop/data`, and must become
-    /// `/srv/shop/data`. `resolve` turns the relative path into that new absolute path.
+    /// Suppose that the project has moved from `/home/shop` to `/srv/shop`. Its bind mount `./data`
+    /// is stored as `/home/shop/data`, and must become `/srv/shop/data`. `resolve` turns the
+    /// relative path into that new absolute path.
     pub fn move_project_folder(&mut self, project: &ProjectName, resolve: impl Fn(&str) -> String) {
         let Some(project_record) = self.state.script_mut(project) else { return };
         // Each deploy has stored a version of the project. Update them all, so that rollbacks work.
@@ -334,11 +315,8 @@ impl ClusterBackup {
                 rename(path, &moves.new_by_old);
             }
         }
-        // The backups of a bind mount belong to a volume record that is named after its path, so
-        // rename that record too. If the folder has moved before, a new path has several old ones;
-        // `current_old_by_new` gives the one in use last. If an unused record already has the new
-        // name, the two swap names, so that neither is lost.
-        self.swap_volume_paths(moves.current_old_by_new);
+        // A bind mount's backups are filed under its path, so move them to the new path too.
+        self.swap_volume_paths(moves.last_used_old_by_new);
         // The leader redeploys a project if the hash of its configuration changes, as it will with
         // the new paths. Mark the hash as unknown, so that the leader only records the next one.
         self.state.mark_declaration_digests_unknown([project.clone()].into());
@@ -362,17 +340,43 @@ impl ClusterBackup {
     }
 }
 
-/// Returns the address and credentials with which nodes read the repositories at `location`.
+/// Copies the records of backup repositories from the `newer` state into `volumes`, as far as they
+/// hold the data of one of those volumes.
+fn adopt_repositories(volumes: &mut Volumes, newer: &Volumes) {
+    // When a volume's data is replaced, as by an import, the volume gets a new number. Repositories
+    // whose newest backup still has the old data record the old number in `replaced_volume`.
+    let replaced_volumes: BTreeSet<u64> =
+        newer.repositories.values().filter_map(|repository| repository.replaced_volume).collect();
+
+    for (number, repository) in &newer.repositories {
+        // Find the repository's volume by number, which survives a rename, or else by name.
+        let by_number =
+            volumes.by_name.iter().find(|(_, volume)| volume.number == repository.volume);
+        let by_name = volumes.by_name.get_key_value(repository.volume_name());
+        let Some((name, volume)) = by_number.or(by_name) else { continue };
+
+        // For a replaced volume, take only the repositories with its old data.
+        let was_replaced = replaced_volumes.contains(&volume.number);
+        let has_old_data = repository.replaced_volume == Some(volume.number);
+        if was_replaced && !has_old_data {
+            continue;
+        }
+        volumes.repositories.insert(*number, attached_to_volume(repository, name, volume.number));
+    }
+}
+
+/// Converts `destination`, the bucket or folder from which the user restores, into the address and
+/// credentials with which nodes read the repositories there.
 ///
 /// `old_destination` is where the old cluster wrote these backups, if that is known. `key_secrets`
-/// names the secrets that hold the bucket's access key. If a key is needed and the list is empty,
-/// adds the name of a new secret to it.
+/// names the secrets in which `disco restore` will store the bucket's access key, one for each
+/// project that uses the bucket. If a key is needed and the list is empty, this adds a name.
 fn repository_access(
-    location: &BackupDestination,
+    destination: &BackupDestination,
     old_destination: Option<&BackupDestination>,
     key_secrets: &mut Vec<SecretName>,
 ) -> RepositoryLocation {
-    let bucket = match location {
+    let bucket = match destination {
         BackupDestination::Folder(path) => return RepositoryLocation::Mounted(path.clone()),
         BackupDestination::Bucket(bucket) => bucket,
     };
@@ -384,11 +388,10 @@ fn repository_access(
         return RepositoryLocation::Bucket(Box::new(old.clone()));
     }
     if key_secrets.is_empty() {
-        // Every secret belongs to a project. Put the new one, which has a fixed name, into the
-        // cluster's default project.
-        let default_project = ProjectName::FIRST;
-        key_secrets.push(SecretName::new(default_project, UNKNOWN_BUCKET_SECRET));
+        // Name a new secret in the cluster's first project.
+        key_secrets.push(SecretName::new(ProjectName::FIRST, UNKNOWN_BUCKET_SECRET));
     }
+    // All these secrets get the same key, so any one will do.
     let SecretName { project, name } = key_secrets[0].clone();
     RepositoryLocation::Bucket(Box::new(Bucket {
         key: name,
@@ -420,7 +423,7 @@ struct PathMoves {
     new_by_old: BTreeMap<String, String>,
     /// For each new path, the old path in the newest version. The folder may have moved before, and
     /// only its latest path has the data that is in use.
-    current_old_by_new: BTreeMap<String, String>,
+    last_used_old_by_new: BTreeMap<String, String>,
 }
 
 /// Updates the absolute paths of the bind mounts in the `files` of one stored project version, and
@@ -431,18 +434,17 @@ fn move_mounted_paths(
     resolve: &impl Fn(&str) -> String,
     moves: &mut PathMoves,
 ) {
-    // Parse the generated file, named `LIST`, that describes the mounted paths.
+    // Parse the generated file, named `LIST`, that describes the mounted paths. Its `on_node` has
+    // those that are bind-mounted instead of uploaded.
     let old_list = FileList::from_modules(files);
     let mut list = old_list.clone();
     let bind_mounts = &mut list.on_node;
     for (relative_path, absolute_path) in bind_mounts {
         let new_path = resolve(relative_path);
-        // Remember which old path holds the data for this new path, so that the caller can carry
-        // its backups over. Versions may disagree if the folder has moved before. The newest is
-        // right, and it comes last, so always overwrite the entry.
-        moves.current_old_by_new.insert(new_path.clone(), absolute_path.clone());
-        // `hidden` lists subfolders that contain keys, and that containers therefore see as empty.
-        // Hide them below the new path too.
+        // If the folder has moved before, versions have different old paths. The newest version
+        // comes last, so its path wins.
+        moves.last_used_old_by_new.insert(new_path.clone(), absolute_path.clone());
+        // Subfolders with credentials are hidden from containers. Hide them at the new path too.
         for hidden in old_list.hidden.iter().filter(|hidden| contains(absolute_path, hidden)) {
             list.hidden.insert(hidden.replacen(&*absolute_path, &new_path, 1));
         }
@@ -485,12 +487,9 @@ fn service_and_volume_names(state: &State) -> BTreeSet<String> {
 /// Compares the backups that a repository's record lists with the `snapshots` that really exist in
 /// the repository, and drops the listed backups that are missing.
 ///
-/// Returns true if the repository certainly has newer snapshots. For example, if the record listed
-/// all snapshots, A and B, when it was saved, and now there is also C, then C was made later.
+/// Returns true if the repository certainly has snapshots that are newer than the record.
 fn reconcile_snapshots(repository: &mut Repository, snapshots: &[String]) -> bool {
     let exists = |id: &str| snapshots.iter().any(|snapshot| snapshot.starts_with(id));
-    // The list may have omitted old snapshots if it had reached its length limit, or if some were
-    // being pruned.
     let was_list_complete = lists_all_snapshots(repository);
     let listed_and_found = repository.listed().filter(|backup| exists(&backup.snapshot())).count();
     let has_unlisted = listed_and_found < snapshots.len();
@@ -505,12 +504,14 @@ fn reconcile_snapshots(repository: &mut Repository, snapshots: &[String]) -> boo
             ..missing
         });
     }
-    // Even if the list was incomplete, an unlisted snapshot might be the newest. So let the node
-    // that restores the volume look up the latest snapshot in the repository itself.
-    if has_unlisted {
-        expect_newer_backups(repository);
+    if !has_unlisted {
+        return false;
     }
-    has_unlisted && was_list_complete
+
+    // An unlisted snapshot may be newer, so let the restore ask restic for the latest one.
+    expect_newer_backups(repository);
+    // It is certainly newer if the list had all snapshots when the record was saved.
+    was_list_complete
 }
 
 /// Whether the record of a repository lists all snapshots that existed when it was saved. The list

@@ -162,8 +162,8 @@ impl ClusterBackup {
     /// restores.
     ///
     /// Suppose that a service mounts `./config`, which a deploy has uploaded as an archive. The
-    /// user's copy has the same content but other modification times, so its archive has another
-    /// digest. The mount must refer to that digest.
+    /// user's copy has the same content but other modification times, so its archive has other
+    /// digests (for its image and layer). The mount must refer to those.
     ///
     /// `matching_content` gets a service's name and one of its mounts. It returns the digests of
     /// the user's copy, if that has the same content.
@@ -181,13 +181,9 @@ impl ClusterBackup {
                 return;
             }
             let Some(digests) = matching_content(service, mount) else {
-                // The user's folder lacks this content, so a later deploy must upload it. Make the
-                // mount accept that upload. The project's list tells which digests it will have if
-                // it comes from the original folder.
-                expect_next_upload(
-                    mount,
-                    lists_by_project.get(&ProjectName::from_full_name(service)),
-                );
+                // The user's folder lacks these files, so the mount waits for the next deploy.
+                let last_upload = lists_by_project.get(&ProjectName::from_full_name(service));
+                expect_next_upload(mount, last_upload);
                 return;
             };
             mount.packed = Some(digests);
@@ -198,8 +194,7 @@ impl ClusterBackup {
                 image.digest = digests.image;
             }
         });
-        // The leader redeploys a project if the hash of its configuration changes, as it will with
-        // the new digests. Mark the hash as unknown, so that the leader only records the next one.
+        // Keep the leader from redeploying these projects because of the new digests.
         state.mark_declaration_digests_unknown(changed_projects);
     }
 
@@ -323,11 +318,13 @@ impl State {
             repository.failures = 0;
             repository.problem = String::new();
         }
-        // Attach each backup to its volume's name, under which it stays listed even if the volume
-        // is removed.
+        self.match_repositories_to_volumes();
+    }
+
+    /// Gives each repository to the volume that has its name. A repository without such a volume
+    /// stays for the retention period, or is forgotten under the rules of earlier releases.
+    fn match_repositories_to_volumes(&mut self) {
         self.begin_history();
-        // This call does nothing in an up-to-date cluster. In one that still follows the rules of
-        // an earlier release, it forgets the repositories of removed volumes.
         self.forget_unused_backups();
     }
 
@@ -359,8 +356,12 @@ impl State {
     }
 }
 
-/// Calls `change` for each mount of local files in all versions of all services, with the service's
-/// name. Returns the projects in which it has changed the digests of a mount.
+/// Calls `change` for each mount of a path in a project's folder, like `./config`, with the name of
+/// its service. A restore uses this to point the mounts at newly uploaded archives. Covers all
+/// versions of all services.
+///
+/// Returns the projects in which `change` has altered a mount's archive (`packed`) or the hash of
+/// its content (`fingerprint`).
 fn change_local_files(
     services: &mut BTreeMap<String, ServiceRecord>,
     mut change: impl FnMut(&str, &mut LocalFiles),

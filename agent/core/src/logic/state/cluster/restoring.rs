@@ -180,29 +180,39 @@ impl State {
             service.healthy = false;
             // Forget the backups that were made before updates.
             service.update_backups = None;
-            // Deploy from git again, because the images of the deployed commits may be lost.
+            // Make the leader look at the git branches afresh, and deploy them again, because the
+            // images of the deployed commits may be lost.
             if let Some(git_deploy) = &mut service.deploy {
                 git_deploy.reconsider();
             }
         }
 
-        // Remove all tasks except those that have run to their end, so that jobs do not run again.
-        let unfinished: Vec<_> = self
-            .tasks
-            .values()
-            .filter(|task| !task.should_run || !task.last_report.state.ended())
-            .cloned()
-            .collect();
-        for task in &unfinished {
-            self.tasks.remove(task.number);
-        }
-        for task in &unfinished {
-            self.fail_unfinished_run(&task.service, task.number, task.node);
-        }
+        self.remove_tasks_of_old_cluster();
         // Each script records the Raft term in which its `leader()` hook last ran. The terms of the
         // old cluster mean nothing in this one.
         for script in self.scripts_mut() {
             script.led_term = 0;
+        }
+    }
+
+    /// Removes all tasks except the current ones that have exited. These stay, so that completed
+    /// jobs do not run again.
+    fn remove_tasks_of_old_cluster(&mut self) {
+        let removed: Vec<_> = self
+            .tasks
+            .values()
+            .filter(|task| {
+                let stays = task.should_run && task.last_report.state.ended();
+                !stays
+            })
+            .cloned()
+            .collect();
+        for task in &removed {
+            self.tasks.remove(task.number);
+        }
+        // If a task was executing a scheduled job, record that execution as failed.
+        for task in &removed {
+            self.fail_unfinished_run(&task.service, task.number, task.node);
         }
     }
 

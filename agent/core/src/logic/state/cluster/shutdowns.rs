@@ -23,37 +23,35 @@ impl State {
             && !self.instance_of(id).is_some_and(|machine| machine.ended())
     }
 
-    /// Returns a standing instruction for the node `id`: "if you are ever shut down, announce it
-    /// first". It does not ask the node to shut down.
+    /// Returns the instruction that the node `id` must announce any future shutdown. It does not
+    /// ask the node to shut down.
     ///
     /// Returns `None` if an announcement would protect no volume from being restored elsewhere, or
     /// could not be committed to the Raft log.
     pub(crate) fn shutdown_order(&self, id: NodeId) -> Option<ShutdownOrder> {
         let node = self.nodes.get(&id)?;
-        if self.nodes.len() == 1 || self.destroying {
+        if self.nodes.len() == 1 || self.destroying || !self.announcement_protects_volume(id, node)
+        {
             return None;
         }
+        // All managers must run a release that knows announcements, and a quorum must still be up.
+        let can_commit =
+            self.all_members_support(kinds::PLANNED_REBOOTS) && !self.is_majority_shut_down();
+        // From `recorded`, the node can see when its announcement has been committed.
+        can_commit.then_some(ShutdownOrder { recorded: node.shutdown })
+    }
 
-        // A worker's announcement protects its own volumes, and a manager's protects everyone's.
-        // Suppose that all machines reboot at once. Once most managers are down, there is no
-        // leader, and the remaining nodes cannot announce anything. The managers' announcements
-        // later show that those nodes' absence was planned too.
+    /// Whether an announcement by this node would keep a volume from being restored elsewhere.
+    ///
+    /// A worker announces for its own volumes, and a manager for all volumes. If all machines
+    /// reboot at once, the quorum may be gone before the workers can announce anything. The
+    /// managers' announcements then stand in for the workers'.
+    fn announcement_protects_volume(&self, id: NodeId, node: &NodeRecord) -> bool {
         let is_manager = node.member.is_some();
         let is_restored_on_loss =
             |volume: &str| self.volume_backup_options(volume).restore_after_ms.is_some();
-        let protects_volume = self
-            .volumes()
-            .any(|(name, volume)| (volume.node == id || is_manager) && is_restored_on_loss(name));
-        if !protects_volume {
-            return None;
-        }
-        // All managers must run a release that knows announcements. And if so many have shut down
-        // already that the rest have no quorum, nothing more can be committed.
-        let can_commit =
-            self.all_members_support(kinds::PLANNED_REBOOTS) && !self.is_majority_shut_down();
-        // Include any shutdown that the cluster has already recorded for the node, so that the node
-        // can see when its announcement has been committed.
-        can_commit.then_some(ShutdownOrder { recorded: node.shutdown })
+        self.volumes()
+            .any(|(name, volume)| (volume.node == id || is_manager) && is_restored_on_loss(name))
     }
 
     /// Returns the command that records the beginning or the end of a node's planned shutdown, or

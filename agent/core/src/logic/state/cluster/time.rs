@@ -2,12 +2,13 @@
 
 use crate::logic::{
     kinds,
-    state::{State, apply::CommandOutcome},
+    state::{State, apply::CommandOutcome, volumes::records::Volumes},
 };
 use disco_model::{
     base::units::rough_duration,
     cluster::{admin::Admins, token::TokenRecord},
-    volumes::{update_copy::UpdateBackupStep, volume::TrashedVolume},
+    services::service_record::ServiceRecord,
+    volumes::{copies::Repository, update_copy::UpdateBackupStep, volume::TrashedVolume},
 };
 
 /// The cluster's time goes back from `from` to `to`.
@@ -49,6 +50,90 @@ impl ClockSetBack {
             self.correct(&mut admin.issued_ms);
             self.correct(&mut admin.renewed_ms);
         }
+    }
+
+    fn correct_service(self, service: &mut ServiceRecord) {
+        if let Some(runs) = &mut service.runs {
+            self.correct_runs(runs);
+        }
+        service.finished_ms.iter_mut().for_each(|at| self.correct(at));
+        service.rerun.iter_mut().for_each(|rerun| self.correct(&mut rerun.since_ms));
+        service.deployed_ms.iter_mut().for_each(|at| self.correct(at));
+        service.failover_restart.iter_mut().for_each(|restart| self.correct(&mut restart.since_ms));
+
+        let branches = service.deploy.iter_mut().flat_map(|record| &mut record.branches).flatten();
+        branches.for_each(|(_, branch)| self.correct(&mut branch.changed_ms));
+
+        for update in service.update_backups.iter_mut().flatten() {
+            let backups = update.before_update.iter_mut().chain(&mut update.before_earlier_update);
+            backups.for_each(|backup| self.correct(&mut backup.at_ms));
+            if let UpdateBackupStep::Requested(at) = &mut update.step {
+                self.correct(at);
+            }
+        }
+    }
+
+    /// Corrects the time stamps of volumes and their backups. `corrects_restores` is false under
+    /// the rules of older releases, which corrected `restored_ms` only for volumes in the trash.
+    fn correct_volumes(self, volumes: &mut Volumes, corrects_restores: bool) {
+        volumes
+            .standbys
+            .iter_mut()
+            .flatten()
+            .for_each(|(_, standby)| self.correct(&mut standby.changed_ms));
+        volumes.by_name.values_mut().for_each(|volume| self.correct(&mut volume.created_ms));
+        if corrects_restores {
+            // A restored volume finds its backup by this time, and backups are corrected below.
+            for volume in volumes.by_name.values_mut() {
+                volume.restored_ms.iter_mut().for_each(|at| self.correct(at));
+            }
+        }
+        let writers =
+            volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
+        writers.for_each(|writer| self.correct(&mut writer.since_ms));
+        volumes.disks.values_mut().for_each(|disk| self.correct(&mut disk.since_ms));
+        let mirrors = volumes.mirrors.iter_mut().flat_map(|it| it.values_mut());
+        mirrors
+            .filter_map(|mirror| mirror.behind_since_ms.as_mut())
+            .for_each(|at| self.correct(at));
+        for TrashedVolume { record, since_ms, .. } in volumes.trashed.values_mut() {
+            self.correct(&mut record.created_ms);
+            record.restored_ms.iter_mut().for_each(|at| self.correct(at));
+            self.correct(since_ms);
+        }
+
+        volumes.repositories.values_mut().for_each(|it| self.correct_repository(it));
+    }
+
+    /// Corrects the time stamps of a backup repository, and of the backups that it lists.
+    fn correct_repository(self, repository: &mut Repository) {
+        self.correct(&mut repository.changed_ms);
+        self.correct(&mut repository.created_ms);
+        if let Some((first_ms, last_ms)) = &mut repository.unverified_ms {
+            self.correct(first_ms);
+            self.correct(last_ms);
+        }
+        repository.verified_ms.iter_mut().for_each(|at| self.correct(at));
+        [&mut repository.damaged_ms, &mut repository.read_until_ms]
+            .into_iter()
+            .flatten()
+            .for_each(|at| self.correct(at));
+        repository
+            .newest
+            .iter_mut()
+            .chain(&mut repository.last_before_data_loss)
+            .for_each(|backup| self.correct(&mut backup.at_ms));
+        let rounds = repository.older_backups.iter_mut().map(|backup| &mut backup.round_ms);
+        rounds
+            .chain([&mut repository.newest_round_ms, &mut repository.due_round_ms])
+            .flatten()
+            .for_each(|at| self.correct(at));
+        let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
+        repository
+            .older_backups
+            .iter_mut()
+            .chain(unlisted)
+            .for_each(|backup| self.correct(&mut backup.at_ms));
     }
 }
 
@@ -94,94 +179,9 @@ impl State {
         tasks.values_mut().for_each(|task| set_back.correct(&mut task.placed_ms));
         admins.iter_mut().for_each(|admins| set_back.correct_admins(admins));
 
-        services
-            .values_mut()
-            .filter_map(|service| service.runs.as_mut())
-            .for_each(|runs| set_back.correct_runs(runs));
-        for service in services.values_mut() {
-            service.finished_ms.iter_mut().for_each(|at| set_back.correct(at));
-            service.rerun.iter_mut().for_each(|rerun| set_back.correct(&mut rerun.since_ms));
-            service.deployed_ms.iter_mut().for_each(|at| set_back.correct(at));
-            service
-                .failover_restart
-                .iter_mut()
-                .for_each(|restart| set_back.correct(&mut restart.since_ms));
-        }
-        let deploys = services.values_mut().flat_map(|service| &mut service.deploy);
-        let branches = deploys.flat_map(|record| &mut record.branches).flatten();
-        branches.for_each(|(_, branch)| set_back.correct(&mut branch.changed_ms));
-        for update in
-            services.values_mut().flat_map(|service| service.update_backups.iter_mut().flatten())
-        {
-            update
-                .before_update
-                .iter_mut()
-                .chain(&mut update.before_earlier_update)
-                .for_each(|backup| set_back.correct(&mut backup.at_ms));
-            if let UpdateBackupStep::Requested(at) = &mut update.step {
-                set_back.correct(at);
-            }
-        }
-
-        for volumes in volumes.iter_mut() {
-            volumes
-                .standbys
-                .iter_mut()
-                .flatten()
-                .for_each(|(_, standby)| set_back.correct(&mut standby.changed_ms));
-            volumes
-                .by_name
-                .values_mut()
-                .for_each(|volume| set_back.correct(&mut volume.created_ms));
-            if corrects_restores {
-                // A restored volume finds its backup by this time, and backups are corrected below.
-                for volume in volumes.by_name.values_mut() {
-                    volume.restored_ms.iter_mut().for_each(|at| set_back.correct(at));
-                }
-            }
-            let writers =
-                volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
-            writers.for_each(|writer| set_back.correct(&mut writer.since_ms));
-            volumes.disks.values_mut().for_each(|disk| set_back.correct(&mut disk.since_ms));
-            let mirrors = volumes.mirrors.iter_mut().flat_map(|it| it.values_mut());
-            mirrors
-                .filter_map(|mirror| mirror.behind_since_ms.as_mut())
-                .for_each(|at| set_back.correct(at));
-            for TrashedVolume { record, since_ms, .. } in volumes.trashed.values_mut() {
-                set_back.correct(&mut record.created_ms);
-                record.restored_ms.iter_mut().for_each(|at| set_back.correct(at));
-                set_back.correct(since_ms);
-            }
-
-            for repository in volumes.repositories.values_mut() {
-                set_back.correct(&mut repository.changed_ms);
-                set_back.correct(&mut repository.created_ms);
-                if let Some((first_ms, last_ms)) = &mut repository.unverified_ms {
-                    set_back.correct(first_ms);
-                    set_back.correct(last_ms);
-                }
-                repository.verified_ms.iter_mut().for_each(|at| set_back.correct(at));
-                [&mut repository.damaged_ms, &mut repository.read_until_ms]
-                    .into_iter()
-                    .flatten()
-                    .for_each(|at| set_back.correct(at));
-                repository
-                    .newest
-                    .iter_mut()
-                    .chain(&mut repository.last_before_data_loss)
-                    .for_each(|backup| set_back.correct(&mut backup.at_ms));
-                let rounds = repository.older_backups.iter_mut().map(|backup| &mut backup.round_ms);
-                rounds
-                    .chain([&mut repository.newest_round_ms, &mut repository.due_round_ms])
-                    .flatten()
-                    .for_each(|at| set_back.correct(at));
-                let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
-                repository
-                    .older_backups
-                    .iter_mut()
-                    .chain(unlisted)
-                    .for_each(|backup| set_back.correct(&mut backup.at_ms));
-            }
+        services.values_mut().for_each(|service| set_back.correct_service(service));
+        if let Some(volumes) = volumes {
+            set_back.correct_volumes(volumes, corrects_restores);
         }
 
         secrets
