@@ -40,7 +40,9 @@ impl State {
             }
             LoadChange::Nodes { from, to, reason } => {
                 let range = self.settings.nodes?;
-                if from != self.desired_nodes || !(range.min..=range.max.max(from)).contains(&to) {
+                // A count that is already above the maximum may come down in steps.
+                let upper_limit = range.max.max(from);
+                if from != self.desired_nodes || !(range.min..=upper_limit).contains(&to) {
                     return None;
                 }
                 self.desired_nodes = to;
@@ -57,8 +59,8 @@ impl State {
                 let node = self.retiring.take()?;
                 self.node_drain(node, false);
             }
-            LoadChange::End(nodes) => {
-                self.terminate_drained_machine(nodes)?;
+            LoadChange::End(remaining_nodes) => {
+                self.terminate_drained_machine(remaining_nodes)?;
             }
         }
         Some(CommandOutcome::Done)
