@@ -4,27 +4,26 @@
 //! An old image may be unable to read data that a newer one has written. So if a new image may have
 //! changed a volume, the service's field `changed_data` is set, and it waits for the user's choice.
 
+mod data_safety;
+mod newer_options;
+mod problems;
+
 use super::declarations::InitializingDependents;
 use crate::logic::{
     kinds,
-    state::{
-        State,
-        events::bounded,
-        projects::{compose_secrets::SecretChanges, returns::is_applied_again},
-    },
+    state::{State, events::bounded, projects::returns::is_applied_again},
 };
 use disco_model::{
     base::limits::EVENT_TEXT_BYTES_MAX,
-    problem::Problem,
     projects::{
         permissions::Permissions,
         project::ProjectName,
         rollback::{ChangedData, FailedVersion, UpdateOrigin},
-        script::{Declaration, ModuleSet, ScriptRecord},
+        script::{ModuleSet, ScriptRecord},
     },
     services::{
         migration::{Migration, migration_name},
-        service::{ServiceSpec, service_of_one_off},
+        service::service_of_one_off,
         service_record::{Rollout, ServiceRecord},
         task::{TaskNumber, TaskRecord, WithheldFiles},
     },
@@ -39,64 +38,7 @@ pub(in crate::logic::state) enum Attempt {
     Failed { task: Option<String> },
 }
 
-/// The services that an automatic rollback must skip, because their volumes have changed.
-#[derive(Default)]
-struct DataConflicts {
-    /// The services that must stay on their new image, each with the changed volumes.
-    with_changed_data: BTreeMap<String, Vec<String>>,
-    /// The removed services that must not come back.
-    left_out: Vec<String>,
-}
-
 impl State {
-    /// Clears the options of `spec` that Disco did not have yet when the project was deployed.
-    ///
-    /// Suppose that a user deploys a project, and later upgrades Disco. The new release runs the
-    /// stored script again, and fills in options that the old one did not know. The changed spec
-    /// would restart the service, so those options are cleared.
-    ///
-    /// `applied_version` is the record of that deploy. Without one, the options that the cluster
-    /// supports now are kept.
-    pub fn clear_options_newer_than_version(
-        &self,
-        applied_version: Option<&ModuleSet>,
-        spec: &mut ServiceSpec,
-    ) {
-        // Find out which Disco release made the deploy. Releases are identified by the number of
-        // their Raft log format. The oldest did not record it, and `None` is less than any number.
-        let log_format = match applied_version {
-            Some(version) => version.kind,
-            None => Some(self.kinds_allowed()),
-        };
-        // The constants in `kinds` are such numbers. Their names are only labels for releases, and
-        // need not describe the options below.
-        let predates = |format: u32| log_format < Some(format);
-
-        let is_from_oldest_release = log_format.is_none();
-        if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
-            // This records an explicit `order: "start-first"` for a service with volumes.
-            spec.update.shares_data = None;
-            // This records an explicit option `rollback`.
-            spec.update.written_rollback = None;
-        }
-        if predates(kinds::DECLARED_SIGTERM) {
-            spec.declares_sigterm = None;
-        }
-        if let Some(container) = &mut spec.container {
-            container.clear_options_added_after(log_format.unwrap_or(0));
-        }
-        if predates(kinds::MEASURED_MEMORY) {
-            // This records an explicit `order: "start-first"` for a stateless service.
-            spec.update.written_start_first = None;
-        }
-        // Earlier releases ignored Compose's placement constraint `node.hostname`.
-        if predates(kinds::TIES) && spec.is_from_compose() {
-            clear_node_hostname_constraint(spec);
-        }
-        // Of the two fields for `start-first`, keep only the one that fits this service.
-        clear_inapplicable_start_first(spec);
-    }
-
     /// Classifies an update of the service `name` that is being given up, for example at its
     /// deadline.
     ///
@@ -408,153 +350,6 @@ impl State {
                 .is_some()
     }
 
-    /// Adjusts `declaration`, the earlier version of a project that an automatic rollback restores,
-    /// so that the rollback harms no data. A service stays as it is if its new image may have
-    /// changed a volume, or if it is still initializing a new volume.
-    ///
-    /// Removes the services that stay from `declaration`, and their secrets from `secrets`, and
-    /// returns their names.
-    pub(in crate::logic::state) fn exclude_unsafe_services_from_rollback(
-        &mut self,
-        project: &ProjectName,
-        declaration: &mut Declaration,
-        secrets: &mut SecretChanges,
-    ) -> BTreeSet<String> {
-        // A declaration can name services that it is not meant to change.
-        let untouched = match &declaration.untouched {
-            Some(names) if self.allows(kinds::NAMED_CHANGES) => names.clone(),
-            _ => BTreeSet::new(),
-        };
-        self.restore_updated_images(project, declaration, &untouched);
-        let DataConflicts { with_changed_data, left_out } =
-            self.find_data_conflicts(project, declaration, &untouched);
-
-        // Find the services that are initializing a new volume. The failed version may not have
-        // changed them, because an earlier rollback may have left them running.
-        let initializing: Vec<String> = self
-            .services_of(project)
-            .map(|service| service.name.clone())
-            .filter(|name| self.restart_interrupts_first_start(name))
-            .collect();
-        for name in &initializing {
-            self.keep_volume_options(name, declaration);
-        }
-
-        // Keep both groups, their secrets, and their dependencies that the restored version lacks.
-        let protected = || with_changed_data.keys().chain(&initializing);
-        let missing_dependencies = protected()
-            .flat_map(|name| self.needed_services(name))
-            .filter(|name| !declaration.services.contains_key(*name));
-        let staying: BTreeSet<String> =
-            missing_dependencies.map(str::to_owned).chain(protected().cloned()).collect();
-        let is_skipped = |name: &String| staying.contains(name) || left_out.contains(name);
-        declaration.services.retain(|name, _| !is_skipped(name));
-        for service in staying.iter().filter_map(|name| self.services.get(name)) {
-            service.spec().secrets().for_each(|name| drop(secrets.set.remove(name)));
-        }
-
-        // `rollback_scope` has the services to roll back. Reduce it to those that are left for a
-        // user to roll back.
-        if let Some(scope) =
-            self.script_mut(project).and_then(|script| script.rollback_scope.as_mut())
-        {
-            scope.retain(|name, _| is_skipped(name));
-            for name in initializing {
-                scope.entry(name).or_default();
-            }
-        }
-
-        // Replace the records of which volumes keep each service on its new image.
-        for service in self.services.values_mut() {
-            if project.owns(&service.name) && !untouched.contains(&service.name) {
-                service.changed_data = None;
-            }
-        }
-        for (name, volumes) in with_changed_data {
-            self.keep_new_image(&name, volumes);
-        }
-        staying
-    }
-
-    /// Edits the `declaration` of the version that a rollback restores, so that each service gets
-    /// the image that it last ran under that version. This differs from the declared image after a
-    /// `disco service update`, for example. Services in `untouched` are skipped.
-    fn restore_updated_images(
-        &self,
-        project: &ProjectName,
-        declaration: &mut Declaration,
-        untouched: &BTreeSet<String>,
-    ) {
-        // The rollback has already made the restored version the current one.
-        let restored_version = self.script_of(project).and_then(|script| script.current());
-        let Some(updated_images) = restored_version.and_then(|it| it.updated_images.as_ref())
-        else {
-            return;
-        };
-        for (name, spec) in declaration.services.iter_mut() {
-            if !untouched.contains(name)
-                && let Some(container) = &mut spec.container
-                && let Some(digest) = updated_images.get(name)
-            {
-                container.image.digest = Some(*digest);
-            }
-        }
-    }
-
-    /// Finds the services that a rollback must skip, because a newer image may have changed the
-    /// data in their volumes. `declaration` has the service specs of the old version that is to be
-    /// restored. `untouched` names services that the rollback leaves alone anyway.
-    fn find_data_conflicts(
-        &self,
-        project: &ProjectName,
-        declaration: &Declaration,
-        untouched: &BTreeSet<String>,
-    ) -> DataConflicts {
-        let mut conflicts = DataConflicts::default();
-        for (name, old_spec) in
-            declaration.services.iter().filter(|(name, _)| !untouched.contains(*name))
-        {
-            let volumes = self.volumes_unsafe_for_old_spec(name, old_spec);
-            if volumes.is_empty() {
-                continue;
-            }
-            if self.services.contains_key(name) {
-                conflicts.with_changed_data.insert(name.clone(), volumes);
-                continue;
-            }
-            // The failed version has removed this service, and other services have changed its
-            // volumes since, as after a rename. Do not roll those services back, and do not
-            // recreate the removed one.
-            let users = volumes.iter().flat_map(|volume| self.users_of_volume(volume));
-            for user in users.filter(|user| project.owns(user)) {
-                conflicts.with_changed_data.insert(user.to_owned(), volumes.clone());
-            }
-            conflicts.left_out.push(name.clone());
-        }
-        conflicts
-    }
-
-    /// Returns the volumes that make it unsafe to roll the service `name` back to `old_spec`. These
-    /// are the volumes whose data a newer image may have changed, and new volumes into which the
-    /// update has moved the data, where `old_spec` would not find it.
-    fn volumes_unsafe_for_old_spec(&self, name: &str, old_spec: &ServiceSpec) -> Vec<String> {
-        let mut volumes = self.changed_volumes(name, old_spec);
-        // `last_completed` is the service's previous working version. An update that moves files
-        // from the container into new volumes erases it to prevent a rollback. So if it is missing,
-        // assume such a move.
-        if let Some(service) = self.services.get(name)
-            && service.last_completed.is_none()
-        {
-            for volume in service.spec().stateful_mounts() {
-                let is_new = old_spec.stateful_mounts().all(|old| old != volume);
-                if is_new && self.volume(volume).is_some() {
-                    volumes.push(volume.to_owned());
-                }
-            }
-        }
-        volumes
-    }
-
     /// Records what began each service's update, so that a failure can roll that change back.
     /// Called when a new version of `project` has taken effect.
     ///
@@ -684,56 +479,6 @@ impl State {
         self.services_of(project).all(|service| !matches!(service.rollout, Rollout::Stopped(_)))
     }
 
-    /// Continues the rollbacks that were waiting for `volume`, after its data has been replaced,
-    /// for example from a backup. Such a rollback waits because the service's new image may have
-    /// changed the data.
-    pub(in crate::logic::state) fn continue_rollbacks_waiting_for(&mut self, volume: &str) {
-        let mut waiting = Vec::new();
-        for service in self.services.values() {
-            if let Some(changed) = &service.changed_data
-                && changed.volumes.iter().any(|name| name == volume)
-            {
-                waiting.push(service.name.clone());
-            }
-        }
-        for name in waiting {
-            self.continue_rollback_after_restore(&name, volume);
-        }
-    }
-
-    /// Continues the blocked rollback of the service `name`, after `restored_volume` was restored
-    /// from a backup. If no volume has changes by the failed image any more, rolls the service
-    /// back. If only other volumes have, keeps the service from starting until those are restored
-    /// too.
-    fn continue_rollback_after_restore(&mut self, name: &str, restored_volume: &str) {
-        let service = &self.services[name];
-        let old_spec = service.rollback_target().map(|version| &service.specs[&version]);
-        // This is `None` if there is no spec to roll back to. The recorded list then stays as it
-        // is.
-        let still_changed = old_spec.map(|old_spec| self.changed_volumes(name, old_spec));
-        if let Some(volumes) = &still_changed {
-            if volumes.is_empty() {
-                self.service_rollback(name, InitializingDependents::Restart);
-                return;
-            }
-            // The backup was made after the failed image had run, so restoring it did not help.
-            if volumes.iter().any(|volume| volume == restored_volume) {
-                return;
-            }
-        }
-
-        // The new image must not start while the other volumes are restored, because it would
-        // change the restored data again.
-        if let Some(changed) =
-            self.services.get_mut(name).and_then(|service| service.changed_data.as_mut())
-        {
-            changed.is_being_restored = true;
-            if let Some(volumes) = still_changed {
-                changed.volumes = volumes;
-            }
-        }
-    }
-
     /// Returns the number of the project version that the service follows, as `disco history` shows
     /// it. If a rollback has left the service on its new image, this is the number of the failed
     /// version.
@@ -745,97 +490,6 @@ impl State {
             Some(failed) if stays_on_new_image => Some(failed.number),
             _ => script.shown_number(),
         }
-    }
-
-    /// Returns the problems that tell users about automatic rollbacks: project versions that have
-    /// failed, single services that were rolled back, and rollbacks that wait because the new image
-    /// may have changed a volume.
-    pub(crate) fn rollback_problems(&self) -> impl Iterator<Item = Problem> {
-        let versions = self.projects().filter_map(|project| self.failed_version_problem(project));
-        let rolled_back = self
-            .services
-            .values()
-            .filter(|service| service.origin == Some(UpdateOrigin::AutomaticRollback));
-        let rolled_back = rolled_back.filter_map(|service| {
-            Some(Problem::UpdateWentBack {
-                service: service.name.clone(),
-                why: service.rollback_reason.clone()?,
-            })
-        });
-        let waiting =
-            self.services.values().filter_map(|service| self.waiting_rollback_problem(service));
-        versions.chain(rolled_back).chain(waiting)
-    }
-
-    /// If the project was rolled back automatically, returns the version that failed and the number
-    /// of the version that was restored.
-    fn failed_and_restored_version(&self, project: &ProjectName) -> Option<(&FailedVersion, u32)> {
-        let script = self.script_of(project)?;
-        Some((script.failed.as_ref()?, script.current()?.number?))
-    }
-
-    /// Returns a problem for `disco status` if a version of the project has failed and was rolled
-    /// back.
-    fn failed_version_problem(&self, project: &ProjectName) -> Option<Problem> {
-        let (failed, restored_number) = self.failed_and_restored_version(project)?;
-        // A failed git commit is reported as a separate problem.
-        if failed.is_git_deploy {
-            return None;
-        }
-
-        // A rollback can be limited to certain services. Without such a limit, it covers all of
-        // them.
-        let scope = self.script_of(project)?.rollback_scope.as_ref();
-        let is_in_scope = |name: &String| scope.is_none_or(|services| services.contains_key(name));
-        // The rollback is incomplete if a service waits for the user's choice, or if a service that
-        // it covers still differs from the restored version.
-        let has_skipped_services =
-            self.services_of(project).any(|service| service.changed_data.is_some())
-                || self.not_restored(project).iter().any(is_in_scope);
-        Some(Problem::VersionFailed {
-            project: project.to_string(),
-            version: failed.number,
-            // The version that runs now.
-            in_force: restored_number,
-            why: format!("service {}: {}", failed.service, failed.reason),
-            // Only after a complete rollback does the message advise keeping the old version.
-            is_whole: !has_skipped_services,
-        })
-    }
-
-    /// Returns a problem for the user if the service cannot be rolled back yet, because its new
-    /// image may have changed the data in its volumes.
-    fn waiting_rollback_problem(&self, service: &ServiceRecord) -> Option<Problem> {
-        let name = &service.name;
-        let volumes = service.changed_data.as_ref()?.volumes.clone();
-        let old_spec = service.rollback_target().map(|version| &service.specs[&version]);
-
-        // Name the backups from before the update, but only if every volume has one.
-        let snapshot_of =
-            |volume: &String| Some(self.backup_before_change(name, old_spec?, volume)?.snapshot());
-        let snapshots = volumes.iter().map(snapshot_of).collect::<Option<_>>().unwrap_or_default();
-
-        let project_rollback = self.failed_and_restored_version(&ProjectName::from_full_name(name));
-        let version = project_rollback.map(|(_failed, restored_number)| restored_number);
-        Some(Problem::RollbackWaits { service: name.clone(), volumes, snapshots, version })
-    }
-}
-
-/// Removes the placement options of a Compose service if they come only from a `node.hostname`
-/// constraint, which earlier releases ignored. They stay if either of the other two options is set.
-fn clear_node_hostname_constraint(spec: &mut ServiceSpec) {
-    spec.placement.take_if(|placement| !placement.at_most_one && placement.on_each_node.is_empty());
-}
-
-/// Clears the field for `order: "start-first"` that does not apply to this service. The option is
-/// stored in `shares_data` for a stateful service, whose old and new task then share their data,
-/// and in `written_start_first` for a stateless one.
-fn clear_inapplicable_start_first(spec: &mut ServiceSpec) {
-    let is_stateful = spec.stateful_mounts().next().is_some();
-    if is_stateful {
-        spec.update.written_start_first = None;
-    } else {
-        spec.update.shares_data = None;
     }
 }
 

@@ -1,0 +1,263 @@
+//! Replaces the tasks that use a changed secret, and restores the previous value if they fail.
+
+use super::SecretRecord;
+use crate::logic::{
+    kinds,
+    state::{
+        State,
+        apply::CommandOutcome,
+        events::bounded,
+        services::declarations::{InitializingDependents, VersionCause},
+    },
+};
+use disco_model::{
+    base::limits::NAME_BYTES_MAX,
+    projects::{project::ProjectName, rollback::UpdateOrigin, secret::SecretName},
+    services::service_record::{Rollout, ServiceRecord},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The state of a service just before a user changes secrets.
+struct ServiceBeforeChange {
+    name: String,
+    version: u64,
+    /// The secrets whose earlier change has begun an update that is not complete.
+    secrets_rolling_out: Vec<String>,
+}
+
+impl ServiceBeforeChange {
+    /// `owner` is the project in which the user changes the secrets.
+    fn new(service: &ServiceRecord, owner: &ProjectName) -> Self {
+        let secrets_rolling_out = match service.rollout {
+            Rollout::Done => Vec::new(),
+            _ => secrets_that_started_update(service, owner).to_vec(),
+        };
+        Self { name: service.name.clone(), version: service.version, secrets_rolling_out }
+    }
+}
+
+/// Whether `service` is being updated to the new values of the `changed` secrets. `old_version` is
+/// its version number before the change.
+fn gets_new_values(service: &ServiceRecord, old_version: u64, changed: &BTreeSet<String>) -> bool {
+    if service.version != old_version {
+        return true;
+    }
+    // An update that had not created any task yet keeps its version number, but its tasks will get
+    // the new values.
+    service.rollout == Rollout::InProgress
+        && service.spec().secrets().any(|used| changed.contains(used))
+}
+
+/// Returns what to record as the cause (`UpdateOrigin`) of a service's update after a user has
+/// changed `secrets`. If the update fails, the cluster undoes the recorded cause, and so restores
+/// their previous values. With `None`, nothing is undone.
+///
+/// `are_own_secrets` says that they are stored in the service's own project. Otherwise they are
+/// stored in the project that calls `cluster.deploy()`, which passes them on to the app that it
+/// deploys from git. `is_preview` says that this app is a temporary copy for one git branch.
+fn origin_of_secret_update(
+    secrets: BTreeSet<String>,
+    are_own_secrets: bool,
+    is_preview: bool,
+) -> Option<UpdateOrigin> {
+    let secrets = secrets.into_iter().collect();
+    if are_own_secrets {
+        Some(UpdateOrigin::Secrets(secrets))
+    } else if is_preview {
+        // The update may fail only because the branch is broken. That must not restore the other
+        // project's old secret, which the user may have replaced because it had leaked.
+        None
+    } else {
+        // This variant tells the rollback to look for the secrets in the deploying project.
+        Some(UpdateOrigin::DeploySecrets(secrets))
+    }
+}
+
+impl State {
+    /// Restores the previous values of these secrets, for `disco secret rollback`.
+    pub(in crate::logic::state::projects) fn secrets_rollback(
+        &mut self,
+        project: &ProjectName,
+        names: &[String],
+    ) -> CommandOutcome {
+        let has_previous_value =
+            |name: &str| self.secret(project, name).is_some_and(|stored| stored.previous.is_some());
+        if let Some(name) = names.iter().find(|name| !has_previous_value(name)) {
+            let name = bounded(name, NAME_BYTES_MAX);
+            return CommandOutcome::refused(
+                "not_found",
+                format!(
+                    "the secret `{name}` has no previous value to roll back to (a value that was \
+                     replaced by `disco secret set`)"
+                ),
+            );
+        }
+        // Restoring `PASSWORD` also changes a `DATABASE_URL` that contains it. Hash the values of
+        // all secrets with variables now, to see afterwards which have changed.
+        let fingerprints_before = self.effective_fingerprints();
+        let changed = self.swap_secrets(project, names);
+        let new_overrides = BTreeSet::new();
+        // Other projects can be affected too, because `cluster.deploy()` passes secrets on to them.
+        self.replace_tasks_in_all_projects(project, changed, &new_overrides, fingerprints_before);
+        CommandOutcome::Done
+    }
+
+    /// Restores the previous values of the secrets `names`, after a service has failed with the new
+    /// ones, and replaces the tasks that use them. Returns false if none has a previous value.
+    pub(in crate::logic::state) fn undo_secrets(
+        &mut self,
+        project: &ProjectName,
+        names: &[String],
+    ) -> bool {
+        let fingerprints_before = self.effective_fingerprints();
+        let changed = self.swap_secrets(project, names);
+
+        // Secrets that embed these as Compose variables change too, in any project.
+        let mut affected = self.secrets_changed_since(fingerprints_before);
+        affected.entry(project.clone()).or_default().extend(changed.iter().cloned());
+        for (project, names) in &affected {
+            self.replace_tasks_using_secrets(project, names, InitializingDependents::LeaveRunning);
+        }
+
+        // If another service that uses them fails too, it must not swap the values again. So forget
+        // that these secrets were the cause (`origin`) of its update.
+        for service in self.services.values_mut() {
+            if secrets_that_started_update(service, project)
+                .iter()
+                .any(|name| changed.contains(name))
+            {
+                service.origin = None;
+            }
+        }
+        !changed.is_empty()
+    }
+
+    /// Swaps each secret's value with its previous value. Returns the names of the secrets that had
+    /// a previous value.
+    fn swap_secrets(&mut self, project: &ProjectName, names: &[String]) -> BTreeSet<String> {
+        let mut changed = BTreeSet::new();
+        let Some(secrets) = &mut self.secrets else { return changed };
+        let unique_names = BTreeSet::from_iter(names);
+        for name in unique_names {
+            let Some(stored) = secrets.get_mut(&SecretName::new(project.clone(), name)) else {
+                continue;
+            };
+            let Some(previous) = stored.previous.take() else { continue };
+            let restored = SecretRecord { changed_ms: self.stamp_ms, ..*previous };
+            let replaced = std::mem::replace(stored, restored);
+            stored.previous = Some(Box::new(replaced));
+            changed.insert(name.clone());
+        }
+        changed
+    }
+
+    /// Replaces the affected tasks of all projects after a user has set secrets of the project
+    /// `owner`. `changed` are the secrets with new values, and `overriding` those that now override
+    /// a Compose variable.
+    ///
+    /// Other secrets may embed them as variables. `fingerprints_before` holds the fingerprints of
+    /// those secrets from before the change, to find out which now differ.
+    pub(super) fn replace_tasks_in_all_projects(
+        &mut self,
+        owner: &ProjectName,
+        changed: BTreeSet<String>,
+        overriding: &BTreeSet<String>,
+        fingerprints_before: BTreeMap<SecretName, u64>,
+    ) {
+        let causes = &changed | overriding;
+        let mut affected = self.secrets_changed_since(fingerprints_before);
+        affected.entry(owner.clone()).or_default().extend(changed);
+        for (project, names) in &affected {
+            self.replace_tasks_after_user_change(project, names, owner, &causes);
+        }
+    }
+
+    /// Replaces the tasks of `project` that use a `changed` secret, and records which secrets to
+    /// roll back if the new tasks fail.
+    ///
+    /// Suppose that a user sets `PASSWORD`, which is part of `DATABASE_URL`. Then `changed` has
+    /// both names, and `set_by_user` has only `PASSWORD`, which is what a failure rolls back.
+    ///
+    /// `owner` is the project in which the user has set the secret. That is `project` itself,
+    /// unless `owner` deploys `project` from git and passes the secret on.
+    fn replace_tasks_after_user_change(
+        &mut self,
+        project: &ProjectName,
+        changed: &BTreeSet<String>,
+        owner: &ProjectName,
+        set_by_user: &BTreeSet<String>,
+    ) {
+        let is_preview = self.preview_info(project).is_some();
+        let services_before: Vec<_> = self
+            .services_of(project)
+            .map(|service| ServiceBeforeChange::new(service, owner))
+            .collect();
+        self.replace_tasks_using_secrets(project, changed, InitializingDependents::Restart);
+
+        // Automatic rollbacks are off until the whole cluster runs a release that has them.
+        if !self.allows(kinds::FAILED_UPDATES) {
+            return;
+        }
+        let are_own_secrets = project == owner;
+        for before in services_before {
+            let Some(service) = self.services.get_mut(&before.name) else { continue };
+            // If a deploy began the update, a failure still rolls back that deploy.
+            let is_updated_by_deploy = matches!(service.origin, Some(UpdateOrigin::Apply { .. }));
+            if is_updated_by_deploy || !gets_new_values(service, before.version, changed) {
+                continue;
+            }
+            // If this update fails, an earlier change that is still rolling out is undone too.
+            let to_roll_back =
+                set_by_user.iter().cloned().chain(before.secrets_rolling_out).collect();
+            // `origin` says what to undo after a failure.
+            service.origin = origin_of_secret_update(to_roll_back, are_own_secrets, is_preview);
+            service.rollback_reason = None;
+        }
+    }
+
+    /// Replaces the tasks of the project's services that use any of the secrets `names`, because a
+    /// process reads its secrets only at its start.
+    ///
+    /// Other services may be configured to restart whenever these do. Such a dependent may be in
+    /// its very first start, like a database that is creating its files in an empty volume.
+    /// `initializing_dependents` says whether to interrupt it.
+    pub(in crate::logic::state::projects) fn replace_tasks_using_secrets(
+        &mut self,
+        project: &ProjectName,
+        names: &BTreeSet<String>,
+        initializing_dependents: InitializingDependents,
+    ) {
+        let mut to_replace = Vec::new();
+        for service in self.services_of(project) {
+            let Some(secret) = service.spec().secrets().find(|name| names.contains(*name)) else {
+                continue;
+            };
+            // A rollout that has not placed any task yet will use the new value anyway.
+            let awaits_first_task = service.rollout == Rollout::InProgress
+                && !self.tasks_of(&service.name).any(|task| task.version == service.version);
+            if !awaits_first_task {
+                to_replace.push((service.name.clone(), format!("the secret `{secret}` was set")));
+            }
+        }
+        for (service, reason) in to_replace {
+            self.replace_tasks_with(
+                &service,
+                &reason,
+                VersionCause::Secret,
+                initializing_dependents,
+            );
+        }
+    }
+}
+
+/// The secrets of `owner` that have begun the service's newest update.
+pub(super) fn secrets_that_started_update<'a>(
+    service: &'a ServiceRecord,
+    owner: &ProjectName,
+) -> &'a [String] {
+    match &service.origin {
+        Some(UpdateOrigin::Secrets(names)) if owner.owns(&service.name) => names,
+        Some(UpdateOrigin::DeploySecrets(names)) if owner.is_first() => names,
+        _ => &[],
+    }
+}

@@ -1,0 +1,74 @@
+//! Keeps an upgrade of Disco from changing the specs of deployed services.
+//!
+//! `allows(kinds::X)` keeps a newer rule off until the whole cluster runs a release that has it.
+
+use crate::logic::{kinds, state::State};
+use disco_model::{projects::script::ModuleSet, services::service::ServiceSpec};
+
+impl State {
+    /// Clears the options of `spec` that Disco did not have yet when the project was deployed.
+    ///
+    /// Suppose that a user deploys a project, and later upgrades Disco. The new release runs the
+    /// stored script again, and fills in options that the old one did not know. The changed spec
+    /// would restart the service, so those options are cleared.
+    ///
+    /// `applied_version` is the record of that deploy. Without one, the options that the cluster
+    /// supports now are kept.
+    pub fn clear_options_newer_than_version(
+        &self,
+        applied_version: Option<&ModuleSet>,
+        spec: &mut ServiceSpec,
+    ) {
+        // Find out which Disco release made the deploy. Releases are identified by the number of
+        // their Raft log format. The oldest did not record it, and `None` is less than any number.
+        let log_format = match applied_version {
+            Some(version) => version.kind,
+            None => Some(self.kinds_allowed()),
+        };
+        // The constants in `kinds` are such numbers. Their names are only labels for releases, and
+        // need not describe the options below.
+        let predates = |format: u32| log_format < Some(format);
+
+        let is_from_oldest_release = log_format.is_none();
+        if is_from_oldest_release || !self.allows(kinds::FAILED_UPDATES) {
+            // This records an explicit `order: "start-first"` for a service with volumes.
+            spec.update.shares_data = None;
+            // This records an explicit option `rollback`.
+            spec.update.written_rollback = None;
+        }
+        if predates(kinds::DECLARED_SIGTERM) {
+            spec.declares_sigterm = None;
+        }
+        if let Some(container) = &mut spec.container {
+            container.clear_options_added_after(log_format.unwrap_or(0));
+        }
+        if predates(kinds::MEASURED_MEMORY) {
+            // This records an explicit `order: "start-first"` for a stateless service.
+            spec.update.written_start_first = None;
+        }
+        // Earlier releases ignored Compose's placement constraint `node.hostname`.
+        if predates(kinds::TIES) && spec.is_from_compose() {
+            clear_node_hostname_constraint(spec);
+        }
+        // Of the two fields for `start-first`, keep only the one that fits this service.
+        clear_inapplicable_start_first(spec);
+    }
+}
+
+/// Removes the placement options of a Compose service if they come only from a `node.hostname`
+/// constraint, which earlier releases ignored. They stay if either of the other two options is set.
+fn clear_node_hostname_constraint(spec: &mut ServiceSpec) {
+    spec.placement.take_if(|placement| !placement.at_most_one && placement.on_each_node.is_empty());
+}
+
+/// Clears the field for `order: "start-first"` that does not apply to this service. The option is
+/// stored in `shares_data` for a stateful service, whose old and new task then share their data,
+/// and in `written_start_first` for a stateless one.
+fn clear_inapplicable_start_first(spec: &mut ServiceSpec) {
+    let is_stateful = spec.stateful_mounts().next().is_some();
+    if is_stateful {
+        spec.update.written_start_first = None;
+    } else {
+        spec.update.shares_data = None;
+    }
+}

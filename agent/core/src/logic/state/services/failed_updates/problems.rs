@@ -1,0 +1,89 @@
+//! Describes failed updates and their rollbacks for `disco status`.
+//!
+//! Each `disco apply` adds a *version* to a project. A service's field `changed_data` is set while
+//! its rollback waits for the user's choice, because the failed image may have changed a volume.
+
+use crate::logic::state::State;
+use disco_model::{
+    problem::Problem,
+    projects::{
+        project::ProjectName,
+        rollback::{FailedVersion, UpdateOrigin},
+    },
+    services::service_record::ServiceRecord,
+};
+
+impl State {
+    /// Returns the problems that tell users about automatic rollbacks: project versions that have
+    /// failed, single services that were rolled back, and rollbacks that wait because the new image
+    /// may have changed a volume.
+    pub(crate) fn rollback_problems(&self) -> impl Iterator<Item = Problem> {
+        let versions = self.projects().filter_map(|project| self.failed_version_problem(project));
+        let rolled_back = self
+            .services
+            .values()
+            .filter(|service| service.origin == Some(UpdateOrigin::AutomaticRollback));
+        let rolled_back = rolled_back.filter_map(|service| {
+            Some(Problem::UpdateWentBack {
+                service: service.name.clone(),
+                why: service.rollback_reason.clone()?,
+            })
+        });
+        let waiting =
+            self.services.values().filter_map(|service| self.waiting_rollback_problem(service));
+        versions.chain(rolled_back).chain(waiting)
+    }
+
+    /// If the project was rolled back automatically, returns the version that failed and the number
+    /// of the version that was restored.
+    fn failed_and_restored_version(&self, project: &ProjectName) -> Option<(&FailedVersion, u32)> {
+        let script = self.script_of(project)?;
+        Some((script.failed.as_ref()?, script.current()?.number?))
+    }
+
+    /// Returns a problem for `disco status` if a version of the project has failed and was rolled
+    /// back.
+    fn failed_version_problem(&self, project: &ProjectName) -> Option<Problem> {
+        let (failed, restored_number) = self.failed_and_restored_version(project)?;
+        // A failed git commit is reported as a separate problem.
+        if failed.is_git_deploy {
+            return None;
+        }
+
+        // A rollback can be limited to certain services. Without such a limit, it covers all of
+        // them.
+        let scope = self.script_of(project)?.rollback_scope.as_ref();
+        let is_in_scope = |name: &String| scope.is_none_or(|services| services.contains_key(name));
+        // The rollback is incomplete if a service waits for the user's choice, or if a service that
+        // it covers still differs from the restored version.
+        let has_skipped_services =
+            self.services_of(project).any(|service| service.changed_data.is_some())
+                || self.not_restored(project).iter().any(is_in_scope);
+        Some(Problem::VersionFailed {
+            project: project.to_string(),
+            version: failed.number,
+            // The version that runs now.
+            in_force: restored_number,
+            why: format!("service {}: {}", failed.service, failed.reason),
+            // Only after a complete rollback does the message advise keeping the old version.
+            is_whole: !has_skipped_services,
+        })
+    }
+
+    /// Returns a problem for the user if the service cannot be rolled back yet, because its new
+    /// image may have changed the data in its volumes.
+    fn waiting_rollback_problem(&self, service: &ServiceRecord) -> Option<Problem> {
+        let name = &service.name;
+        let volumes = service.changed_data.as_ref()?.volumes.clone();
+        let old_spec = service.rollback_target().map(|version| &service.specs[&version]);
+
+        // Name the backups from before the update, but only if every volume has one.
+        let snapshot_of =
+            |volume: &String| Some(self.backup_before_change(name, old_spec?, volume)?.snapshot());
+        let snapshots = volumes.iter().map(snapshot_of).collect::<Option<_>>().unwrap_or_default();
+
+        let project_rollback = self.failed_and_restored_version(&ProjectName::from_full_name(name));
+        let version = project_rollback.map(|(_failed, restored_number)| restored_number);
+        Some(Problem::RollbackWaits { service: name.clone(), volumes, snapshots, version })
+    }
+}
