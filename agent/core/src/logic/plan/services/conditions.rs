@@ -5,10 +5,7 @@
 //! service stays progressing for ever, so a client that waits for one needs no timeout.
 
 use super::{
-    first_starts,
-    progress_clocks::{check_ingress_ports, goal, wait_cause},
-    reruns,
-    rollout::UnplacedReplicas,
+    first_starts, progress_clocks::check_ingress_ports, reruns, rollout::UnplacedReplicas,
     unconfirmed_tasks::condition_if_unconfirmed,
 };
 use crate::logic::{
@@ -73,15 +70,22 @@ fn apply_observations(
             }
             apply_timeouts(input, service, cause, deadline_ms)
         }
-        // After a volume has failed over to another node, a service repeats its database migration
-        // or restarts. If that fails and the cluster will retry it, it counts as progress.
-        // `Migrating` is the reason for all of this recovery work.
-        Condition::Failed(cause) if reruns::will_try_again(input, service) => {
-            let message = format!("{}; the cluster tries again", cause.message);
-            Condition::Progressing(Cause { reason: Reason::Migrating, message, ..cause })
-        }
+        Condition::Failed(cause) => soften_if_retried(input, service, cause),
         unchanged => unchanged,
     }
+}
+
+/// Returns the condition of a service that has failed because of `cause`. It counts as progressing
+/// if the cluster will try again.
+///
+/// The cluster retries the recovery work that follows a volume's failover: repeating the service's
+/// database migration, or restarting it. Both are shown with the reason `Migrating`.
+fn soften_if_retried(input: &PlanInput, service: &ServiceRecord, cause: Cause) -> Condition {
+    if !reruns::will_try_again(input, service) {
+        return Condition::Failed(cause);
+    }
+    let message = format!("{}; the cluster tries again", cause.message);
+    Condition::Progressing(Cause { reason: Reason::Migrating, message, ..cause })
 }
 
 /// Returns the condition of a service that is not ready because of `cause`, judging by how long
@@ -96,35 +100,13 @@ fn apply_timeouts(
     mut cause: Cause,
     deadline_ms: u64,
 ) -> Condition {
-    let PlanInput { state, observed, .. } = *input;
     let now = input.now.mono;
-    // The leader keeps a timer for each service that is not ready. It records since when the
-    // service has been working towards its goal (a version and a replica count), and what it is
-    // waiting for.
-    let Some(timer) = observed.progress.0.get(&service.name) else {
+    let Some(timer) = input.observed.progress.current_timer(input.state, service, &cause, now)
+    else {
         return Condition::Progressing(cause);
     };
-
-    // The timer is updated separately, so it may still describe an earlier wait, which must not
-    // count. That is so if the goal has changed, or if the service was blocked and its `wait_cause`
-    // has changed since: it waits for another reason, or its project was applied again.
-    let has_new_goal = timer.goal != goal(state, service);
-    if has_new_goal || timer.has_become_unblocked(wait_cause(state, &cause), now) {
-        return Condition::Progressing(cause);
-    }
-
-    // Count from the timer's start, or from when the leader saw this version's rolling update
-    // begin, whichever is later. Beyond the deadline, allow time for old tasks to stop. A task may
-    // use its stop timeout twice: to drain its connections, and again to exit after the stop
-    // signal.
-    let update_began = observed.rolling_since(&service.name, service.version).unwrap_or(0);
-    let grace_ms = 2 * longest_stop_timeout_ms(state, service) + AFTER_DEADLINE_MS;
-    let is_late = now > timer.since.max(update_began) + deadline_ms + grace_ms;
-
-    // The scheduler gives a message for each task that it cannot place. Without a message, the task
-    // has no node only because it is about to get one.
-    let has_obstacle = cause.reason.is_obstacle() && !cause.message.is_empty();
-    if has_obstacle && (timer.is_blocked(now) || is_late) {
+    let is_late = has_missed_deadline(input, service, timer.since, deadline_ms);
+    if is_obstacle(&cause) && (timer.is_blocked(now) || is_late) {
         return Condition::Blocked(cause);
     }
     if !is_late {
@@ -138,6 +120,29 @@ fn apply_timeouts(
         format!("{late_message}: {}", cause.message)
     };
     Condition::Failed(cause)
+}
+
+/// Returns whether `cause` is something that the cluster cannot resolve itself.
+///
+/// The scheduler gives a message for each task that it cannot place. Without a message, a task has
+/// no node only because it is about to get one.
+fn is_obstacle(cause: &Cause) -> bool {
+    cause.reason.is_obstacle() && !cause.message.is_empty()
+}
+
+/// Returns whether a service that has been progressing `since` then has used up `deadline_ms`, and
+/// the extra time that its old tasks get to stop. A later rolling update restarts the count.
+fn has_missed_deadline(
+    input: &PlanInput,
+    service: &ServiceRecord,
+    since: u64,
+    deadline_ms: u64,
+) -> bool {
+    let update_began = input.observed.rolling_since(&service.name, service.version).unwrap_or(0);
+    // A task may use its stop timeout twice: to drain its connections, and again to exit after the
+    // stop signal.
+    let grace_ms = 2 * longest_stop_timeout_ms(input.state, service) + AFTER_DEADLINE_MS;
+    input.now.mono > since.max(update_began) + deadline_ms + grace_ms
 }
 
 /// Returns the longest time that a task of any of the service's versions may take to stop.

@@ -15,12 +15,15 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
+/// To count as stable, a crashed task must stay up for twice its last run plus this time.
+const UPTIME_MARGIN_MS: u64 = 2_000;
+
 #[derive(Clone, Debug, Default)]
 pub(in crate::logic::plan) struct CrashLoops {
     tasks: BTreeMap<TaskNumber, RunHistory>,
     /// The services with a task that has crashed after two short runs in a row: the fingerprint of
-    /// the spec, and `RunHistory::required_uptime_ms`. Such a service stays a suspect until its tasks have run
-    /// for that long, or until it has another spec.
+    /// the spec, and `RunHistory::required_uptime_ms`. Such a service stays a suspect until its
+    /// tasks have run for that long, or until it has another spec.
     suspects: BTreeMap<String, (u64, u64)>,
 }
 
@@ -35,27 +38,34 @@ struct RunHistory {
 }
 
 impl RunHistory {
-    /// Counts the exits that the node has reported for `task` since the last call. Returns true if
-    /// the task has just failed after a short run for at least the second time in a row.
-    fn record_exits(&mut self, task: &TaskRecord, now: u64) -> bool {
+    /// Counts the exits that the node has reported for `task` since the last call. Returns whether
+    /// there are any.
+    fn count_new_exits(&mut self, task: &TaskRecord) -> bool {
         let new_exits = task.last_report.restarts.saturating_sub(self.restarts);
         self.restarts = task.last_report.restarts;
         self.consecutive_exits += new_exits;
-        if new_exits == 0 {
-            return false;
-        }
+        new_exits > 0
+    }
+
+    /// Records that the current run of `task` has ended. Returns true if this run and the one
+    /// before it both ended in an early crash.
+    fn end_run(&mut self, task: &TaskRecord, now: u64) -> bool {
         let Some(started_at) = self.running_since.take() else { return false };
 
         let run_ms = now.saturating_sub(started_at);
         let crashed_early =
             run_ms < STEADY_AFTER_MS && task.last_report.exit != Some(ProcessExit::Code(0));
-        let crashed_early_before = self.required_uptime_ms > 0;
+        let crashed_early_before = self.has_yet_to_prove_stable();
 
-        // After a crash, the task must stay up about twice as long as its last run to count as
-        // stable.
+        // After a crash, the task must stay up well beyond its last run to count as stable.
         self.required_uptime_ms =
-            if crashed_early { STEADY_AFTER_MS.min(2 * run_ms + 2_000) } else { 0 };
+            if crashed_early { STEADY_AFTER_MS.min(2 * run_ms + UPTIME_MARGIN_MS) } else { 0 };
         crashed_early && crashed_early_before
+    }
+
+    /// Returns whether the task has crashed early, and has not stayed up for long enough since.
+    fn has_yet_to_prove_stable(&self) -> bool {
+        self.required_uptime_ms > 0
     }
 
     /// Tracks since when `task` has been running, and resets the count of consecutive exits once
@@ -91,7 +101,8 @@ impl CrashLoops {
         self.tasks.retain(|number, _| state.tasks.get(number).is_some_and(|task| task.should_run));
         for task in state.tasks.values().filter(|task| task.should_run) {
             let history = self.tasks.entry(task.number).or_default();
-            let crashed_twice = history.record_exits(task, now);
+            let has_exited = history.count_new_exits(task);
+            let crashed_twice = has_exited && history.end_run(task, now);
             if crashed_twice && let Some(spec) = state.spec_of(task) {
                 self.suspects.insert(
                     task.service.clone(),
@@ -120,8 +131,10 @@ impl CrashLoops {
     }
 
     /// Corrects the condition of a service in a crash loop, which can look ready between two
-    /// crashes. Services that are being updated are skipped, because updates have their own rules
-    /// for failure.
+    /// crashes. After two early crashes in a row, the service is a suspect, and is shown as
+    /// progressing. After `TRIES` exits in a row, it has failed.
+    ///
+    /// Services that are being updated are skipped, because updates have their own failure rules.
     pub(super) fn refine(
         &self,
         state: &State,

@@ -27,13 +27,7 @@ pub(super) fn reason_job_cannot_succeed(input: &PlanInput, job: &ServiceRecord) 
         return Some(detail.clone());
     }
     let Some(task) = input.state.tasks_of(&job.name).next() else {
-        // The job has no task yet, which can be a deadlock. If an update adds a volume, the old
-        // container's files at that path are first moved into it, and the job must wait for them.
-        // But they are moved only when the service is updated, which in turn waits for the job.
-        let service_with_files = input.state.service_filling_shared_volume(&job.name, job.spec());
-        let service_being_updated = migrated_by(&job.name);
-        let is_deadlocked = service_with_files == service_being_updated;
-        return is_deadlocked.then(|| {
+        return waits_for_its_own_update(input.state, job).then(|| {
             "this update moves the container's files into a volume; apply it once without `before`"
                 .into()
         });
@@ -52,6 +46,18 @@ pub(super) fn reason_job_cannot_succeed(input: &PlanInput, job: &ServiceRecord) 
     (took_ms > deadline_ms).then(|| {
         format!("it had not finished after {} s (`update.deadline`){detail}", deadline_ms / 1000)
     })
+}
+
+/// Returns whether a migration `job` can never start, because it and the update wait for each
+/// other.
+///
+/// Suppose that an update of `db` adds a volume at `/data`. The job mounts that volume too, so it
+/// waits until the old container's `/data` has been moved there. But that move is part of the
+/// update, which waits for the job.
+fn waits_for_its_own_update(state: &State, job: &ServiceRecord) -> bool {
+    let awaited_service = state.service_filling_shared_volume(&job.name, job.spec());
+    let service_being_updated = migrated_by(&job.name);
+    awaited_service == service_being_updated
 }
 
 /// Returns whether a migration `job` can be removed. Its service must no longer be waiting for it,

@@ -24,11 +24,11 @@ const OBSTACLE_MS: u64 = 5_000;
 
 /// Since when each service has been progressing for a reason of its own.
 #[derive(Clone, Debug, Default)]
-pub(in crate::logic::plan) struct ProgressClocks(pub(super) BTreeMap<String, ProgressClock>);
+pub(in crate::logic::plan) struct ProgressClocks(BTreeMap<String, ProgressClock>);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ProgressClock {
-    pub goal: Goal,
+    goal: Goal,
     pub since: u64,
     waiting_for: WaitCause,
     waiting_since: u64,
@@ -42,18 +42,33 @@ type Goal = (u64, u32);
 type WaitCause = (Reason, u64);
 
 /// Returns what the service is working towards: its newest version and its desired replica count.
-pub(super) fn goal(state: &State, service: &ServiceRecord) -> Goal {
+fn goal(state: &State, service: &ServiceRecord) -> Goal {
     (service.version, state.desired_replicas(service))
 }
 
 /// Returns what a service is waiting for, together with its project's last apply. If either
 /// changes, an obstacle may be gone.
-pub(super) fn wait_cause(state: &State, cause: &Cause) -> WaitCause {
+fn wait_cause(state: &State, cause: &Cause) -> WaitCause {
     let script = state.script_of(&ProjectName::from_full_name(&cause.service));
     (cause.reason, script.map_or(0, |script| script.applied))
 }
 
 impl ProgressClocks {
+    /// Returns the timer of `service`, which is not ready because of `cause`. Returns `None` if it
+    /// has no timer, or if the timer is from an earlier wait and `watch` has yet to restart it.
+    pub(super) fn current_timer(
+        &self,
+        state: &State,
+        service: &ServiceRecord,
+        cause: &Cause,
+        now: u64,
+    ) -> Option<&ProgressClock> {
+        let timer = self.0.get(&service.name)?;
+        let is_outdated = timer.goal != goal(state, service)
+            || timer.has_become_unblocked(wait_cause(state, cause), now);
+        if is_outdated { None } else { Some(timer) }
+    }
+
     /// Updates the timers of the services that are progressing, and drops all others. A service
     /// that only waits for another service has no timer, because the dependency has its own.
     pub(in crate::logic::plan) fn watch(
@@ -117,7 +132,7 @@ impl ProgressClock {
     }
 
     /// Returns whether the service was blocked, and has now moved on to a different `step`.
-    pub(super) fn has_become_unblocked(&self, step: WaitCause, now: u64) -> bool {
+    fn has_become_unblocked(&self, step: WaitCause, now: u64) -> bool {
         self.is_blocked(now) && self.waiting_for != step
     }
 }

@@ -10,7 +10,7 @@ use disco_model::{
         service_record::{Rollout, ServiceRecord},
         task::TaskRecord,
     },
-    volumes::ties::ConstraintKind,
+    volumes::ties::{ConstraintKind, PlacementConstraint},
 };
 use std::collections::BTreeMap;
 
@@ -110,6 +110,8 @@ pub(super) fn original_node_to_return_to(
     if !state.is_single(&service.name, spec) {
         return None;
     }
+    // There is normally one such node. A service has several only if its replicas had spread before
+    // Disco began to record these nodes.
     let original_nodes = state.homes(&service.name, spec);
     let original_node = *original_nodes.first()?;
     if original_nodes.contains(&task.node) {
@@ -118,12 +120,26 @@ pub(super) fn original_node_to_return_to(
 
     // Moving back is worthwhile only if clients know that node's address, or if the service uses
     // something on that host.
-    let uses_host = || {
-        let constraints = state.ties(&service.name, spec);
-        constraints.iter().any(|constraint| constraint.kind.is_to_host())
-    };
-    let is_worthwhile = spec.has_public_port() || uses_host();
+    let is_worthwhile = spec.has_public_port() || talks_to_its_host(state, service);
     if is_worthwhile && can_move_safely(state, service) { Some(original_node) } else { None }
+}
+
+/// Returns whether the service has a placement constraint for a socket, a network or the gateway
+/// address of its host.
+fn talks_to_its_host(state: &State, service: &ServiceRecord) -> bool {
+    let constraints = state.ties(&service.name, service.spec());
+    constraints.iter().any(|constraint| constraint.kind.is_to_host())
+}
+
+/// Returns the service's placement constraints that rule out a node for rebalancing: the node lacks
+/// a socket, network, gateway or device that the service uses, or `place.node` names another node.
+fn host_constraints(state: &State, service: &ServiceRecord) -> Vec<PlacementConstraint> {
+    let mut constraints = state.ties(&service.name, service.spec());
+    constraints.retain(|it| {
+        it.kind.is_to_host()
+            || matches!(it.kind, ConstraintKind::NamedNode | ConstraintKind::Device)
+    });
+    constraints
 }
 
 /// Whether moving a task would leave data behind: in a volume, a writable host path, or a `VOLUME`
@@ -167,11 +183,7 @@ pub(super) fn most_crowded_node(
     }
 
     // Compare only with nodes that have what the service needs from its host, such as a device.
-    let mut constraints = state.ties(&service.name, spec);
-    constraints.retain(|it| {
-        it.kind.is_to_host()
-            || matches!(it.kind, ConstraintKind::NamedNode | ConstraintKind::Device)
-    });
+    let constraints = host_constraints(state, service);
     for node in state.nodes.values() {
         let is_suitable = state.takes_tasks(node)
             && state.suits(node, spec)
@@ -192,8 +204,7 @@ pub(crate) fn notes(state: &State) -> impl Iterator<Item = String> {
         .values()
         .filter(|service| service.rollout == Rollout::Done && service.manual_stop.is_none())
         .filter_map(|service| {
-            let ignored_task = None;
-            let (node, count) = most_crowded_node(state, service, ignored_task)?;
+            let (node, count) = most_crowded_node(state, service, None)?;
             let name = &service.name;
             let node = &state.nodes.get(&node)?.name;
             let desired = state.desired_replicas(service);

@@ -74,10 +74,7 @@ fn pinning_constraint(state: &State, task: &TaskRecord) -> Option<PlacementConst
 }
 
 /// Returns a message if a service with the option `place.at_most_one` must not start a task yet,
-/// because an earlier task may still be running.
-///
-/// Even a task on an unreachable node may still run. It is known to have stopped only if it needs a
-/// lease (a time-limited permission from the leader to run), and that lease has expired.
+/// because an earlier task may still be running, even if its node is unreachable.
 pub(super) fn at_most_one_wait_reason(
     input: &PlanInput,
     service: &ServiceRecord,
@@ -86,22 +83,28 @@ pub(super) fn at_most_one_wait_reason(
         return None;
     }
     let state = input.state;
-    let has_lapsed = |task: &TaskRecord| {
-        // A new leader counts from the start of its term. A lost node gets no further lease.
-        let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(task.node));
-        state.is_lost(task.node)
-            && state
-                .spec_of(task)
-                .and_then(Lease::for_spec)
-                .is_some_and(|lease| silent_ms >= lease.0)
-    };
     let task = state
         .tasks_of(&service.name)
-        .find(|task| !task.last_report.state.ended() && !has_lapsed(task))?;
+        .find(|task| !task.last_report.state.ended() && !has_lease_expired(input, task))?;
     Some(format!(
         "it has `place.at_most_one`, and its last task may still run on {}",
         state.describe_unavailable_node(task.node)
     ))
+}
+
+/// Returns whether `task` must have stopped because its lease, a time-limited permission from the
+/// leader to run, has expired. Returns false for a task that needs no lease.
+fn has_lease_expired(input: &PlanInput, task: &TaskRecord) -> bool {
+    // Only a node that is marked as lost gets no further lease.
+    if !input.state.is_lost(task.node) {
+        return false;
+    }
+    let Some(Lease(lease_ms)) = input.state.spec_of(task).and_then(Lease::for_spec) else {
+        return false;
+    };
+    // If this leader has never heard from the node, `heard_at` is the start of its term.
+    let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(task.node));
+    silent_ms >= lease_ms
 }
 
 /// Whether the task was up at some point, has been restarted, and is not up now.

@@ -20,6 +20,13 @@ const UNCONFIRMED_MS_MAX: u64 = 30_000;
 pub struct UnconfirmedTasks(BTreeMap<NodeId, (u64, Vec<TaskNumber>)>);
 
 impl UnconfirmedTasks {
+    /// Returns since when the reports of its node have not listed `task` as running, or `None` if
+    /// they do.
+    fn unreported_since(&self, task: &TaskRecord) -> Option<u64> {
+        let (since, tasks) = self.0.get(&task.node)?;
+        tasks.contains(&task.number).then_some(*since)
+    }
+
     /// Compares a node's `reports` of all its tasks with the state, and remembers the tasks that
     /// run according to the state but not according to the node. Their timer restarts whenever that
     /// set changes.
@@ -62,17 +69,15 @@ pub(super) fn condition_if_unconfirmed(input: &PlanInput, service: &str) -> Opti
         }
         !observed.has_heard(node) || now.mono > observed.heard_at(node) + 2 * REPORT_INTERVAL_MS
     };
-    let left_out_since = |task: &TaskRecord| {
-        let (since, tasks) = observed.unconfirmed.0.get(&task.node)?;
-        tasks.contains(&task.number).then_some(*since)
-    };
+    let unreported_since = |task: &TaskRecord| observed.unconfirmed.unreported_since(task);
     let mut running =
         state.tasks_of(service).filter(|task| is_recorded_as_running(task) && state.is_alive(task));
-    let task = running.find(|task| is_silent(task.node) || left_out_since(task).is_some())?;
+    let task = running.find(|task| is_silent(task.node) || unreported_since(task).is_some())?;
     let node = &state.nodes.get(&task.node)?.name;
     let message = format!("node {node} has not confirmed that {service} runs");
     let cause = Cause { service: service.into(), reason: Reason::Starting, message };
-    let is_late = left_out_since(task).is_some_and(|since| now.mono >= since + UNCONFIRMED_MS_MAX);
+    let is_late =
+        unreported_since(task).is_some_and(|since| now.mono >= since + UNCONFIRMED_MS_MAX);
     Some(if is_late { Condition::Blocked(cause) } else { Condition::Progressing(cause) })
 }
 

@@ -16,34 +16,13 @@ impl<'a> FreeCapacity<'a> {
     /// devices. They reflect the nodes' latest reports, and the placements made earlier in this
     /// plan.
     fn constraints(&self, service: &str, spec: &ServiceSpec) -> Vec<PlacementConstraint> {
-        let state = self.state;
-        let mut constraints = match self.observed {
-            // To tell which nodes have files at a host path, prefer a fresh report to the stored
-            // one.
-            Some(observed) => {
-                let content_at = |node: NodeId, path: &str| {
-                    let fresh_report = observed.host_paths.content(node, path, observed.now);
-                    fresh_report.or(state.content_at(node, path))
-                };
-                state.ties_by(service, spec, &content_at)
-            }
-            None => state.ties(service, spec),
-        };
+        let mut constraints = self.reported_constraints(service, spec);
 
         // A `NewFolder` is a bind mount that the replicas will write to, but that has no files yet.
-        // All its writers must run on one node. So if this plan has already placed one, require
-        // that node. `folder_nodes` has the choice if the writer is one of several replicas.
+        // All its writers must run on one node.
         for folder in constraints.iter_mut().filter(|it| it.kind == ConstraintKind::NewFolder) {
-            let path = folder.name.as_str();
-            if let Some(node) = self.folder_nodes.get(path) {
-                folder.nodes = vec![*node];
-            } else if state.volume(path).is_none()
-                && let Some(node) = self.volume_nodes.get(path)
-            {
-                // The writer may instead be a service with a single task. Disco registers the
-                // folder of such a service as a volume. The state has no such volume yet, but this
-                // plan is about to create it, and has noted its node in `volume_nodes`.
-                folder.nodes = vec![*node];
+            if let Some(node) = self.node_of_planned_writer(&folder.name) {
+                folder.nodes = vec![node];
             }
         }
 
@@ -51,6 +30,30 @@ impl<'a> FreeCapacity<'a> {
         // moves.
         constraints.retain(|constraint| constraint.kind != ConstraintKind::Volume);
         constraints
+    }
+
+    /// Returns all placement constraints of the service. To tell which nodes have files at a host
+    /// path, prefers a node's fresh report to the one that is stored in the state.
+    fn reported_constraints(&self, service: &str, spec: &ServiceSpec) -> Vec<PlacementConstraint> {
+        let state = self.state;
+        let Some(observed) = self.observed else { return state.ties(service, spec) };
+        let content_at = |node: NodeId, path: &str| {
+            let fresh_report = observed.host_paths.content(node, path, observed.now);
+            fresh_report.or(state.content_at(node, path))
+        };
+        state.ties_by(service, spec, &content_at)
+    }
+
+    /// Returns the node on which this round of scheduling has already placed a task that writes to
+    /// the bind-mounted folder `path`.
+    fn node_of_planned_writer(&self, path: &str) -> Option<NodeId> {
+        // The task may be one of several replicas.
+        if let Some(node) = self.folder_nodes.get(path) {
+            return Some(*node);
+        }
+        // Or it is its service's only task, whose folder is about to be registered as a volume.
+        let is_registered = self.state.volume(path).is_some();
+        if is_registered { None } else { self.volume_nodes.get(path).copied() }
     }
 
     /// Chooses the best of `candidates` for one task, respecting the service's placement
@@ -208,27 +211,26 @@ impl<'a> FreeCapacity<'a> {
                 folder.name
             ));
         }
-        // If the service has been stopped before and another node has files at this path, the user
-        // may have moved them there. The message names that constraint, and the option
-        // `place.on_each_node`, which declares that each node has its own folder at this path.
+        // The user may have stopped the service, moved its files to another node, and started it
+        // again. It should then not run without them.
         if state.may_have_moved(service, spec, &folder.name) {
+            let where_the_files_are = state.explain_tie(folder);
             return Err(format!(
-                "{}: let it run there, or bring the files back; `place.on_each_node` accepts the \
-                 empty folder",
-                state.explain_tie(folder)
+                "{where_the_files_are}: let it run there, or bring the files back; \
+                 `place.on_each_node` accepts the empty folder"
             ));
         }
         Ok(())
     }
 
-    /// Returns whether a task of `version` would fit on one of `slots` once the service's tasks of
+    /// Returns whether a task of `version` would fit on one of `nodes` once the service's tasks of
     /// all other versions have ended.
     fn fits_after_old_tasks(
         &self,
         service: &str,
         version: u64,
         spec: &ServiceSpec,
-        slots: &[&NodeCapacity],
+        nodes: &[&NodeCapacity],
     ) -> bool {
         let mut capacity = self.clone();
         let state: &'a State = self.state;
@@ -236,14 +238,8 @@ impl<'a> FreeCapacity<'a> {
         for task in state.tasks_of(&record.name).filter(|task| task.version != version) {
             capacity.release_task(task);
         }
-        capacity
-            .choose(
-                service,
-                version,
-                spec,
-                slots.iter().map(|slot| &capacity.nodes[&slot.node.id]).collect(),
-            )
-            .is_ok()
+        let nodes_without_old_tasks = nodes.iter().map(|it| &capacity.nodes[&it.node.id]).collect();
+        capacity.choose(service, version, spec, nodes_without_old_tasks).is_ok()
     }
 }
 
@@ -253,9 +249,9 @@ fn retain_if_any_match(
     candidates: &mut Vec<&NodeCapacity>,
     allows: impl Fn(NodeId) -> bool,
 ) -> bool {
-    let has_any = candidates.iter().any(|slot| allows(slot.node.id));
+    let has_any = candidates.iter().any(|capacity| allows(capacity.node.id));
     if has_any {
-        candidates.retain(|slot| allows(slot.node.id));
+        candidates.retain(|capacity| allows(capacity.node.id));
     }
     has_any
 }

@@ -36,7 +36,9 @@ impl<'a> FreeCapacity<'a> {
         }
         self.filter_by_volumes(service, spec, &mut candidates)?;
         self.filter_by_labels_and_trust(spec, &mut candidates)?;
-        self.filter_by_ability_to_run(spec, &mut candidates)?;
+        self.filter_by_docker_socket(spec, &mut candidates)?;
+        self.filter_by_architecture(spec, &mut candidates)?;
+        self.filter_by_health(&mut candidates)?;
         self.filter_by_node_limits(spec, &mut candidates)?;
         let lacking_disk = self.lacking_disk(spec, &candidates);
         self.filter_by_disk_quota(&lacking_disk, &mut candidates)?;
@@ -148,22 +150,31 @@ impl<'a> FreeCapacity<'a> {
         Ok(())
     }
 
-    /// Removes the `candidates` that lack Docker's socket if the service mounts it, have the wrong
-    /// CPU architecture, or cannot start tasks at all. Fails if none is left.
-    fn filter_by_ability_to_run(
+    /// If the service mounts Docker's socket, removes the `candidates` that cannot serve it. Fails
+    /// if none is left.
+    fn filter_by_docker_socket(
         &self,
         spec: &ServiceSpec,
         candidates: &mut Vec<&NodeCapacity>,
     ) -> Result<(), String> {
-        // `is_eligible` tests whether the node has Docker's socket, if the service needs it. It also
-        // repeats tests that the candidates have passed, such as the one for labels.
+        // `is_eligible` also tests labels and trust, which an earlier filter has checked already.
         candidates.retain(|it| self.state.is_eligible(it.node, spec));
         if candidates.is_empty() {
             return Err("it mounts Docker's socket, and no suitable node has `docker` in its \
                         disco.toml"
                 .into());
         }
-        // `suits` also tests the CPU architecture, which is now the only test that can fail.
+        Ok(())
+    }
+
+    /// Removes the `candidates` whose CPU architecture the service's image does not support. Fails
+    /// if none is left.
+    fn filter_by_architecture(
+        &self,
+        spec: &ServiceSpec,
+        candidates: &mut Vec<&NodeCapacity>,
+    ) -> Result<(), String> {
+        // `suits` tests the architecture, and repeats tests that the candidates have passed.
         candidates.retain(|it| self.state.suits(it.node, spec));
         if candidates.is_empty() {
             let images = spec.container.iter().map(|container| &container.image);
@@ -174,13 +185,17 @@ impl<'a> FreeCapacity<'a> {
                 "its image is for {offered}, and no suitable node has that CPU architecture"
             ));
         }
+        Ok(())
+    }
 
-        if let Some(observed) = self.observed {
-            let name = &candidates[0].node.name;
-            candidates.retain(|it| !observed.conditions.is_broken(it.node.id));
-            if candidates.is_empty() {
-                return Err(format!("node {name} cannot start tasks"));
-            }
+    /// Removes the `candidates` that are known to be unable to start any task. Fails if none is
+    /// left.
+    fn filter_by_health(&self, candidates: &mut Vec<&NodeCapacity>) -> Result<(), String> {
+        let Some(observed) = self.observed else { return Ok(()) };
+        let name = &candidates[0].node.name;
+        candidates.retain(|it| !observed.conditions.is_broken(it.node.id));
+        if candidates.is_empty() {
+            return Err(format!("node {name} cannot start tasks"));
         }
         Ok(())
     }
@@ -286,8 +301,7 @@ impl<'a> FreeCapacity<'a> {
         spec: &ServiceSpec,
         candidates: &mut Vec<&NodeCapacity>,
     ) -> Result<(), String> {
-        // Collect the ports that count as free although they are reserved. This concerns only a
-        // one-off task (`disco run`) of a stopped service, which may borrow that service's ports.
+        // A one-off task (`disco run`) of a stopped service may borrow that service's ports.
         let mut borrowable: BTreeMap<NodeId, FixedPorts> = BTreeMap::new();
         if spec.has_public_port() {
             for &node in self.nodes.keys() {
@@ -296,23 +310,8 @@ impl<'a> FreeCapacity<'a> {
         }
 
         for port in fixed_ports(spec) {
-            // Drop each node on which the port collides with any port in use, other than a
-            // borrowable one.
-            let any_used_port = |_: &PortSpec| true;
-            candidates.retain(|it| {
-                !it.has_port_conflict(port, borrowable.get(&it.node.id), any_used_port)
-            });
-
-            // A port can also be taken by another node. In a local cluster, several nodes share one
-            // machine, and each normally binds ports to its own loopback address. But a port for
-            // which the user has given an address (`port.at`) can be open only once on the machine.
-            // If one of these nodes uses it, drop them all.
-            let has_explicit_address = |port: &PortSpec| port.at.is_some();
-            let blocks_machine = |it: &NodeCapacity| {
-                it.shares_machine()
-                    && it.has_port_conflict(port, borrowable.get(&it.node.id), has_explicit_address)
-            };
-            if has_explicit_address(port) && self.nodes.values().any(blocks_machine) {
+            candidates.retain(|it| !it.is_port_taken(port, borrowable.get(&it.node.id)));
+            if self.is_taken_on_shared_machine(port, &borrowable) {
                 candidates.retain(|it| !it.shares_machine());
             }
             if candidates.is_empty() {
@@ -323,6 +322,25 @@ impl<'a> FreeCapacity<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether `port` is taken for all the nodes of a local cluster, which share a machine.
+    /// The `borrowable` ports of each node count as free.
+    ///
+    /// Each such node normally binds ports to its own loopback address. But a port for which the
+    /// user has given an address (`port.at`) can be open only once on the machine.
+    fn is_taken_on_shared_machine(
+        &self,
+        port: &PortSpec,
+        borrowable: &BTreeMap<NodeId, FixedPorts>,
+    ) -> bool {
+        if port.at.is_none() {
+            return false;
+        }
+        let mut local_nodes = self.nodes.values().filter(|it| it.shares_machine());
+        local_nodes.any(|it| {
+            it.has_port_conflict(port, borrowable.get(&it.node.id), |used| used.at.is_some())
+        })
     }
 
     /// Returns the ports that a `disco run` task may borrow: the ports that its service holds on
@@ -339,7 +357,8 @@ impl<'a> FreeCapacity<'a> {
     /// `candidates` that support mirroring. If none does, keeps them all.
     ///
     /// # Errors
-    /// None is known to support it, and one has not reported on it yet.
+    /// The task should wait, because a candidate has yet to report whether it supports mirroring,
+    /// and no other candidate does.
     fn prefer_mirror_support(
         &self,
         spec: &ServiceSpec,
@@ -353,12 +372,13 @@ impl<'a> FreeCapacity<'a> {
         let supports_mirrors = |it: &&NodeCapacity| check_support(it.node).is_ok();
         if candidates.iter().any(supports_mirrors) {
             candidates.retain(supports_mirrors);
-        } else if let Some(unreported) =
-            candidates.iter().find(|it| it.node.offer().mirrors.is_none())
-        {
-            check_support(unreported.node)?;
+            return Ok(());
         }
-        Ok(())
+        match candidates.iter().find(|it| it.node.offer().mirrors.is_none()) {
+            // The check fails for a node that has not reported, and gives the message.
+            Some(unreported) => check_support(unreported.node),
+            None => Ok(()),
+        }
     }
 }
 

@@ -94,7 +94,7 @@ impl<'a> FreeCapacity<'a> {
             let volume = state.node_bound_data(sidecar).find_map(|name| state.volume(name))?;
             Some((owner, volume.node))
         };
-        let guests = state
+        let sidecar_volume_nodes = state
             .services
             .values()
             .filter_map(|service| owner_and_data_node(service.spec()))
@@ -103,7 +103,7 @@ impl<'a> FreeCapacity<'a> {
         // Start from empty nodes, and subtract the existing tasks.
         let mut capacity = FreeCapacity {
             state,
-            sidecar_volume_nodes: guests,
+            sidecar_volume_nodes,
             observed: None,
             folder_nodes: BTreeMap::new(),
             freed: BTreeSet::new(),
@@ -282,16 +282,16 @@ impl<'a> FreeCapacity<'a> {
         if task.last_report.state.ended() || !self.freed.insert(task.number) {
             return;
         }
-        let Some(slot) = self.nodes.get_mut(&task.node) else {
+        let Some(capacity) = self.nodes.get_mut(&task.node) else {
             return;
         };
         self.measured_memory.give_back(task);
         let state: &'a State = self.state;
         if let Some(spec) = state.spec_of(task) {
-            slot.tasks -= 1;
+            capacity.tasks -= 1;
             self.task_count -= 1;
-            slot.task_specs_bytes -= spec.order_size_bytes();
-            slot.release_resources(&task.service, spec);
+            capacity.task_specs_bytes -= spec.order_size_bytes();
+            capacity.release_resources(&task.service, spec);
         }
     }
 
@@ -333,7 +333,7 @@ impl<'a> FreeCapacity<'a> {
             .filter(|task| !task.should_run)
             .for_each(|task| capacity.release_task(task));
         // By that time, the tasks of removed services will have ended, too.
-        capacity.nodes.values_mut().for_each(|slot| slot.has_tasks_of_unknown_spec = false);
+        capacity.nodes.values_mut().for_each(|node| node.has_tasks_of_unknown_spec = false);
         capacity
     }
 
@@ -376,6 +376,11 @@ impl<'a> NodeCapacity<'a> {
 
     fn replicas_of(&self, service: &str, version: u64) -> usize {
         self.replica_counts.get(&(service, version)).copied().unwrap_or(0)
+    }
+
+    /// Returns whether `port` is in use on this node. The `borrowable` ports count as free.
+    fn is_port_taken(&self, port: &PortSpec, borrowable: Option<&FixedPorts>) -> bool {
+        self.has_port_conflict(port, borrowable, |_| true)
     }
 
     /// Returns whether `port` collides with a port that is in use on this node and is not

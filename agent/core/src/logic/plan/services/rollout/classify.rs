@@ -35,58 +35,62 @@ impl<'a> ServicePlan<'a> {
         is_update_stalled: bool,
         capacity: &FreeCapacity<'a>,
     ) {
-        let state = self.input.state;
-        // A copy of `capacity`, made on first use. Each task that stops in order to move reserves
-        // space in it, so that two tasks do not count on the same free space.
         let mut capacity_after_moves = None;
         for task in tasks {
-            // A task is pinned if it needs something on its node, such as a volume.
-            let pin_reason = reason_pinned_to_node(state, task);
+            // A pinned task needs something on its node, such as a volume. So it never moves, and
+            // it waits for a lost node to return.
+            let pin_reason = reason_pinned_to_node(self.input.state, task);
             let is_pinned = pin_reason.is_some();
             if self.has_lost_its_node(task, is_pinned) {
-                // The node is gone, so there is nothing to keep or stop. An earlier step of the
-                // plan deletes the records of such tasks.
+                // An earlier step of the plan deals with such tasks.
                 continue;
             }
 
-            // There are two reasons to move: the node must be emptied, as in a drain
-            // (`must_vacate_node`), or the node is fine but the task belongs on another one
-            // (`should_relocate`). A pinned task never moves.
             let must_vacate_node = self.must_vacate_node(task, is_pinned);
             let must_move =
                 !is_pinned && (must_vacate_node || self.should_relocate(task, capacity));
-
-            // If a pinned task holds up the emptying of its node, tell the user why.
+            // If a pinned task holds up a drain, tell the user why.
             if must_vacate_node {
                 self.wait_reasons.extend(pin_reason);
             }
 
-            let stops_now = if self.is_failed_and_superseded(task, is_update_stalled) {
-                // The task has failed, and a task of another version will take its place.
-                true
-            } else if !is_pinned && self.should_retry_on_another_node(task, capacity) {
-                // The task keeps failing to start on this node.
-                true
-            } else if must_move && !task.is_up() {
-                // The task does not work anyway, so stop it as soon as its replacement has a place.
-                let remaining = capacity_after_moves.get_or_insert_with(|| capacity.clone());
-                self.try_reserve_replica(remaining)
-            } else {
-                false
-            };
             let needs_update = !is_update_stalled && task.version != self.service.version;
+            let stops_now = self.is_failed_and_superseded(task, is_update_stalled)
+                || (!is_pinned && self.should_retry_on_another_node(task, capacity))
+                || (must_move && self.try_move_at_once(task, capacity, &mut capacity_after_moves));
             if stops_now {
-                self.stop(task);
-                // If the node lacks the memory for both, the replacement must wait for this task's
-                // exit.
-                if state.is_alive(task) && self.holds_needed_memory(task, capacity) {
-                    self.stopping_predecessors.push(task);
-                }
+                self.stop_at_once(task, capacity);
             } else if must_move || needs_update {
                 self.tasks_to_replace.push(task);
             } else {
                 self.tasks_to_keep.push(task);
             }
+        }
+    }
+
+    /// Returns whether `task`, which must move, can stop without waiting for its turn. It can if it
+    /// is not up anyway, and there is room for its replacement.
+    ///
+    /// Reserves that room in `capacity_after_moves`, so that two tasks do not count on the same
+    /// space. That is a copy of `capacity`, made on first use.
+    fn try_move_at_once(
+        &self,
+        task: &TaskRecord,
+        capacity: &FreeCapacity<'a>,
+        capacity_after_moves: &mut Option<FreeCapacity<'a>>,
+    ) -> bool {
+        if task.is_up() {
+            return false;
+        }
+        self.try_reserve_replica(capacity_after_moves.get_or_insert_with(|| capacity.clone()))
+    }
+
+    /// Stops `task`. If its node lacks the memory for two tasks, makes the replacement wait until
+    /// `task` has exited.
+    fn stop_at_once(&mut self, task: &'a TaskRecord, capacity: &FreeCapacity<'a>) {
+        self.stop(task);
+        if self.input.state.is_alive(task) && self.holds_needed_memory(task, capacity) {
+            self.stopping_predecessors.push(task);
         }
     }
 
@@ -132,34 +136,38 @@ impl<'a> ServicePlan<'a> {
     }
 
     /// Returns whether `task` has failed, and should be stopped at once because a task of another
-    /// version will take its place.
-    ///
-    /// That can go in either direction. If the update has failed or must wait
-    /// (`is_update_stalled`), a failed new task gives way to the old version. Otherwise, a failed
-    /// old task gives way to the new version.
+    /// version will take its place. `is_update_stalled` means that the update has failed or must
+    /// wait.
     fn is_failed_and_superseded(&self, task: &TaskRecord, is_update_stalled: bool) -> bool {
-        let state = self.input.state;
-        let service = self.service;
-        let has_newest_version = task.version == service.version;
+        let has_newest_version = task.version == self.service.version;
         if is_update_stalled {
-            // Replace a failed task of the newest version with the previous version. But not while
-            // a task may be filling a new volume, as a database does when it loads a dump, because
-            // an interruption could leave the data half written.
-            let is_falling_back = self.target_version != service.version;
-            return is_falling_back
-                && has_newest_version
-                && has_failed(task)
-                && state.importing_task(&service.name).is_none();
+            has_newest_version && self.gives_way_to_old_version(task)
+        } else {
+            !has_newest_version && self.gives_way_to_new_version(task)
         }
+    }
 
-        // An old task is normally kept during an update, in case the new version fails. But it is
-        // no safety net if it has failed for good or is in a crash loop (`is_out_of_tries`), and
-        // the new version runs the very same process anyway. Despite its name, `can_keep_running`
-        // only compares the two specs for that.
-        let runs_same_process = |task_spec| task.can_keep_running(task_spec, service.spec());
-        !has_newest_version
-            && is_out_of_tries(task)
-            && state.spec_of(task).is_some_and(runs_same_process)
+    /// Returns whether `new_task` has failed, and can be replaced with the previous version.
+    fn gives_way_to_old_version(&self, new_task: &TaskRecord) -> bool {
+        let is_falling_back = self.target_version != self.service.version;
+        // A task may be filling a new volume, as a database does when it loads a dump. An
+        // interruption could leave the data half written.
+        let is_importing = || self.input.state.importing_task(&self.service.name).is_some();
+        is_falling_back && has_failed(new_task) && !is_importing()
+    }
+
+    /// Returns whether `old_task` should stop without waiting for its turn in the update.
+    ///
+    /// An old task is normally kept in case the new version is worse. That is pointless if the old
+    /// task has failed or keeps crashing, and the update does not change its process, as in a
+    /// restart.
+    fn gives_way_to_new_version(&self, old_task: &TaskRecord) -> bool {
+        if !is_out_of_tries(old_task) {
+            return false;
+        }
+        let Some(old_spec) = self.input.state.spec_of(old_task) else { return false };
+        // This is true if both specs describe the same process.
+        old_task.can_keep_running(old_spec, self.service.spec())
     }
 
     /// Returns whether `task` keeps failing to start on its node, and can try a better node without

@@ -1,7 +1,7 @@
 //! Places and updates the tasks of a service that runs one replica on every node.
 //! A task is *up* if it is running and healthy, has finished successfully, or is paused.
 
-use super::{PREDECESSOR_STILL_RUNS, ServicePlan};
+use super::{PREDECESSOR_STILL_RUNS, ServicePlan, stop_first::StopLimit};
 use crate::logic::plan::services::placement::FreeCapacity;
 use disco_model::{
     base::ids::NodeId,
@@ -102,11 +102,7 @@ impl<'a> ServicePlan<'a> {
             return;
         }
 
-        // Stop the old task. The helper can exceed `stops_max` by one task that is down anyway, but
-        // that is not needed here, because there is only one task to stop.
-        let stops_max = 1;
-        let allows_one_more_if_down = false;
-        self.stop_before_replacing(&[old_task], stops_max, allows_one_more_if_down, capacity);
+        self.stop_before_replacing(&[old_task], StopLimit::AtMost(1), capacity);
     }
 }
 

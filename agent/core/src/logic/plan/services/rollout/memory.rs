@@ -1,8 +1,5 @@
 //! Decides whether the nodes have enough free memory for an update to run a new task beside the old
 //! ones (the order `start-first`). If not, the update switches to stopping the old tasks first.
-//!
-//! `service.version` is the newest version of a service. `target_version` is the version that new
-//! tasks get: normally the newest, but the previous one while the update has failed or must wait.
 
 use super::ServicePlan;
 use crate::logic::{
@@ -32,8 +29,8 @@ fn awaits_memory_reports(input: &PlanInput) -> bool {
 
 impl<'a> ServicePlan<'a> {
     /// Returns true if an update must not start a new task beside the old ones now, because the
-    /// measured free memory is too little or not yet known. `only_node` limits the check to one
-    /// node.
+    /// measured free memory is too little, or the nodes have yet to report it. `only_node` limits
+    /// the check to one node.
     ///
     /// If no memory is about to become free, this also adds a command that switches the update to
     /// stopping old tasks first.
@@ -60,26 +57,43 @@ impl<'a> ServicePlan<'a> {
             chosen
                 .is_ok_and(|node| capacity.measured_memory.lacks_memory_for_task(name, spec, node))
         };
+        // If it is not known how much memory a task needs, assume that it fits.
         let is_need_known = capacity.measured_memory.bytes_per_task(name, spec).is_some();
         if !is_need_known || !lacks_memory(capacity) {
             return false;
         }
 
-        // Memory is short, so wait. It may be freed by a replacement that is under way. Assume that
-        // there is one if this round has already planned to start or stop something for the service
-        // (`commands`), or if a task that stays is not up yet.
-        let is_replacing =
-            !self.commands.is_empty() || self.tasks_to_keep.iter().any(|task| !task.is_up());
-
-        // Otherwise, switch the order if memory would be short even after all tasks that are now
-        // stopping, of any service, have exited.
-        if !is_replacing && lacks_memory(&capacity.after_stopping_tasks_exit()) {
+        // Memory is short. A replacement that is under way may free some, and so may the stopping
+        // tasks of any service. If neither helps, switch the order.
+        if !self.is_replacement_under_way() && lacks_memory(&capacity.after_stopping_tasks_exit()) {
             self.commands.push(Command::ServiceStopFirst {
                 service: name.clone(),
                 version: self.target_version,
             });
         }
         true
+    }
+
+    /// Returns whether one of the service's tasks seems to be in the middle of being replaced:
+    /// there is a planned command for the service, or a task that stays is not up yet.
+    fn is_replacement_under_way(&self) -> bool {
+        !self.commands.is_empty() || self.tasks_to_keep.iter().any(|task| !task.is_up())
+    }
+
+    /// Returns whether the user may have explicitly chosen `start-first`. Earlier releases
+    /// did not record that, so assume it for a project that one of them has deployed.
+    fn user_may_insist_on_start_first(&self) -> bool {
+        let script = self.input.state.script_of(&ProjectName::from_full_name(&self.service.name));
+        let is_from_earlier_release = match script.and_then(|script| script.deployed()) {
+            Some(deployment) => {
+                // Each release has a higher format number. The oldest deployments have none.
+                let format_number = deployment.kind.unwrap_or(0);
+                let first_format_with_choice = kinds::MEASURED_MEMORY;
+                format_number < first_format_with_choice
+            }
+            None => false,
+        };
+        is_from_earlier_release || self.spec().update.insists_on_start_first()
     }
 
     /// Returns whether the service's update may switch to stopping its old tasks first when memory
@@ -92,19 +106,12 @@ impl<'a> ServicePlan<'a> {
             return false;
         }
 
-        // Respect a user who has explicitly chosen `start-first`. A deployment made by an earlier
-        // release does not record whether the user did. Its field `kind` is the number of the data
-        // format in which it was stored, which grows with Disco's releases.
-        let script = state.script_of(&ProjectName::from_full_name(&self.service.name));
-        let deployment = script.and_then(|script| script.deployed());
-        let is_from_earlier_release =
-            deployment.is_some_and(|it| it.kind < Some(kinds::MEASURED_MEMORY));
-        if is_from_earlier_release || self.spec().update.insists_on_start_first() {
+        if self.user_may_insist_on_start_first() {
             return false;
         }
 
-        let is_updating = self.target_version == self.service.version
-            && self.service.rollout == Rollout::InProgress;
+        let starts_newest_version = self.target_version == self.service.version;
+        let is_updating = starts_newest_version && self.service.rollout == Rollout::InProgress;
         // Freed memory is useful only on a node that accepts new tasks, unlike a draining one.
         let would_free_memory = |task: &&TaskRecord| {
             task.version != self.target_version

@@ -217,13 +217,13 @@ fn quorum_wait_message(
 
     // The likely members of the quorum are the project's other stateful services that have the same
     // image, and can call this service or be called by it.
-    let mut members_down = state
-        .quorum_peers(service)
-        .filter(|member| !takes_over_volume(state, member, service))
-        .filter(|member| {
-            state.is_down_for_update(member)
-                || services_losing_a_task.contains(member.name.as_str())
-        });
+    let members = state.quorum_peers(service);
+    // A member that gets one of this service's volumes cannot start until this service's old task
+    // has stopped. Waiting for that member would be a deadlock.
+    let independent_members = members.filter(|member| !takes_over_volume(state, member, service));
+    let mut members_down = independent_members.filter(|member| {
+        state.is_down_for_update(member) || services_losing_a_task.contains(member.name.as_str())
+    });
 
     // Wait if as many members as `update.parallel` allows are down already.
     let down_max = service.spec().update.parallel.max(1) as usize;
@@ -304,15 +304,25 @@ fn fallback_version(
     service: &ServiceRecord,
     tasks: &[&TaskRecord],
 ) -> Option<u64> {
-    // Prefer the newest old version that still has a task. But it cannot get new tasks
-    // (`may_start`) if its spec is no longer stored, or if the user has stopped and resumed the
-    // service since.
+    // Prefer the newest old version that still has a task.
     let old_versions = tasks.iter().map(|task| task.version).filter(|it| *it != service.version);
-    if let Some(version) = old_versions.max() {
-        return service.may_start(version).then_some(version);
-    }
+    let version = match old_versions.max() {
+        Some(version) => version,
+        None => completed_version_to_revive(state, assessor, service)?,
+    };
 
-    // No old task is left, so consider the last version that was fully rolled out.
+    // A version may start only if its spec is still stored, and the user has not stopped and
+    // resumed the service since.
+    service.may_start(version).then_some(version)
+}
+
+/// Returns the last version of `service` that was fully rolled out, if starting it again is safe
+/// and useful. The service's update has failed or must wait, and no old task is left.
+fn completed_version_to_revive(
+    state: &State,
+    assessor: &Assessor,
+    service: &ServiceRecord,
+) -> Option<u64> {
     let version = service.last_completed?;
 
     // A job is a service that runs to completion. Its old version has done so, and must not run
@@ -321,11 +331,11 @@ fn fallback_version(
         return None;
     }
 
-    // A plain restart also creates a new version, with a spec that has worked before. If such an
-    // update has failed, the old version is no better. So keep trying the new one; the update can
-    // still complete when its tasks come up.
-    let is_spec_known_to_work = service.has_worked();
-    if is_spec_known_to_work && !state.is_update_waiting(service) {
+    // A restart is an update that leaves the spec unchanged. If a restart has failed, the old
+    // version is no better, so keep trying the new one.
+    let is_restart = service.has_worked();
+    let has_update_failed = || !state.is_update_waiting(service);
+    if is_restart && has_update_failed() {
         return None;
     }
 
@@ -333,7 +343,7 @@ fn fallback_version(
     // on migrated data.
     let old_spec = service.completed_spec()?;
     let has_same_volumes = state.changed_volumes(&service.name, old_spec).is_empty();
-    (has_same_volumes && service.may_start(version)).then_some(version)
+    has_same_volumes.then_some(version)
 }
 
 /// Returns whether the service's old tasks must stop before their replacements start.
@@ -375,7 +385,8 @@ struct ServicePlan<'a> {
     input: &'a PlanInput<'a>,
     assessor: &'a Assessor<'a>,
     service: &'a ServiceRecord,
-    /// The version to use when starting missing replicas.
+    /// The version that new tasks get. That is normally the newest, `service.version`, but an
+    /// earlier one while the update has failed or must wait.
     target_version: u64,
     tasks_to_keep: Vec<&'a TaskRecord>,
     /// The tasks that have an old version or must move. They run until they are replaced.
@@ -444,7 +455,9 @@ impl<'a> ServicePlan<'a> {
             quorum_wait_reason: None,
         };
 
-        // Find the stopping tasks that must exit before their replacements may start: all of them if the update stops old tasks first, and otherwise those whose node lacks the memory for both.
+        // Find the stopping tasks that must exit before their replacements may start: all of them
+        // if the update stops old tasks first, and otherwise those whose node lacks the memory for
+        // both.
         for task in state.tasks_of(&service.name) {
             let is_stopping = !task.should_run && state.is_alive(task);
             if is_stopping && (stops_first || plan.holds_needed_memory(task, capacity)) {

@@ -189,35 +189,36 @@ impl<'a> ServicePlan<'a> {
     /// Returns whether a task of the new version has crashed so often that the update, which began
     /// `update_age_ms` ago, counts as failed.
     fn fails_update(&self, task: &TaskRecord, update_age_ms: u64) -> bool {
-        let service = self.service;
+        !self.may_crash_after_failover(task)
+            && (self.has_used_up_its_attempts(task)
+                || self.is_too_slow_to_retry(task, update_age_ms))
+    }
 
-        // Disco restarts a service when its database has been restored on another node (a
-        // failover). The program may then crash repeatedly while the database recovers, which is no
-        // failure.
-        let follows_failover =
-            service.failover_restart.as_ref().is_some_and(|restart| restart.has_begun);
-        if follows_failover && !task.last_report.state.ended() {
-            return false;
-        }
+    /// Returns whether crashes of `task` are expected. Disco restarts a service when its database
+    /// has been restored on another node. The program may then crash while the database recovers.
+    fn may_crash_after_failover(&self, task: &TaskRecord) -> bool {
+        let restart = self.service.failover_restart.as_ref();
+        restart.is_some_and(|restart| restart.has_begun) && !task.last_report.state.ended()
+    }
 
-        // The usual case: the task has failed for good, or has used up its attempts without ever
-        // being up.
+    /// Returns whether `task` has failed for good, or has crashed too often without ever working.
+    fn has_used_up_its_attempts(&self, task: &TaskRecord) -> bool {
+        // For most tasks, having been up once counts as working.
         if has_failed(task) {
             return true;
         }
+        // That proves nothing for a job, which must finish, or for a server, which must listen on
+        // its ports. For them, only the number of crashes matters.
+        let is_job = self.assessor.is_job(self.service);
+        let is_server = self.service.served_ports.is_some();
+        (is_job || is_server) && is_out_of_tries(task)
+    }
 
-        // Having been up briefly proves nothing for a job, which must finish, or for a server,
-        // which must listen on its ports. They fail whenever they have used up their attempts.
-        let is_job_or_server = self.assessor.is_job(service) || service.served_ports.is_some();
-        if is_job_or_server && is_out_of_tries(task) {
-            return true;
-        }
-
-        // If each attempt takes long, using them all up would delay the rollback. So give up early
-        // on a task that has restarted twice without ever being up, and has been trying for at
-        // least 20 s.
+    /// Returns whether to give up on a crashing `task` before it has used up its attempts. If each
+    /// attempt takes long, waiting for all of them would delay the rollback.
+    fn is_too_slow_to_retry(&self, task: &TaskRecord, update_age_ms: u64) -> bool {
         let can_roll_back =
-            service.last_completed.is_some() && service.spec().rolls_back_on_failure();
+            self.service.last_completed.is_some() && self.service.spec().rolls_back_on_failure();
         if !can_roll_back {
             return false;
         }

@@ -1,7 +1,9 @@
 //! Keeps a service at its desired number of tasks (replicas), and replaces its old tasks a few at a
 //! time. A task is *up* if it is running and healthy, has finished successfully, or is paused.
 
-use super::{ANY_NODE, COMMANDS_PER_PLAN, PREDECESSOR_STILL_RUNS, ServicePlan};
+use super::{
+    ANY_NODE, COMMANDS_PER_PLAN, PREDECESSOR_STILL_RUNS, ServicePlan, stop_first::StopLimit,
+};
 use crate::logic::plan::services::{placement::FreeCapacity, task_status::is_down_after_restart};
 use disco_model::services::{service_record::Rollout, task::TaskRecord};
 use std::cmp::Reverse;
@@ -9,7 +11,7 @@ use std::cmp::Reverse;
 /// The result of placing a service's missing replicas.
 struct MissingReplicas {
     /// How many were placed, or are waiting for an old task to exit.
-    starting: usize,
+    under_way: usize,
     /// False if one of them could not be placed.
     all_fit: bool,
 }
@@ -27,6 +29,17 @@ struct ReplacementLimits {
     has_stopped_old_tasks: bool,
 }
 
+/// The result of starting new tasks beside the old ones.
+enum StartOutcome {
+    AllStarted,
+    /// The nodes' measured free memory is too little for both tasks, or not known yet.
+    WaitsForMemory,
+    /// After `started` tasks, the next one found no node.
+    NodesFull {
+        started: usize,
+    },
+}
+
 impl<'a> ServicePlan<'a> {
     /// Plans a service that has a replica count and may run on any suitable node. Places the
     /// missing replicas, stops surplus ones, and replaces outdated ones, at most `update.parallel`
@@ -39,9 +52,7 @@ impl<'a> ServicePlan<'a> {
         let settled = self.count_settled_tasks();
         let missing = self.desired.saturating_sub(kept + self.tasks_to_replace.len());
 
-        // Place the missing replicas. `starting` counts those that are now on their way, and
-        // `all_fit` is false if one of them found no node.
-        let Some(MissingReplicas { starting, all_fit }) = self.place_missing(missing, capacity)
+        let Some(MissingReplicas { under_way, all_fit }) = self.place_missing(missing, capacity)
         else {
             return;
         };
@@ -63,7 +74,7 @@ impl<'a> ServicePlan<'a> {
         // Each task that is still starting uses up one of the `update.parallel` replacements.
         let kept_but_starting = kept - settled;
         let replacements_max =
-            self.max_parallel_replacements().saturating_sub(kept_but_starting + starting);
+            self.max_parallel_replacements().saturating_sub(kept_but_starting + under_way);
         let replacement_limits = ReplacementLimits {
             replacements_max,
             // Never have more tasks of the new version than desired replicas.
@@ -76,52 +87,61 @@ impl<'a> ServicePlan<'a> {
         self.begin_replacements(remaining, replacement_limits, capacity);
     }
 
-    /// Begins to replace some of `old_tasks`. With the order `start-first`, starts new tasks beside
-    /// them. With the other order, or if the nodes are full, stops old tasks instead, and a later
-    /// plan places their replacements.
-    ///
-    /// At most `limits.replacements_max` replacements begin, which is what remains of the option
-    /// `update.parallel`.
+    /// Begins to replace some of `old_tasks`, within `limits`. With the order `start-first`, starts
+    /// new tasks beside them. With the other order, or if the nodes are full, stops old tasks
+    /// instead. Their replacements are then placed in a later round.
     fn begin_replacements(
         &mut self,
         old_tasks: &[&'a TaskRecord],
         limits: ReplacementLimits,
         capacity: &mut FreeCapacity<'a>,
     ) {
-        // Whether every new task so far has found a node, here or earlier in this plan.
-        let mut has_room = limits.has_room;
-        let mut started = 0;
+        let mut stops_max = limits.replacements_max;
+        let mut are_nodes_full = !limits.has_room;
         if self.start_first {
-            // `new_tasks_max` keeps the tasks of the new version within the desired replica count.
-            let starts_max = limits.replacements_max.min(old_tasks.len()).min(limits.new_tasks_max);
-            while has_room && started < starts_max {
-                // The nodes' measured free memory may be too little for both tasks, or not known
-                // yet.
-                if self.must_wait_for_memory(capacity, ANY_NODE) {
-                    return;
+            if limits.has_room {
+                let starts_max =
+                    limits.replacements_max.min(old_tasks.len()).min(limits.new_tasks_max);
+                match self.start_beside_old_tasks(starts_max, capacity) {
+                    StartOutcome::AllStarted | StartOutcome::WaitsForMemory => return,
+                    StartOutcome::NodesFull { started } => stops_max -= started,
                 }
-                // Try on a copy first, because a failed `place` would report a problem to the user.
-                let would_fit = self.try_reserve_replica(&mut capacity.clone());
-                has_room = would_fit && self.place(capacity, ANY_NODE);
-                started += usize::from(has_room);
+                are_nodes_full = true;
             }
-
-            // Stop nothing if the new tasks fit. Also stop nothing if room is about to become free:
-            // this plan has already stopped old tasks, or others are still exiting.
-            if has_room
-                || limits.has_stopped_old_tasks
+            // Stop nothing if other tasks are stopping already, and will make room.
+            if limits.has_stopped_old_tasks
                 || self.fits_once_stopping_tasks_exit(capacity, ANY_NODE)
             {
                 return;
             }
         }
 
-        // Use the remaining replacements to stop old tasks. If none remain and the nodes are full,
-        // still allow stopping one old task that is down anyway. That may free the resources for
-        // which the update is waiting.
-        let stops_max = limits.replacements_max - started;
-        let allows_one_more_if_down = !has_room && stops_max == 0;
-        self.stop_before_replacing(old_tasks, stops_max, allows_one_more_if_down, capacity);
+        // Even at the limit, stopping a task that is down may free the room that the update needs.
+        let limit = if are_nodes_full && stops_max == 0 {
+            StopLimit::OneIfDown
+        } else {
+            StopLimit::AtMost(stops_max)
+        };
+        self.stop_before_replacing(old_tasks, limit, capacity);
+    }
+
+    /// Places up to `count` new tasks while the old ones keep running.
+    fn start_beside_old_tasks(
+        &mut self,
+        count: usize,
+        capacity: &mut FreeCapacity<'a>,
+    ) -> StartOutcome {
+        for started in 0..count {
+            if self.must_wait_for_memory(capacity, ANY_NODE) {
+                return StartOutcome::WaitsForMemory;
+            }
+            // Try on a copy first, because a failed `place` would report a problem to the user.
+            let would_fit = self.try_reserve_replica(&mut capacity.clone());
+            if !would_fit || !self.place(capacity, ANY_NODE) {
+                return StartOutcome::NodesFull { started };
+            }
+        }
+        StartOutcome::AllStarted
     }
 
     /// Counts the kept tasks that other replacements need not wait for, normally those that are up.
@@ -136,11 +156,10 @@ impl<'a> ServicePlan<'a> {
     }
 
     /// Places the `missing` replicas at once, regardless of `update.parallel`, the limit on
-    /// parallel replacements. Returns how many replicas are now starting. The caller counts these
-    /// against that limit before it stops more old tasks.
+    /// parallel replacements. Returns how many replicas are on their way, whether placed or waiting
+    /// for an old task to exit. These count against that limit.
     ///
-    /// Returns `None` if the plan has reached its limit of commands, and must be continued by the
-    /// next plan.
+    /// Returns `None` if this round has reached its limit of commands. The next round continues.
     fn place_missing(
         &mut self,
         missing: usize,
@@ -157,18 +176,16 @@ impl<'a> ServicePlan<'a> {
                 return None;
             }
             if !self.place(capacity, ANY_NODE) {
-                // The replica may merely be waiting for the resources of a stopping task. That
-                // replacement is still in progress, so count each stopping task as a starting
-                // replica. Otherwise the caller would see the limit as unused, and stop another old
-                // task.
+                // The replica may only be waiting for a stopping task to free its resources. Count
+                // those replacements as under way, so that the caller stops no further old task.
                 let tasks = self.input.state.tasks_of(&self.service.name);
                 let stopping = tasks
                     .filter(|task| !task.should_run && !task.last_report.state.ended())
                     .count();
-                return Some(MissingReplicas { starting: placed + stopping, all_fit: false });
+                return Some(MissingReplicas { under_way: placed + stopping, all_fit: false });
             }
         }
-        Some(MissingReplicas { starting: missing, all_fit: true })
+        Some(MissingReplicas { under_way: missing, all_fit: true })
     }
 
     /// Returns the tasks that must be replaced, in the order in which they should stop.

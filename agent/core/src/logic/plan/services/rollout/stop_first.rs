@@ -9,6 +9,24 @@ use disco_model::{
     services::{service::Replicas, task::TaskRecord},
 };
 
+/// How many old tasks may be stopped now.
+#[derive(Clone, Copy)]
+pub(super) enum StopLimit {
+    AtMost(usize),
+    /// Only one task, and only if it is not up. Stopping such a task costs no availability.
+    OneIfDown,
+}
+
+impl StopLimit {
+    /// Returns whether `task` may stop, after `stopped` other tasks have.
+    fn allows(self, task: &TaskRecord, stopped: usize) -> bool {
+        match self {
+            StopLimit::AtMost(stops_max) => stopped < stops_max,
+            StopLimit::OneIfDown => stopped == 0 && !task.is_up(),
+        }
+    }
+}
+
 impl<'a> ServicePlan<'a> {
     /// Whether a new replica will fit beside the old replicas once all stopping tasks have exited.
     /// If so, no old replica needs to stop first.
@@ -24,21 +42,15 @@ impl<'a> ServicePlan<'a> {
                 .is_ok()
     }
 
-    /// Stops old `tasks`, in order, to make room for replacements that cannot start beside them. If
-    /// a task has to keep running, records the reason for the user.
-    ///
-    /// At most `stops_max` tasks are stopped. With `allows_one_more_if_down`, a task that is not up
-    /// may exceed that limit by one. Stopping it costs no availability, and may free the resources
-    /// for which an update is waiting.
+    /// Stops old `tasks`, in order and up to `limit`, to make room for replacements that cannot
+    /// start beside them. If a task has to keep running, records the reason for the user.
     pub(super) fn stop_before_replacing(
         &mut self,
         tasks: &[&'a TaskRecord],
-        stops_max: usize,
-        allows_one_more_if_down: bool,
+        limit: StopLimit,
         capacity: &FreeCapacity<'a>,
     ) {
-        // Most services have nothing to replace, and a copy of `capacity` is as large as the
-        // cluster.
+        // Avoid the expensive clone below in the usual case.
         if tasks.is_empty() {
             return;
         }
@@ -46,48 +58,64 @@ impl<'a> ServicePlan<'a> {
         let mut capacity = capacity.clone();
         let mut stopped = 0;
         for task in tasks {
-            let limit =
-                if allows_one_more_if_down && !task.is_up() { stops_max + 1 } else { stops_max };
-            if stopped >= limit {
+            if !limit.allows(task, stopped) {
                 break;
             }
-
-            // Test whether the replacement would fit once this task has stopped.
-            let runs_on_every_node = self.service.spec().replicas == Replicas::EveryNode;
-            let only_node = if runs_on_every_node { Some(task.node) } else { ANY_NODE };
-            let mut capacity_after_stop = capacity.clone();
-            capacity_after_stop.release_task(task);
-            // Also treat as free the ports that other services are about to give up in their
-            // updates. Otherwise two services that swap ports would wait for each other.
-            capacity_after_stop.release_outgoing_ports(task.node, &self.service.name);
-            match capacity_after_stop.place(
-                &self.service.name,
-                self.target_version,
-                self.spec(),
-                only_node,
-            ) {
-                // There is no room for the successor, but stopping the task does no harm: the task
-                // is not up, and its version is being replaced.
+            match self.capacity_after_replacing(task, &capacity) {
+                Ok(remaining) => {
+                    if self.try_stop(task) {
+                        capacity = remaining;
+                        stopped += 1;
+                    }
+                }
+                // The replacement does not fit, but an outdated task that is down is of no use.
                 Err(_) if !task.is_up() && task.version != self.target_version => {
                     self.stop(task);
                     stopped += 1;
                 }
                 Err(reason) => self.explain_why_not_replaced(task, &reason),
-                // Services such as `etcd1`, `etcd2` and `etcd3` need a quorum among themselves.
-                // Keep a working task while one of the others is down for its update.
-                Ok(_) if task.is_up() && self.quorum_wait_reason.is_some() => {
-                    self.wait_reasons.extend(self.quorum_wait_reason.clone())
-                }
-                Ok(_) if self.input.state.lacks_next_image(task) => {
-                    self.explain_why_not_replaced(task, "its node does not have the new image yet")
-                }
-                Ok(_) => {
-                    self.stop(task);
-                    capacity = capacity_after_stop;
-                    stopped += 1;
-                }
             }
         }
+    }
+
+    /// Returns what would be left of `capacity` if `task` stopped and its replacement were placed.
+    ///
+    /// # Errors
+    /// Why the replacement would not fit even then.
+    fn capacity_after_replacing(
+        &self,
+        task: &'a TaskRecord,
+        capacity: &FreeCapacity<'a>,
+    ) -> Result<FreeCapacity<'a>, String> {
+        let mut remaining = capacity.clone();
+        remaining.release_task(task);
+        // Also treat as free the ports that other services are about to give up in their updates.
+        // Otherwise two services that swap ports would wait for each other.
+        remaining.release_outgoing_ports(task.node, &self.service.name);
+
+        let runs_on_every_node = self.service.spec().replicas == Replicas::EveryNode;
+        let only_node = if runs_on_every_node { Some(task.node) } else { ANY_NODE };
+        remaining.place(&self.service.name, self.target_version, self.spec(), only_node)?;
+        Ok(remaining)
+    }
+
+    /// Stops an old `task` and returns true, unless it must keep running for now. In that case,
+    /// records the reason for the user.
+    fn try_stop(&mut self, task: &TaskRecord) -> bool {
+        // Services such as `etcd1`, `etcd2` and `etcd3` need a quorum among themselves. Keep a
+        // working task while one of the others is down for its update.
+        if task.is_up()
+            && let Some(reason) = &self.quorum_wait_reason
+        {
+            self.wait_reasons.push(reason.clone());
+            return false;
+        }
+        if self.input.state.lacks_next_image(task) {
+            self.explain_why_not_replaced(task, "its node does not have the new image yet");
+            return false;
+        }
+        self.stop(task);
+        true
     }
 
     /// Records in `self.wait_reasons` the `reason` why an old task is not being replaced now. On a
