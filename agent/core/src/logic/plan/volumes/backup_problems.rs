@@ -301,37 +301,51 @@ fn note_missing_destinations(state: &State, volumes: &[ScheduledVolume], notes: 
 }
 
 /// Adds notes about those `volumes` whose backups protect less than the user may think.
-///
-/// `cluster.backups({ to: … })` in cluster.js can send backups to a folder on the volume's own
-/// node. Without `to`, they go to another node.
 fn note_weak_destinations(state: &State, volumes: &[ScheduledVolume], notes: &mut Vec<String>) {
-    let mut only_local = Vec::new();
-    let mut with_stale_folder = Vec::new();
-    for &(name, volume, _) in volumes {
-        // Backups in a local folder are lost with the node. Another node could store them, so the
-        // note advises removing `to`.
-        if state.nodes.len() > 1 && state.backup_folder_for(name).is_some() {
-            only_local.push(name);
-        }
-        // After `to` has been removed, the folder still has old backups, but gets no new ones.
-        let goes_to_other_node = state.configured_backup_location(name).is_none();
-        if goes_to_other_node
-            && state.repositories_of(volume.number).any(|(_, backups)| backups.is_in_folder())
-        {
-            with_stale_folder.push(name);
+    note_backups_on_own_node(state, volumes, notes);
+    note_abandoned_backup_folders(state, volumes, notes);
+}
+
+/// Adds a note about those `volumes` whose backups would be lost with their node, because
+/// `cluster.backups({ to: FOLDER })` sends them to a local folder. The note advises removing `to`,
+/// which sends the backups to another node.
+fn note_backups_on_own_node(state: &State, volumes: &[ScheduledVolume], notes: &mut Vec<String>) {
+    let has_other_node = state.nodes.len() > 1;
+    let mut names = Vec::new();
+    for &(name, _, _) in volumes {
+        if has_other_node && state.backup_folder_for(name).is_some() {
+            names.push(name);
         }
     }
     add_list_note(
         notes,
-        &only_local,
+        &names,
         "some volumes are backed up only on their own node",
         "without `to` in `cluster.backups()`, their backups survive the loss of that node",
     );
+}
+
+/// Adds a note about those `volumes` that used to be backed up to a local folder, and are now
+/// backed up to another node. The folder gets no new backups, and the new backups would be lost
+/// with the whole cluster. So the note recommends a bucket.
+fn note_abandoned_backup_folders(
+    state: &State,
+    volumes: &[ScheduledVolume],
+    notes: &mut Vec<String>,
+) {
+    let mut names = Vec::new();
+    for &(name, volume, _) in volumes {
+        let goes_to_other_node = state.configured_backup_location(name).is_none();
+        if goes_to_other_node
+            && state.repositories_of(volume.number).any(|(_, backups)| backups.is_in_folder())
+        {
+            names.push(name);
+        }
+    }
     add_list_note(
         notes,
-        &with_stale_folder,
-        "some volumes are now backed up to another node, so their backups in a folder are no \
-         longer updated",
+        &names,
+        "some volumes are now backed up to another node, so their backups in a folder are no          longer updated",
         "only a bucket survives both the loss of one node and the loss of all nodes",
     );
 }
@@ -423,17 +437,16 @@ fn note_bind_mounts(state: &State, notes: &mut Vec<String>) {
 /// backups off. Ignores one-off services, and services without tasks.
 fn bind_mounts_without_backup(state: &State) -> BTreeSet<&str> {
     let mut folders = BTreeSet::new();
-    for service in state.services.values().filter(|record| {
-        service_of_one_off(&record.name).is_none() && state.tasks_of(&record.name).next().is_some()
-    }) {
-        for (path, _) in service.spec().host_paths().filter(|(_, is_written)| *is_written) {
-            let declared = state
-                .project_backup_options(&service.name)
-                .and_then(|backups| backups.declared(path));
-            let is_backed_up = || {
-                state.volume(path).is_some() && state.volume_backup_options(path).every_ms.is_some()
-            };
-            if declared.is_none_or(|settings| settings.every_ms.is_some()) && !is_backed_up() {
+    for service in state.services.values() {
+        let is_one_off = service_of_one_off(&service.name).is_some();
+        if is_one_off || state.tasks_of(&service.name).next().is_none() {
+            continue;
+        }
+        for (path, is_writable) in service.spec().host_paths() {
+            if is_writable
+                && !turns_backups_off(state, &service.name, path)
+                && !is_backed_up(state, path)
+            {
                 folders.insert(path);
             }
         }
@@ -441,30 +454,46 @@ fn bind_mounts_without_backup(state: &State) -> BTreeSet<&str> {
     folders
 }
 
+/// Returns whether the project of `service` declares the bind mount `path` without a backup
+/// interval, as in `cluster.volume(PATH, { backup: false })`.
+fn turns_backups_off(state: &State, service: &str, path: &str) -> bool {
+    let declared = state.project_backup_options(service).and_then(|options| options.declared(path));
+    declared.is_some_and(|settings| settings.every_ms.is_none())
+}
+
+/// Returns whether the bind mount `path` is registered as a volume, and has a backup interval.
+fn is_backed_up(state: &State, path: &str) -> bool {
+    state.volume(path).is_some() && state.volume_backup_options(path).every_ms.is_some()
+}
+
 /// Returns a status note if the volume's newest backup paused its services for long enough that
-/// users notice. `every_ms` is the actual time between two backups. A long pause can make it longer
-/// than declared, and the note then says so.
-fn long_pause(state: &State, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
-    let facts = state
-        .current_backup(volume.number)?
-        .1
-        .details
-        .filter(|facts| facts.paused_ms >= LONG_PAUSE_MS)?;
+/// users notice. `actual_interval_ms` is the time between two backups. A long pause can make it
+/// longer than declared, and the note then says so.
+fn long_pause(
+    state: &State,
+    name: &str,
+    volume: &VolumeRecord,
+    actual_interval_ms: u64,
+) -> Option<String> {
+    let (_repository, backup) = state.current_backup(volume.number)?;
+    let details = backup.details?;
+    if details.paused_ms < LONG_PAUSE_MS {
+        return None;
+    }
     let settings = state.volume_backup_options(name);
-    let pause = duration(facts.paused_ms / 1000 * 1000);
+    let pause = duration(details.paused_ms / 1000 * 1000);
     let limit = duration(settings.pause_ms);
-    let rarer = if settings.every_ms < Some(every_ms) {
-        format!(", so it is made only every {}", rough_duration(every_ms))
-    } else {
-        String::new()
+    let rarer = match settings.every_ms {
+        Some(declared_interval_ms) if declared_interval_ms >= actual_interval_ms => String::new(),
+        _ => format!(", so it is made only every {}", rough_duration(actual_interval_ms)),
     };
-    let remedy = if facts.is_cloned {
+    let has_used_reflinks = details.is_cloned;
+    let remedy = if has_used_reflinks {
         ""
     } else {
         "; on XFS or btrfs, the pause does not grow with the data"
     };
     Some(format!(
-        "a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows \
-         {limit}){rarer}{remedy}"
+        "a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows          {limit}){rarer}{remedy}"
     ))
 }

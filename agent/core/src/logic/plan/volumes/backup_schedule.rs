@@ -63,8 +63,8 @@ fn waits_for_clock(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> b
         && !(input.observed.is_time_in_doubt && is_overdue())
 }
 
-/// Returns the Raft command that requests a backup of the volume `name`. Returns `None` if the
-/// command would be rejected, because there is nowhere to store the backup.
+/// Returns the Raft command (`Copy`) that requests a backup of the volume `name`. Returns `None` if
+/// the command would be rejected, because there is nowhere to store the backup.
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let default_location = state.next_backup_location(name, volume)?;
@@ -76,17 +76,16 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
         _ => None,
     };
 
-    // `Copy` is the command's name for a backup.
-    let backup = Command::Volume(VolumeChange::Copy {
+    let location = override_node.map_or(default_location, RepositoryLocation::Node);
+    let has_or_may_create_repository = state.has_repository_for(volume, &location);
+    if !has_or_may_create_repository {
+        return None;
+    }
+    Some(Command::Volume(VolumeChange::Copy {
         name: name.to_owned(),
         node: override_node,
         is_automatic: true,
-    });
-
-    // The location must have a repository for the volume, or else the cluster's limit on
-    // repositories must allow a new one.
-    let location = override_node.map_or(default_location, RepositoryLocation::Node);
-    if state.has_repository_for(volume, &location) { Some(backup) } else { None }
+    }))
 }
 
 /// Returns another node to store the backup of `volume`, if `default_node` cannot store it now, for

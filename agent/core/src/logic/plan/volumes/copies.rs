@@ -107,7 +107,7 @@ pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Deci
             decisions.push(Decision::Call(PlannedCall::CopyVolume { repository, volume }));
         }
     }
-    delete_expired_repositories(input, being_pruned, decisions);
+    delete_obsolete_repositories(input, being_pruned, decisions);
 }
 
 impl VolumeJob {
@@ -143,21 +143,23 @@ fn must_backup_wait(input: &PlanInput, job: &VolumeJob, jobs: &[VolumeJob]) -> b
 }
 
 /// Deletes the backup repositories that are marked as obsolete, once no job can be writing to them.
-///
-/// Besides backups and restores, a maintenance job may be running. It either prunes the repository
-/// `being_pruned`, or moves it to another node by copying its files into a new repository there.
-fn delete_expired_repositories(
+/// `under_maintenance` is the repository that is being pruned or moved to another node, if any.
+fn delete_obsolete_repositories(
     input: &PlanInput,
-    being_pruned: Option<u64>,
+    under_maintenance: Option<u64>,
     decisions: &mut Vec<Decision>,
 ) {
     for (number, repository) in input.state.repositories() {
-        let has_expired = repository.is_obsolete;
-        // The new repository of such a move has no name until the move is complete. If the move was
-        // cancelled, that repository is obsolete, but the job may still be copying into it.
-        let may_be_written =
-            being_pruned.is_some_and(|pruned| pruned == number || repository.name.is_empty());
-        if !has_expired || may_be_written || is_being_copied(input, repository.volume) {
+        if !repository.is_obsolete
+            || under_maintenance == Some(number)
+            || is_being_copied(input, repository.volume)
+        {
+            continue;
+        }
+        // A move copies into a new repository, which gets its name only at the end. Even if the
+        // move was cancelled, the copying may still go on.
+        let is_destination_of_move = repository.name.is_empty();
+        if is_destination_of_move && under_maintenance.is_some() {
             continue;
         }
         let call = match repository.node() {

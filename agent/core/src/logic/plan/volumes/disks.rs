@@ -590,7 +590,8 @@ fn problem(input: &PlanInput, disk_volume: DiskVolume) -> Option<Problem> {
 }
 
 /// Returns a problem if the disk's current step, such as attaching it, has lasted
-/// `DISK_SLOW_MS` or longer. `volume` and `node_name` are the names to show.
+/// `DISK_SLOW_MS` or longer. `volume` and `node_name` are the texts that the message shows for the
+/// volume and its node.
 fn slow_step_problem(
     input: &PlanInput,
     disk_volume: DiskVolume,
@@ -611,8 +612,8 @@ fn slow_step_problem(
     match disk.step {
         _ if took_ms < DISK_SLOW_MS => None,
         DiskStep::Ready => None,
-        // A disk may stay detached for any length of time. The only call made for it deletes it, so
-        // an error means that the deletion has failed.
+        // A disk may stay detached for any length of time. In this step, the leader calls the
+        // provider only to delete the disk, so any error is from a failed deletion.
         DiskStep::Free => reason.map(|reason| Problem::DiskNotDeleted { volume, why: reason }),
         DiskStep::Create => Some(Problem::DiskNotCreated { volume, took_ms, why: reason }),
         DiskStep::Attach | DiskStep::Open => Some(Problem::DiskNotAttached {

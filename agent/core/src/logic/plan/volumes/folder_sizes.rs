@@ -78,7 +78,7 @@ impl Round {
     ///
     /// Returns the new record for each copy of known size. Returns `None` if it is not certain
     /// which copy is the original, or what its size is.
-    fn verdicts(&self, state: &State, path: &str) -> Option<BTreeMap<NodeId, FolderCopy>> {
+    fn updated_copies(&self, state: &State, path: &str) -> Option<BTreeMap<NodeId, FolderCopy>> {
         let copies = state.copies_of_folder(path);
         let is_first_round = copies.values().all(Option::is_none);
         let old = |node: NodeId| copies[&node].unwrap_or_default();
@@ -182,32 +182,12 @@ impl FolderSizes {
     pub(super) fn commands_for_new_results(&self, state: &State, now: u64) -> Vec<Command> {
         let mut commands = Vec::new();
         for (path, round) in &self.rounds {
-            // Skip a round that is still running, or whose results are too old.
-            if round.ended.is_none_or(|at| now >= at + VALID_MS) {
-                continue;
-            }
-            // `verdicts` has an updated record for each node's copy: its size, and whether it is
-            // complete. There are none if the round could not determine the original and its size.
-            let Some(verdicts) = round.verdicts(state, path) else { continue };
-            let old = state.copies_of_folder(path);
-
-            let is_worth_recording = |(node, new): (&NodeId, &FolderCopy)| {
-                let old = old[node].unwrap_or_default();
-                let is_first_measurement = old.size.is_none();
-                // `needed` is the size that an incomplete copy must reach, and `None` for a
-                // complete one. `was_used` says whether tasks had the copy mounted.
-                let has_status_changed = old.needed != new.needed || old.was_used != new.was_used;
-
-                // An unfinished copy grows in every round, which is not worth a Raft entry each
-                // time. But if two copies have both grown from 5 GB to 6 GB, record that. Later
-                // rounds look at the recorded sizes to tell whether the two used to match.
-                let matches_another_copy =
-                    verdicts.values().filter(|it| it.size == new.size).count() > 1;
-                let has_new_shared_size = matches_another_copy && old.size != new.size;
-                is_first_measurement || has_status_changed || has_new_shared_size
-            };
-            if verdicts.iter().any(is_worth_recording) {
-                commands.push(Command::FolderSizes { path: path.clone(), sizes: verdicts });
+            let has_ended_recently = round.ended.is_some_and(|at| now < at + VALID_MS);
+            if has_ended_recently
+                && let Some(copies) = round.updated_copies(state, path)
+                && is_worth_recording(state, path, &copies)
+            {
+                commands.push(Command::FolderSizes { path: path.clone(), sizes: copies });
             }
         }
         commands
@@ -276,30 +256,44 @@ impl FolderSizes {
     }
 }
 
+/// Returns whether the newly measured `copies` of the folder `path` differ enough from the recorded
+/// ones to justify a Raft entry. An unfinished copy grows in every round, which alone does not.
+fn is_worth_recording(state: &State, path: &str, copies: &BTreeMap<NodeId, FolderCopy>) -> bool {
+    let recorded = state.copies_of_folder(path);
+    copies.iter().any(|(node, new)| {
+        let old = recorded[node].unwrap_or_default();
+        let is_first_measurement = old.size.is_none();
+        // `needed` is the size that an incomplete copy must reach, and `None` for a complete one.
+        let has_status_changed = old.needed != new.needed || old.was_used != new.was_used;
+
+        // Record it if two copies have both grown from 5 GB to 6 GB. A later round must know that
+        // they matched, to tell a copy that has fallen behind from one that differs on purpose.
+        let matches_another_copy = copies.values().filter(|it| it.size == new.size).count() > 1;
+        let has_new_shared_size = matches_another_copy && old.size != new.size;
+        is_first_measurement || has_status_changed || has_new_shared_size
+    })
+}
+
 /// Returns whether the next measurement of the folder `path` on `node` can wait longer than usual.
 /// `copy` is what earlier rounds have recorded about the folder on that node.
-///
-/// It cannot wait if the size is unknown, or if a task reads the copy although the record does not
-/// show it as both complete and in use.
 fn can_be_measured_rarely(
     state: &State,
     path: &str,
     node: NodeId,
     copy: Option<FolderCopy>,
 ) -> bool {
+    // A copy of unknown size must be measured soon.
     let Some(copy) = copy else { return false };
     if copy.size.is_none() {
         return false;
     }
 
-    // The record shows the normal case: the copy is complete, and tasks had it mounted.
+    // In the normal case, the copy is complete, and the record shows that tasks use it.
     if copy.is_complete() && copy.was_used {
         return true;
     }
 
-    // The copy is recorded as incomplete or as unused. If a task reads it all the same, the record
-    // may be outdated, and a new round should correct it soon. That includes `was_used`, from which
-    // the leader guesses which copy is the original.
+    // The record says "incomplete" or "unused". Check again soon only if a task reads the copy.
     state.readers_on(node, path).is_empty()
 }
 

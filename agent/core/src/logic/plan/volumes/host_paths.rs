@@ -114,39 +114,42 @@ impl HostPaths {
         (!self.trusts_state && waits).then_some(first)
     }
 
-    /// Returns whether the cluster's state has fresh reports from all online nodes about their host
-    /// paths and folder sizes, or there is nothing to ask about. Call it repeatedly until it does.
+    /// Requests fresh reports from all online nodes about their host paths and folder sizes.
+    /// Returns true once the reports are in the cluster's state. A client polls this until then.
     ///
-    /// This function sends nothing. It only sets `self.requested_at`, which makes the planner ask
-    /// the nodes again if their answers are older than that. After `AWAITED_MS`, it stops waiting
-    /// for the folder sizes.
+    /// This function only notes the time of the request. The planner sees it, and asks the nodes.
     pub fn try_refresh(&mut self, state: &State, now: u64) -> bool {
-        // Reports about host paths can be recorded only once the whole cluster has been upgraded to
-        // a release that has this feature, which is called `TIES`.
+        // Reports can be recorded only once the whole cluster runs a release that has this feature.
         if !state.allows(kinds::TIES) {
             return true;
         }
-        let include_volume_paths = true;
-        if all_paths(state, include_volume_paths).is_empty() {
+        if all_paths(state, VolumePaths::Include).is_empty() {
             return true;
         }
+
+        // The first call begins a request, and later calls continue it.
         let requested_at = self.pending_request_time(now).unwrap_or(now);
-        let has_timed_out = now >= requested_at + AWAITED_MS;
-        // A result reaches the state through a Raft command. So the two checks below count a result
-        // as recorded when there is no command left to propose for it.
-        let are_sizes_recorded = || {
-            let is_measurement_due =
-                self.sizes.due_measurement(state, Some(requested_at), now).is_some();
-            !is_measurement_due && self.sizes.commands_for_new_results(state, now).is_empty()
-        };
-        let is_fresh_answer_recorded = |node| {
-            let Some(answer) = self.answers.get(&node) else { return false };
-            answer.at >= requested_at && answer.command_if_changed(state, node).is_none()
-        };
-        let is_done = (has_timed_out || are_sizes_recorded())
-            && online_nodes(state).all(is_fresh_answer_recorded);
+        // Measuring a folder can be slow, so the wait for sizes is limited.
+        let are_sizes_overdue = now >= requested_at + AWAITED_MS;
+        let is_done = (are_sizes_overdue || self.are_sizes_recorded(state, requested_at, now))
+            && online_nodes(state).all(|node| self.is_answer_recorded(state, node, requested_at));
         self.requested_at = if is_done { None } else { Some(requested_at) };
         is_done
+    }
+
+    /// Returns whether all folders have been measured since `requested_at`, and no result is still
+    /// waiting to be written to the Raft log.
+    fn are_sizes_recorded(&self, state: &State, requested_at: u64, now: u64) -> bool {
+        let is_measurement_due =
+            self.sizes.due_measurement(state, Some(requested_at), now).is_some();
+        !is_measurement_due && self.sizes.commands_for_new_results(state, now).is_empty()
+    }
+
+    /// Returns whether `node` has reported on its host paths since `requested_at`, and its answer
+    /// is not still waiting to be written to the Raft log.
+    fn is_answer_recorded(&self, state: &State, node: NodeId, requested_at: u64) -> bool {
+        let Some(answer) = self.answers.get(&node) else { return false };
+        answer.at >= requested_at && answer.command_if_changed(state, node).is_none()
     }
 
     /// Returns when a client began to wait for fresh reports, unless none waits or the request has
@@ -191,9 +194,16 @@ pub(super) fn paths_affecting_placement<'a>(
         .chain(spec.cdi_devices().filter(|_| spec.replicas != Replicas::EveryNode))
 }
 
-/// Returns all paths to ask the nodes about. Paths that are recorded as volumes matter only before
-/// a move, so they are included only on request.
-fn all_paths(state: &State, is_requested: bool) -> BTreeSet<&str> {
+/// Whether to ask the nodes about the bind mounts that are registered as volumes. These matter only
+/// before a move, so they are included only when a client requests fresh reports.
+#[derive(PartialEq)]
+enum VolumePaths {
+    Include,
+    Omit,
+}
+
+/// Returns all paths to ask the nodes about.
+fn all_paths(state: &State, volume_paths: VolumePaths) -> BTreeSet<&str> {
     let specs = state.services.values().flat_map(|service| service.specs.values());
     let mut paths: BTreeSet<&str> = specs
         .flat_map(|spec| paths_affecting_placement(state, spec))
@@ -201,7 +211,7 @@ fn all_paths(state: &State, is_requested: bool) -> BTreeSet<&str> {
         .collect();
     let hosts = state.nodes.values().flat_map(|node| &node.host);
     paths.extend(hosts.flat_map(|host| &host.written).map(String::as_str));
-    if is_requested {
+    if volume_paths == VolumePaths::Include {
         paths.extend(state.volumes().map(|(name, _)| name).filter(|name| name.starts_with('/')));
     }
     paths
@@ -230,7 +240,9 @@ pub(in crate::logic::plan) fn decide<'a>(
     }
 
     // All nodes are asked together, because a placement needs all answers.
-    let paths = all_paths(state, requested_at.is_some());
+    let volume_paths =
+        if requested_at.is_some() { VolumePaths::Include } else { VolumePaths::Omit };
+    let paths = all_paths(state, volume_paths);
     let is_being_asked = |node| {
         input.observed.is_in_progress(PlannedCall::InspectPaths { node, paths: Vec::new() }.key())
     };

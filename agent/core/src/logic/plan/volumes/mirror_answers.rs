@@ -1,10 +1,6 @@
-//! Remembers the nodes' answers about their mirrored volumes. Such a volume is a disk image file,
-//! which DRBD replicates from a *writer* node to a file on a *mirror* node.
-//!
-//! The leader sends each node *orders*, which either poll its DRBD status (`ReportStatus`) or ask
-//! for a step, such as connecting. The Raft state has an entry for each mirror, with a revision
-//! number that is called `generation` there and `turn` here. An order carries the revision on which
-//! it is based, so that outdated answers can be recognized.
+//! Remembers the nodes' answers about their mirrored volumes, which DRBD replicates from a *writer*
+//! node to a *mirror* node. The leader sends each node orders, which either poll its DRBD status or
+//! ask for a step, such as connecting.
 
 use super::mirror_comparison::FileComparison;
 use crate::logic::{plan::retries::RetryBackoff, state::State};
@@ -24,6 +20,8 @@ const IMAGES_EVERY_MS: u64 = 60_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
 /// A connection that lasts this long was no failed attempt.
 const STEADY_AFTER_MS: u64 = 60_000;
+/// After this long without an answer, the leader no longer knows what the node has been doing.
+const SILENT_AFTER_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct MirrorAnswers {
@@ -41,7 +39,7 @@ struct NodeAnswers {
     is_comparing: bool,
     /// `None`: the newest order has got no answer.
     status: Option<MirrorStatus>,
-    status_turn: u64,
+    status_generation: u64,
     /// The attachment in which it was last seen writing to a mirror that was up to date.
     attachment_when_in_sync: Option<u64>,
     /// When the node last answered, or else was first asked.
@@ -60,39 +58,37 @@ struct NodeAnswers {
 #[derive(Clone, Copy, Debug)]
 struct SentOrder {
     step: MirrorStep,
-    turn: u64,
+    /// The revision of the mirror's record in the Raft state on which the order is based. It lets
+    /// the leader recognize an outdated answer.
+    generation: u64,
     sent_at: u64,
 }
 
 /// A node has begun to listen for its peer.
 #[derive(Clone, Copy, Debug)]
 struct Listening {
-    turn: u64,
+    generation: u64,
     since: u64,
 }
 
 impl NodeAnswers {
-    /// Updates, from a node's new DRBD `status`, how long it has been writing without a link to its
-    /// peer, and how soon it may try to connect again.
-    fn track_connection(&mut self, status: &MirrorStatus, now: u64) {
-        // Restart the timer that measures how long the node has been writing without a link. It
-        // keeps running only while the node is unlinked, can write, and answers regularly.
+    /// Updates the timers and the history of a node from its new DRBD `status`.
+    fn record_status(&mut self, status: &MirrorStatus, now: u64) {
+        // Measure how long the node has been seen writing without a link to its peer.
         let is_linked = matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected);
-        let was_silent = now > self.answered_at + STEADY_AFTER_MS;
-        if is_linked || !status.may_write() || was_silent {
+        let answers_regularly = now <= self.answered_at + SILENT_AFTER_MS;
+        let is_still_writing_alone = !is_linked && status.may_write() && answers_regularly;
+        if !is_still_writing_alone {
             self.disconnected_since = now;
         }
 
-        // `not_before` is the earliest time for another attempt to connect, and was set by the last
-        // attempt. If the link is up well after that time, it is stable, so reset the back-off.
+        // A link that is up long after the last attempt to connect is stable.
         if is_linked && now > self.connect_backoff.not_before + STEADY_AFTER_MS {
             self.connect_backoff = RetryBackoff::default();
         }
 
-        // `attachment` is a random id that changes whenever the node attaches the volume's file to
-        // DRBD anew, for example after a crash. Save it while the mirror is up to date. If it is
-        // still the same later, the writer has run without interruption, and a resync sends only
-        // its new writes.
+        // `attachment` is the id of the node's DRBD session. `has_kept_writing` compares it later,
+        // to tell whether the writer has restarted since its mirror was up to date.
         if status.may_write() && status.link == MirrorLink::Connected && status.is_peer_up_to_date {
             self.attachment_when_in_sync = status.attachment;
         }
@@ -101,34 +97,46 @@ impl NodeAnswers {
 
     /// Records whether `order` succeeded or failed with `error`, and when it may be tried again.
     fn record_outcome(&mut self, order: SentOrder, error: Option<String>, now: u64) {
-        let step = order.step;
-        if step == MirrorStep::Listen && error.is_none() {
-            self.listens = Some(Listening { turn: order.turn, since: now });
+        // Every attempt to connect delays the next one, in case the link keeps breaking. So the
+        // back-off counts even a successful attempt as a failure.
+        if order.step == MirrorStep::Connect {
+            let wait_ms = self.connect_backoff.fail(BACKOFF_MAX_MS);
+            self.connect_backoff.not_before = now + wait_ms;
         }
-
-        // Every attempt to connect delays the next one, even if it succeeds, in case the link keeps
-        // breaking.
-        if step == MirrorStep::Connect {
-            self.connect_backoff.not_before = now + self.connect_backoff.fail(BACKOFF_MAX_MS);
+        match error {
+            None => self.record_success(order, now),
+            Some(error) => self.record_failure(order.step, error, now),
         }
+    }
 
-        let has_failed_before =
-            self.failure.as_ref().is_some_and(|(failed_step, _)| *failed_step == step);
-        let Some(error) = error else {
-            if has_failed_before {
-                self.failure = None;
-            }
-            return;
-        };
-        if !has_failed_before {
+    /// Records that the node has carried out `order`, which clears an earlier error of that step.
+    fn record_success(&mut self, order: SentOrder, now: u64) {
+        // The mirror now waits for a connection, so the writer can be told to connect.
+        if order.step == MirrorStep::Listen {
+            self.listens = Some(Listening { generation: order.generation, since: now });
+        }
+        if self.has_failed_at(order.step) {
+            self.failure = None;
+        }
+    }
+
+    /// Records that `step` has failed. The wait before a retry grows while the same step fails.
+    fn record_failure(&mut self, step: MirrorStep, error: String, now: u64) {
+        let is_repeated_failure = self.has_failed_at(step);
+        if !is_repeated_failure {
             // Keep the error of a real step, which says more than that of a later status poll.
             if step == MirrorStep::ReportStatus && self.failure.is_some() {
                 return;
             }
             self.retries = RetryBackoff::default();
         }
-        self.retries.not_before = now + self.retries.fail(BACKOFF_MAX_MS);
+        let wait_ms = self.retries.fail(BACKOFF_MAX_MS);
+        self.retries.not_before = now + wait_ms;
         self.failure = Some((step, error));
+    }
+
+    fn has_failed_at(&self, step: MirrorStep) -> bool {
+        self.failure.as_ref().is_some_and(|(failed_step, _)| *failed_step == step)
     }
 }
 
@@ -162,7 +170,7 @@ impl MirrorAnswers {
     /// Records that `order` was sent to `node`, so that its answer can be interpreted. The leader
     /// keeps one `NodeAnswers` for each combination of volume number and node.
     pub fn record_order(&mut self, node: NodeId, order: &MirrorOrder, now: u64) {
-        let MirrorOrder { number, step, generation: turn, pairing, .. } = *order;
+        let MirrorOrder { number, step, generation, pairing, .. } = *order;
         let new = || NodeAnswers { answered_at: now, ..NodeAnswers::default() };
         let record = self.nodes.entry((number, node)).or_insert_with(new);
 
@@ -171,19 +179,23 @@ impl MirrorAnswers {
         if record.pairing != pairing {
             (record.pairing, record.disconnected_since) = (pairing, now);
         }
-        record.last_order = Some(SentOrder { step, turn, sent_at: now });
+        record.last_order = Some(SentOrder { step, generation, sent_at: now });
         // An order can also ask for block checksums, to compare the two nodes' files.
         record.is_comparing = order.checksums_at.is_some();
 
-        // To set up a link, the leader first orders the mirror to listen, and then the writer to
-        // connect. The mirror accepts only one connection, so this attempt uses that up. Forget
-        // that any node of this volume is listening, so that the next attempt begins with the first
-        // step again.
+        // The mirror stops listening after one connection. Before any further `Connect`, it must be
+        // told to listen again.
         if step == MirrorStep::Connect {
-            self.nodes
-                .iter_mut()
-                .filter(|(key, _)| key.0 == number)
-                .for_each(|(_, entry)| entry.listens = None);
+            self.forget_listeners(number);
+        }
+    }
+
+    /// Forgets that any node is listening for the writer of volume `number`.
+    fn forget_listeners(&mut self, number: u64) {
+        for ((volume, _node), answers) in &mut self.nodes {
+            if *volume == number {
+                answers.listens = None;
+            }
         }
     }
 
@@ -211,21 +223,17 @@ impl MirrorAnswers {
         mut answer: Result<MirrorAnswer, String>,
         now: u64,
     ) -> bool {
-        // `record` is what the leader remembers about this node and volume.
-        let Some(record) = self.nodes.get_mut(&(number, node)) else { return false };
-        let Some(order) = record.last_order else { return false };
+        let Some(known) = self.nodes.get_mut(&(number, node)) else { return false };
+        let Some(order) = known.last_order else { return false };
 
-        // To find damage, the leader may be comparing the writer's file with the mirror's, using
-        // block checksums from both nodes. Pass on any checksums that this order asked for,
-        // provided that the order and the comparison are based on the same revision.
-        let mut is_comparison_urgent = false;
-        if record.is_comparing
+        // The order may have asked for block checksums, to compare the two nodes' data. Use them
+        // unless the mirror's record has changed since, which gives it a new `generation`.
+        let mut wants_next_checksums_now = false;
+        if known.is_comparing
             && let Some(comparison) = self.comparisons.get_mut(&number)
-            && comparison.turn == order.turn
+            && comparison.generation == order.generation
         {
-            // A mirror that is behind cannot catch up until the comparison ends, so the leader
-            // should ask for the next checksums at once.
-            is_comparison_urgent = comparison.is_mirror_behind;
+            wants_next_checksums_now = comparison.is_urgent();
             pass_checksums(comparison, node, &mut answer, now);
         }
 
@@ -233,15 +241,14 @@ impl MirrorAnswers {
             Ok(reply) => (Some(reply.status), reply.failure),
             Err(error) => (None, Some(error)),
         };
-        // The status is news if it differs from the last one, or is for another revision.
-        let has_changed = record.status != status || record.status_turn != order.turn;
-        record.status = status;
-        record.status_turn = order.turn;
+        let has_changed = known.status != status || known.status_generation != order.generation;
+        known.status = status;
+        known.status_generation = order.generation;
         if let Some(status) = status {
-            record.track_connection(&status, now);
+            known.record_status(&status, now);
         }
-        record.record_outcome(order, error, now);
-        order.step != MirrorStep::ReportStatus || has_changed || is_comparison_urgent
+        known.record_outcome(order, error, now);
+        order.step != MirrorStep::ReportStatus || has_changed || wants_next_checksums_now
     }
 
     /// Updates the comparisons of mirrored volumes from the state, keeping their progress where it
@@ -253,14 +260,15 @@ impl MirrorAnswers {
             state.mirrors().filter(|(_, record)| state.needs_mirror_comparison(record))
         {
             let volume = state.mirrored_volume(number);
-            let Some(mut scan) = volume.and_then(|item| FileComparison::of(record, item.node))
+            let Some(mut comparison) =
+                volume.and_then(|item| FileComparison::of(record, item.node))
             else {
                 continue;
             };
             if let Some(earlier) = earlier.remove(&number) {
-                scan = scan.with_progress_of(earlier);
+                comparison = comparison.with_progress_of(earlier);
             }
-            self.comparisons.insert(number, scan);
+            self.comparisons.insert(number, comparison);
         }
         self.nodes.retain(|(number, node), _| {
             // While a volume is mirrored, keep the answers of all nodes, because any node may be
@@ -272,21 +280,25 @@ impl MirrorAnswers {
     }
 
     /// Returns the recent status of `node` for the mirrored volume `number`, if it answers an order
-    /// of this `turn`. The turn rises with each change of the mirror's record, so a status from an
-    /// earlier turn is not safe to decide on.
+    /// of this `generation`. The generation rises with each change of the mirror's record, so a
+    /// status from an earlier one is not safe to decide on.
     pub(super) fn status(
         &self,
         number: u64,
         node: NodeId,
-        turn: u64,
+        generation: u64,
         now: u64,
     ) -> Option<&MirrorStatus> {
-        let record = self.nodes.get(&(number, node)).filter(|record| record.status_turn == turn)?;
+        let record = self
+            .nodes
+            .get(&(number, node))
+            .filter(|record| record.status_generation == generation)?;
         if now < record.answered_at + STATUS_COUNTS_MS { record.status.as_ref() } else { None }
     }
 
-    /// Returns the latest status of `node` for the mirrored volume `number`, from any turn. The
-    /// status must be recent, unless the node was last ordered to take a step, which may be slow.
+    /// Returns the latest status of `node` for the mirrored volume `number`, even if the mirror's
+    /// record has changed since. The status must be recent, unless the node was last ordered to
+    /// take a step, which may be slow.
     pub(super) fn last_status(&self, number: u64, node: NodeId, now: u64) -> Option<&MirrorStatus> {
         let record = self.nodes.get(&(number, node))?;
         let is_taking_step =
@@ -298,7 +310,11 @@ impl MirrorAnswers {
         }
     }
 
-    /// Whether the writer has had its file attached ever since its mirror was up to date.
+    /// Returns whether the writer has run without interruption since its mirror was up to date. A
+    /// resync then sends only the new writes.
+    ///
+    /// `attachment` is a random id that changes whenever the node attaches the volume's file to
+    /// DRBD again, for example after a crash.
     pub(super) fn has_kept_writing(&self, number: u64, writer: NodeId) -> bool {
         self.nodes.get(&(number, writer)).is_some_and(|record| {
             record.attachment_when_in_sync.is_some()
@@ -319,18 +335,20 @@ impl MirrorAnswers {
     /// there is still enough time to connect.
     pub(super) fn listens(&self, number: u64, node: NodeId, now: u64) -> bool {
         self.nodes.get(&(number, node)).is_some_and(|record| {
-            let is_fresh = |Listening { turn, since }| {
-                turn == record.status_turn && now < since + MIRROR_LISTENS_MS / 2
+            let is_fresh = |Listening { generation, since }| {
+                generation == record.status_generation && now < since + MIRROR_LISTENS_MS / 2
             };
             record.listens.is_some_and(is_fresh)
         })
     }
 
     /// Returns whether `node` should be polled for its status of volume `number`: its last order
-    /// was for another `turn` of the mirror's record, or was sent `LOOK_EVERY_MS` ago.
-    pub(super) fn is_poll_due(&self, number: u64, node: NodeId, turn: u64, now: u64) -> bool {
+    /// was for another `generation` of the mirror's record, or was sent `LOOK_EVERY_MS` ago.
+    pub(super) fn is_poll_due(&self, number: u64, node: NodeId, generation: u64, now: u64) -> bool {
         let last_order = self.nodes.get(&(number, node)).and_then(|record| record.last_order);
-        last_order.is_none_or(|order| order.turn != turn || now >= order.sent_at + LOOK_EVERY_MS)
+        last_order.is_none_or(|order| {
+            order.generation != generation || now >= order.sent_at + LOOK_EVERY_MS
+        })
     }
 
     /// Returns whether `node` may be ordered to take `step` for volume `number`, or must still back

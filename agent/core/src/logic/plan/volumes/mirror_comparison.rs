@@ -1,11 +1,6 @@
 //! Looks for damage in a mirrored volume while it is in use. The volume is a disk image file on the
 //! *writer* node, which DRBD replicates to a file on the *mirror* node. The leader asks both nodes
-//! for the block checksums of one range after the other. A write in progress can make a block look
-//! different, so the range is read repeatedly. A block counts as damaged only if every read gives
-//! the same two unequal checksums. (A block that is rewritten gets the same data on both nodes.)
-//!
-//! While the mirror is behind, differences are normal. The comparison then looks only for what a
-//! resync would destroy: data on the mirror where the writer has zeros.
+//! for the block checksums of one range after the other, and compares them.
 
 // DRBD's own verification is not used. It would mark the blocks that differ, and the next
 // connection would overwrite them on the mirror, although the writer may be the damaged one.
@@ -20,16 +15,24 @@ use disco_model::{
 const READS: u32 = 20;
 /// The number of reads once damage is certain. Further differing blocks only add to its size.
 const READS_OF_DAMAGED: u32 = 2;
-/// How often progress is written to the log. A new leader, or a new turn, continues from the last
-/// logged result.
+/// How often progress is written to the log. The comparison continues from the last logged result
+/// after a change of the leader or of the mirror's record.
 const LOGGED_EVERY_BYTES: u64 = 1 << 30;
 const RETRY_AFTER_MS: u64 = 60_000;
 
 /// The progress of comparing one volume with its mirror. Each array has the writer first, then the
 /// mirror.
+///
+/// A write in progress can make a block look different, so each range is read repeatedly. A block
+/// counts as damaged only if every read gives the same two unequal checksums. (A block that is
+/// rewritten gets the same data on both nodes.)
+///
+/// While the mirror is behind, differences are normal. The comparison then looks only for what a
+/// resync would destroy: data on the mirror where the writer has zeros.
 #[derive(Clone, Debug)]
 pub(in crate::logic::plan) struct FileComparison {
-    pub turn: u64,
+    /// The revision of the mirror's record on which the comparison is based.
+    pub generation: u64,
     pub result: MirrorComparison,
     pub is_mirror_behind: bool,
     nodes: [NodeId; 2],
@@ -55,31 +58,27 @@ impl FileComparison {
     /// For example, if the log says that the first 3 GB are done, the comparison continues from
     /// there.
     pub(crate) fn of(record: &MirrorRecord, writer: NodeId) -> Option<FileComparison> {
-        // `logged` is the progress saved in the log. `result` is the working copy, which advances
-        // as more of the file is compared.
-        let logged = record.comparison;
-        let result = logged.unwrap_or_default();
-        let is_finished = result.offset >= record.bytes;
+        let saved_progress = record.comparison;
+        let progress = saved_progress.unwrap_or_default();
+        if progress.offset >= record.bytes {
+            return None;
+        }
 
-        // The log requests a comparison by holding a progress value, which starts at offset 0.
-        let is_requested = logged.is_some();
-        // `synced_attachment` is set only while the mirror has every acknowledged write. A mirror
-        // that is behind is compared even without a request, because its resync could destroy data.
-        let is_mirror_behind = record.synced_attachment.is_none();
-        let is_needed = is_requested || is_mirror_behind;
-        if is_finished || !is_needed {
+        // A mirror that is in sync is compared only if the record lists a comparison for it. One
+        // that is behind is compared in any case, because its resync could destroy data.
+        let is_in_sync = record.synced_attachment.is_some();
+        if is_in_sync && saved_progress.is_none() {
             return None;
         }
         Some(FileComparison {
-            // Remember the record's revision number and the ID of this pair of nodes. They tell
-            // later whether the progress is still valid.
-            turn: record.generation,
+            // These two ids tell later whether the record or the pair of nodes has changed.
+            generation: record.generation,
             pairing: record.pairing,
-            result,
-            is_mirror_behind,
+            result: progress,
+            is_mirror_behind: !is_in_sync,
             nodes: [writer, record.mirror?],
             bytes: record.bytes,
-            logged,
+            logged: saved_progress,
             checksums: [None, None],
             reads: 0,
             suspects: Vec::new(),
@@ -88,14 +87,20 @@ impl FileComparison {
         })
     }
 
-    /// Returns this scan with the progress of `earlier`, if that is still valid: the mirror's
+    /// Returns whether the comparison should run without pauses. A mirror that is behind may not
+    /// catch up until the comparison has ended, and protects nothing meanwhile.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_mirror_behind
+    }
+
+    /// Returns this comparison with the progress of `earlier`, if that is still valid: the mirror's
     /// record has not changed, or the same pair of nodes was and still is out of sync.
     pub(crate) fn with_progress_of(self, earlier: FileComparison) -> FileComparison {
         let is_same_pair = (self.nodes, self.pairing) == (earlier.nodes, earlier.pairing);
-        if self.turn == earlier.turn
+        if self.generation == earlier.generation
             || is_same_pair && self.is_mirror_behind && earlier.is_mirror_behind
         {
-            FileComparison { turn: self.turn, logged: self.logged, ..earlier }
+            FileComparison { generation: self.generation, logged: self.logged, ..earlier }
         } else {
             self
         }
@@ -113,13 +118,13 @@ impl FileComparison {
         self.retry_at.is_some_and(|at| now < at)
     }
 
-    /// Returns whether the result so far must be written to the Raft log before the scan goes on:
-    /// at the first difference, after every `LOGGED_EVERY_BYTES`, and at the end.
+    /// Returns whether the result so far must be written to the Raft log before the comparison goes
+    /// on: at the first difference, after every `LOGGED_EVERY_BYTES`, and at the end.
     pub(crate) fn has_result_to_log(&self) -> bool {
         let Some(logged) = self.logged else { return false };
         if self.is_mirror_behind && self.result.differing == 0 {
-            // While the mirror is behind, the scan finds only the writer's damage. Log no progress,
-            // so that these ranges are compared again once the mirror is in step.
+            // While the mirror is behind, the comparison finds only the writer's damage. Log no
+            // progress, so that these ranges are compared again once the mirror is in sync.
             return false;
         }
         let next_checkpoint = self.bytes.min(logged.offset + LOGGED_EVERY_BYTES);
@@ -176,8 +181,8 @@ impl FileComparison {
     /// each block; 0 stands for a block of zeros.
     fn compare_blocks(&mut self, blocks: Vec<[u32; 2]>) {
         if self.reads == 0 {
-            // The first read finds the suspects. While the mirror is behind, differences are normal, so
-            // suspect only blocks in which the writer has zeros.
+            // The first read finds the suspects. While the mirror is behind, differences are
+            // normal, so suspect only blocks in which the writer has zeros.
             let is_suspect = |(_, [writer, mirror]): &(usize, [u32; 2])| {
                 writer != mirror && (*writer == 0 || !self.is_mirror_behind)
             };

@@ -57,9 +57,11 @@ pub(in crate::logic::plan) fn notes(input: &PlanInput) -> impl Iterator<Item = S
         .take(NOTES_MAX)
 }
 
-/// Returns a live manager if losing one would cost the cluster its majority, or `None` if the
-/// cluster would survive that. Prefers `holder`, the node of the volume in question, if it is a
-/// live manager.
+/// Returns a manager to name in a warning if the Raft majority would not survive the loss of one
+/// more manager. Returns `None` if it would.
+///
+/// Every live manager is equally needed then, so any will do as an example. `holder`, the node of
+/// the volume that the warning is about, is preferred.
 pub(super) fn manager_needed_for_quorum<'a>(
     input: &PlanInput<'a>,
     holder: NodeId,
@@ -198,12 +200,9 @@ fn last_failed_restore<'a>(
     recovery: &LossRecovery,
     lost_node: NodeId,
 ) -> Option<&'a Repository> {
-    // A repository stores only its last error (`problem`) and when it last changed (`changed_ms`).
-    // The error may also come from a backup, so use the time to tell the two apart.
-    //
-    // Suppose that `on_loss` waits 10 minutes (`after_ms`), and the node was marked lost at 12:00
-    // (`since_ms`). The leader always gives a node half of the waiting time to report back after
-    // that mark, so no restore begins before 12:05. An error at 12:02 must be from a backup.
+    // A repository's last error (`problem`) may be from a backup or from a restore, so tell the two
+    // apart by its time. No restore begins until the node has been marked as lost for half of the
+    // `on_loss` delay (see `check_waited_long_enough`). Any earlier error is from a backup.
     let lost_since_ms = state.nodes.get(&lost_node).map_or(0, |node| node.since_ms);
     let earliest_restore_ms = lost_since_ms + recovery.after_ms / 2;
     let volumes_with_repositories = recovery.parts.iter();

@@ -103,7 +103,7 @@ impl<'a> Takeover<'a> {
             .filter(|(name, _)| {
                 !loss.has(name) && projects.iter().any(|project| project.owns(name))
             })
-            .filter_map(|(name, volume)| companion(state, name, volume, from))
+            .filter_map(|(name, volume)| as_companion(state, name, volume, from))
             .collect();
         Takeover {
             input,
@@ -114,7 +114,8 @@ impl<'a> Takeover<'a> {
         }
     }
 
-    /// Returns the nodes that can run the volumes' services, or why there is none.
+    /// Returns the nodes that have room for all services that use the lost volumes (`self.loss`).
+    /// The error says why there is none.
     fn candidates(&self) -> Result<Vec<&'a NodeRecord>, String> {
         let state = self.input.state;
         let ready = state.nodes.values().filter(|node| {
@@ -125,8 +126,9 @@ impl<'a> Takeover<'a> {
 
         let mut nodes = Vec::new();
         let mut reason = "no other node is ready".to_owned();
+        let is_lost_volume = |name: &str| self.loss.has(name);
         for node in ready {
-            match self.check_room(node, |name| self.loss.has(name)) {
+            match self.check_room_for_users(node, is_lost_volume) {
                 Ok(()) => nodes.push(node),
                 Err(obstacle) => reason = obstacle,
             }
@@ -135,7 +137,11 @@ impl<'a> Takeover<'a> {
     }
 
     /// Checks that the node can run all services of the volumes that `is_moved` accepts.
-    fn check_room(&self, node: &NodeRecord, is_moved: impl Fn(&str) -> bool) -> Result<(), String> {
+    fn check_room_for_users(
+        &self,
+        node: &NodeRecord,
+        is_moved: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
         let mut capacity = self.room.clone();
         let services = self.input.state.services.values();
         for service in services.filter(|service| service.spec().stateful_mounts().any(&is_moved)) {
@@ -154,7 +160,7 @@ impl<'a> Takeover<'a> {
             self.loss.has(name)
                 || self.companions_on(node.id).any(|other| other.name == name && !other.is_restored)
         };
-        self.check_room(node, is_moved).is_ok()
+        self.check_room_for_users(node, is_moved).is_ok()
             && !self.input.observed.memory.lacks_memory_for_users(self.input.state, node, is_moved)
     }
 
@@ -167,30 +173,19 @@ impl<'a> Takeover<'a> {
     }
 }
 
-/// Returns the node to which a volume goes when the node `from` is lost, as a weighted vote for
-/// where the project's other volumes should go. Returns `None` if the volume has no such
-/// destination.
-///
-/// Suppose that n1 had the volumes `db` and `files`. If `db` has been restored on n2, or is being
-/// restored there, it votes for n2, so that `files` follows. Before any restore, it votes for its
-/// standby: the node that keeps its newest backup unpacked, ready for a failover.
-fn companion<'a>(
+/// Describes the volume `name` as a companion of the other volumes of the lost node `from`: where
+/// it goes, and how strongly the others should follow it. Returns `None` if it has no destination.
+fn as_companion<'a>(
     state: &State,
     name: &'a str,
     volume: &VolumeRecord,
     from: NodeId,
 ) -> Option<Companion<'a>> {
+    // A standby is a node that keeps the volume's newest backup unpacked, ready for a failover.
     let standby = state.standby_of(volume.number);
     let is_restored = volume.node != from;
-
-    // A restore creates a new volume, and moves the old one to the trash. So a volume on another
-    // node counts only if it has replaced a volume that was on `from`.
     let successor = if is_restored {
-        // A failover leaves a note, `dropped`, about the writes that the backup lacked. The note
-        // has the number of the old volume.
-        let replaced_number = volume.dropped?.volume;
-        let replaced = state.trashed_volumes().find(|old| old.record.number == replaced_number)?;
-        if replaced.record.node != from {
+        if node_before_failover(state, volume)? != from {
             return None;
         }
         volume.node
@@ -208,4 +203,12 @@ fn companion<'a>(
     let is_pinned = standby.is_some_and(|standby| standby.is_pinned.is_some());
     let weight = if is_pinned { PINNED_WEIGHT } else { 1 };
     Some(Companion { name, successor, is_restored, weight })
+}
+
+/// If a failover has created `volume` from a backup, returns the node of the volume that it
+/// replaced. The old volume is in the trash, and the new volume's `dropped` field has its number.
+fn node_before_failover(state: &State, volume: &VolumeRecord) -> Option<NodeId> {
+    let old_number = volume.dropped?.volume;
+    let old = state.trashed_volumes().find(|old| old.record.number == old_number)?;
+    Some(old.record.node)
 }

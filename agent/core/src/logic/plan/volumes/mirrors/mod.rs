@@ -1,19 +1,16 @@
-//! Plans mirrored volumes. Such a volume is a disk image file, which DRBD replicates from the node
-//! that uses it, the *writer*, to a file on a second node, the *mirror*, which can take over. The
-//! leader polls both nodes, sends them steps, and keeps a *record* of the mirror in the Raft log.
-//!
-//! When the link is lost, the kernel freezes the writer. It resumes only after the record says that
-//! the mirror is out of sync, so that an outdated mirror can never take over.
-//!
-//! A bug in an earlier release could damage either file. So the two files of a mirror from that
-//! release are *compared* by checksums before one may overwrite the other. If they differ, the user
-//! must choose which to keep.
+//! Plans mirrored volumes. DRBD replicates such a volume's disk image file from the node that uses
+//! it, the *writer*, to a second node, the *mirror*, which can take over. The leader polls both
+//! nodes, tells them what to do next, and keeps a record of each mirror in the Raft log.
 
+// A bug in an earlier release could damage either file. So the two files of a mirror from that
+// release are compared by checksums before one may overwrite the other. If they differ, the user
+// must choose which to keep.
+//
 // The safety rules in full:
 // 1. A frozen writer resumes only after its `Alone` is in the log.
 // 2. Only a mirror that is in sync takes over, and it disconnects from the writer first.
 // 3. Each freeze needs its own `Alone`, so that a late `InSync` cannot follow it.
-// 4. Changes and steps for an earlier turn (revision of the mirror's record) fail.
+// 4. Changes and steps for an earlier generation (revision) of the mirror's record fail.
 // 5. Nodes connect only while the mirror is not in sync, because it is inconsistent in a resync.
 // 6. A mirror that has attached its file again is not in sync, whatever DRBD says.
 // 7. A writer that has restarted or lost its disk yields to a mirror that may be in sync.
@@ -65,13 +62,13 @@ impl<'a> MirroredVolume<'a> {
         let status =
             |node| input.observed.mirrors.status(number, node, record.generation, input.now.mono);
         let (writer, mirror) = (status(volume.node), record.mirror.and_then(status));
-        let scan = input
+        let comparison = input
             .observed
             .mirrors
             .comparisons
             .get(&number)
-            .filter(|comparison| comparison.turn == record.generation);
-        Some(MirroredVolume { number, volume, record, writer, mirror, comparison: scan })
+            .filter(|comparison| comparison.generation == record.generation);
+        Some(MirroredVolume { number, volume, record, writer, mirror, comparison })
     }
 
     /// This volume and those that change roles, or begin their mirrors, together with it.
@@ -113,7 +110,7 @@ impl<'a> MirroredVolume<'a> {
     /// Returns the comparison's result so far. Until the upgrade is finished, only the leader knows
     /// it.
     fn comparison_result(&self) -> Option<MirrorComparison> {
-        self.record.comparison.or(self.comparison.map(|scan| scan.result))
+        self.record.comparison.or(self.comparison.map(|comparison| comparison.result))
     }
 
     fn files_differ(&self) -> bool {
@@ -129,7 +126,9 @@ impl<'a> MirroredVolume<'a> {
         // pairing, which begins with a new mirror or when a user chooses the writer.
         let has_nothing =
             |status: &MirrorStatus| status.lacks_file || status.pairing != self.record.pairing;
-        let clears_writer = |scan: &FileComparison| scan.has_ended() && scan.result.differing == 0;
+        let clears_writer = |comparison: &FileComparison| {
+            comparison.has_ended() && comparison.result.differing == 0
+        };
         input.state.needs_mirror_comparison(self.record)
             && !self.mirror.is_some_and(has_nothing)
             && !self.comparison.is_some_and(clears_writer)
@@ -262,30 +261,30 @@ fn clean_up_former_mirrors(
     }
 }
 
-/// Sends the nodes their planned `steps`, and advances the comparison of a writer's file with its
-/// mirror's, if one is running.
+/// Sends the nodes their planned `steps`. If a volume's two files are being compared by checksums,
+/// also advances that comparison.
 fn send_steps(input: &PlanInput, steps: Steps, decisions: &mut Vec<Decision>) {
-    // Save the comparison's progress in the Raft log. `turn` is the revision of the mirror's record
-    // on which the comparison is based, so that an outdated result has no effect.
-    let running_comparison = due_comparison(input);
-    if let Some((number, comparison)) = running_comparison
+    let compared = due_comparison(input);
+    if let Some((number, comparison)) = compared
         && comparison.has_result_to_log()
     {
-        decisions.push(propose(
-            vec![(number, comparison.turn)],
-            MirrorChange::Compared(comparison.result),
-        ));
+        decisions.push(propose_comparison_result(number, comparison));
     }
     for ((number, node), step) in steps {
-        // If this is the volume being compared, `order` adds a request for checksums to its polls.
-        let comparison = match running_comparison {
+        let comparison = match compared {
             Some((compared_volume, comparison)) if compared_volume == number => Some(comparison),
             _ => None,
         };
-        if let Some(order) = order(input, number, node, step, comparison) {
+        if let Some(order) = order_if_due(input, number, node, step, comparison) {
             decisions.push(Decision::Call(PlannedCall::OrderMirror(node, order)));
         }
     }
+}
+
+/// Proposes to save the progress of the `comparison` of volume `number` in the Raft log. That has
+/// no effect if the mirror's record has changed in the meantime.
+fn propose_comparison_result(number: u64, comparison: &FileComparison) -> Decision {
+    propose(vec![(number, comparison.generation)], MirrorChange::Compared(comparison.result))
 }
 
 /// Returns the number of the volume whose two files should be compared now, and its comparison.
@@ -300,21 +299,16 @@ fn due_comparison<'a>(input: &PlanInput<'a>) -> Option<(u64, &'a FileComparison)
     runnable.min_by_key(|(_, comparison)| if comparison.is_mirror_behind { 0 } else { 1 })
 }
 
-/// Returns the comparison of the two files of volume `number`, if it has work left and both nodes
-/// are in a state in which it can go on.
+/// Returns the checksum comparison of the two files of volume `number`, if it has work left and
+/// both nodes are in a state in which it can go on.
 fn runnable_comparison<'a>(input: &PlanInput<'a>, number: u64) -> Option<&'a FileComparison> {
     let pair = MirroredVolume::of(input, number)?;
     let comparison = pair.comparison?;
-
-    let is_mirror_ready = match pair.record.synced_attachment {
-        // The record says that the mirror is in sync, and has the id of the mirror's DRBD session
-        // ("attachment") at that time. The nodes must confirm both, or missed writes would look
-        // like damage.
-        Some(attachment) => pair.attachment_if_in_sync() == Some(attachment),
-        // The mirror is behind. Compare now only if its resync has to wait for the result.
-        None => !pair.mirror?.is_primary && pair.must_postpone_resync(input),
-    };
-    if !is_mirror_ready || !pair.writer?.may_write() || !input.state.is_volume_usable(number) {
+    let is_writer_ready = pair.writer.is_some_and(MirrorStatus::may_write);
+    if !is_mirror_ready_for_comparison(input, &pair)
+        || !is_writer_ready
+        || !input.state.is_volume_usable(number)
+    {
         return None;
     }
 
@@ -324,6 +318,20 @@ fn runnable_comparison<'a>(input: &PlanInput<'a>, number: u64) -> Option<&'a Fil
     }
     let has_work_left = !comparison.has_ended() || comparison.has_result_to_log();
     has_work_left.then_some(comparison)
+}
+
+/// Returns whether the mirror's file can be compared with the writer's now.
+fn is_mirror_ready_for_comparison(input: &PlanInput, pair: &MirroredVolume) -> bool {
+    // If the record says "in sync", the nodes must confirm that this is still so, in the same DRBD
+    // session. Otherwise, missed writes would look like damage.
+    if let Some(recorded_session) = pair.record.synced_attachment {
+        return pair.attachment_if_in_sync() == Some(recorded_session);
+    }
+
+    // The mirror is behind. Compare only if its resync has to wait for the result, and not while it
+    // is still DRBD's primary, as a former writer can be after a failover.
+    let is_secondary = pair.mirror.is_some_and(|status| !status.is_primary);
+    is_secondary && pair.must_postpone_resync(input)
 }
 
 /// Plans a `group` of mirrored volumes that must change nodes together. Adds changes of their
@@ -449,24 +457,25 @@ fn has_writer_stopped(input: &PlanInput, group: &[MirroredVolume]) -> bool {
 /// permission to run, for `MIRROR_LEASE_MS`. The data would be safe without this wait, but the
 /// services must not run on both nodes at once.
 fn takes_over_in_ms(input: &PlanInput, pair: &MirroredVolume) -> Option<u64> {
-    let node = pair.volume.node;
-    let last_heartbeat_at = if input.state.is_lost(node) {
-        Some(input.observed.heard_at(node))
-    } else {
-        // The writer's daemon is alive, but may not be answering about this volume. That matters
-        // only once the link is lost, because nothing would then resume the frozen writes.
-        if pair.mirror?.link == MirrorLink::Connected {
-            return None;
-        }
-        // Its heartbeats go on, so they must not delay the takeover.
-        None
-    };
-
-    // Count from the writer's last answer about this volume, or its last heartbeat if that is
-    // later.
-    let last_answer_at = input.observed.mirrors.silent_since(pair.number, node)?;
-    let silent_since = last_heartbeat_at.map_or(last_answer_at, |at| at.max(last_answer_at));
+    let silent_since = writer_silent_since(input, pair)?;
     Some((silent_since + MIRROR_LEASE_MS).saturating_sub(input.now.mono))
+}
+
+/// Returns the time from which the writer's silence counts towards a takeover. Returns `None` if
+/// the writer seems to work, or if the leader has not polled it yet.
+fn writer_silent_since(input: &PlanInput, pair: &MirroredVolume) -> Option<u64> {
+    let writer = pair.volume.node;
+    let last_answer_at = input.observed.mirrors.silent_since(pair.number, writer)?;
+    if input.state.is_lost(writer) {
+        let last_heartbeat_at = input.observed.heard_at(writer);
+        return Some(last_heartbeat_at.max(last_answer_at));
+    }
+
+    // The writer's node sends heartbeats, but may not answer the polls about this volume. That is
+    // harmless while the link is up. Without a link, DRBD freezes the writes, and the leader cannot
+    // tell a node that does not answer to resume them.
+    let is_link_up = pair.mirror?.link == MirrorLink::Connected;
+    if is_link_up { None } else { Some(last_answer_at) }
 }
 
 /// Returns the next step for the mirror node of a volume, or `None` if it has nothing to do.
@@ -527,27 +536,26 @@ fn propose(parts: Vec<(u64, u64)>, change: MirrorChange) -> Decision {
 /// Builds the message that tells `node` to take `step` for the mirrored volume `number`. Returns
 /// `None` if nothing needs to be sent now, or an earlier message is still unanswered.
 ///
-/// `scan` is the running comparison of the volume's two files, if any. A status poll
+/// `comparison` is set while the volume's two files are being compared. A status poll
 /// (`ReportStatus`) then also asks for the next checksums.
-fn order(
+fn order_if_due(
     input: &PlanInput,
     number: u64,
     node: NodeId,
     step: MirrorStep,
-    scan: Option<&FileComparison>,
+    comparison: Option<&FileComparison>,
 ) -> Option<MirrorOrder> {
     let (answers, now) = (&input.observed.mirrors, input.now.mono);
     let record = input.state.mirror_record(number)?;
-    let checksums_at = match scan {
-        Some(scan) if step == MirrorStep::ReportStatus => scan.next_offset_for(node),
+    let checksum_offset = match comparison {
+        Some(comparison) if step == MirrorStep::ReportStatus => comparison.next_offset_for(node),
         _ => None,
     };
 
-    // `synced_attachment` is set only while the mirror is in sync. A mirror that is behind protects
-    // nothing, and its resync has to wait for the comparison. So ask for checksums without the
-    // usual pause between polls.
+    // A mirror that is behind may not catch up until the comparison has ended, so do not pause
+    // between the requests for checksums.
     let is_mirror_behind = record.synced_attachment.is_none();
-    let is_urgent = checksums_at.is_some() && is_mirror_behind;
+    let is_urgent = checksum_offset.is_some() && is_mirror_behind;
     // While a failed step waits for its retry, only poll the status.
     let step =
         if answers.may_try(number, node, step, now) { step } else { MirrorStep::ReportStatus };
@@ -557,8 +565,20 @@ fn order(
     if !is_due || !input.observed.may_call(CallKey::Mirror(number, node), now) {
         return None;
     }
+    let last_status = answers.status(number, node, record.generation, now);
+    Some(new_order(number, record, step, last_status, checksum_offset))
+}
 
-    Some(MirrorOrder {
+/// Builds an order for the mirrored volume `number`. `last_status` is the receiving node's status
+/// on which `step` is based.
+fn new_order(
+    number: u64,
+    record: &MirrorRecord,
+    step: MirrorStep,
+    last_status: Option<&MirrorStatus>,
+    checksum_offset: Option<u64>,
+) -> MirrorOrder {
+    MirrorOrder {
         name: record.name.clone(),
         number,
         // The record's revision, which lets the node reject an outdated order.
@@ -567,16 +587,14 @@ fn order(
         // that the mirror lacks is no longer valid.
         pairing: record.pairing,
         bytes: record.bytes,
-        // The ID of the node's last status report. The node changes this ID whenever its writes
-        // freeze, so a delayed order to resume them cannot end a later freeze.
-        stamp: answers
-            .status(number, node, record.generation, now)
-            .map_or(0, |status| status.stamp),
+        // A node's stamp changes whenever its writes freeze. Sending it back ensures that a delayed
+        // order to resume the writes cannot end a later freeze.
+        stamp: last_status.map_or(0, |status| status.stamp),
         step,
         // The code that sends the order fills in the other node's connection details and any
         // container images.
         peer: None,
         images: Vec::new(),
-        checksums_at,
-    })
+        checksums_at: checksum_offset,
+    }
 }

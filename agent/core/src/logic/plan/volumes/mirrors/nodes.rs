@@ -1,10 +1,7 @@
 //! Chooses the node for a volume's mirror, and the moment for a planned handover to it.
 //!
 //! DRBD replicates a volume from the node that uses it, the *writer*, to its *mirror*. Volumes that
-//! services use together form a *group*, which has one writer and one mirror. A `MirroredVolume` is
-//! one volume with its `record` in the Raft state and the latest statuses of these two nodes.
-//! `steps` collects the instructions that the leader will send to nodes, such as loading the DRBD
-//! kernel module.
+//! services use together form a group, which has one writer and one mirror.
 
 use super::{MirroredVolume, Steps};
 use crate::logic::{
@@ -46,18 +43,7 @@ pub(super) fn new_mirror<'a>(
         return None;
     }
 
-    // If the volumes have different mirrors, follow the one with the lowest rank here. Being in
-    // sync counts most, and then having a mirror at all.
-    let preference = |member: &&MirroredVolume| {
-        let has_mirror = member.record.mirror.is_some();
-        match (member.is_recorded_in_sync(), has_mirror) {
-            (true, true) => 0,
-            (true, false) => 1,
-            (false, true) => 2,
-            (false, false) => 3,
-        }
-    };
-    let current_mirror = group.iter().min_by_key(preference)?.record.mirror;
+    let current_mirror = volume_with_best_mirror(group)?.record.mirror;
 
     // Replace a mirror that makes no progress, unless it may have the only good copy of some
     // blocks. That is possible because a bug in an earlier release could zero blocks on the writer,
@@ -77,6 +63,18 @@ pub(super) fn new_mirror<'a>(
     };
     let volumes: Vec<_> = group.iter().filter(must_change).copied().collect();
     if volumes.is_empty() { None } else { Some((volumes, node)) }
+}
+
+/// Returns the volume of `group` whose mirror the others should share. Prefers a volume whose
+/// mirror is in sync, and then one that has a mirror at all.
+fn volume_with_best_mirror<'g, 'a>(
+    group: &'g [MirroredVolume<'a>],
+) -> Option<&'g MirroredVolume<'a>> {
+    group.iter().min_by_key(|member| {
+        let is_out_of_sync = !member.is_recorded_in_sync();
+        let lacks_mirror = member.record.mirror.is_none();
+        (is_out_of_sync, lacks_mirror)
+    })
 }
 
 /// Returns whether a volume's mirror makes no progress: its node cannot load the DRBD module, or
@@ -116,21 +114,19 @@ pub(super) fn load_drbd_on_both_nodes(
     let (state, first) = (input.state, &group[0]);
     group.iter().try_for_each(|member| state.check_can_start_mirroring(member.number))?;
     let writer = &state.nodes[&first.volume.node];
-    let is_loaded_on_writer = load(input, first, writer, steps)?;
+    let is_loaded_on_writer = request_drbd_module(input, first, writer, steps)?;
     if !is_loaded_on_writer {
         return Ok(false);
     }
 
-    // The same services may use other volumes that are mirrored already. Those could fail over
-    // without these volumes, which would split the services' data between two nodes. So join their
-    // group at once, without waiting for a candidate.
-    let joins_mirrored_volumes = !state.mirror_group_of(first.number).is_empty();
-    if joins_mirrored_volumes {
+    // If the same services have other volumes that are mirrored already, begin at once. Otherwise
+    // those could fail over alone, which would split the services' data between two nodes.
+    let already_mirrored_volumes = state.mirror_group_of(first.number);
+    if !already_mirrored_volumes.is_empty() {
         return Ok(true);
     }
-    let excluded_node = None;
-    let ready_candidate = choose(input, group, excluded_node, steps)?;
-    Ok(ready_candidate.is_some())
+    let mirror_with_module = choose(input, group, None, steps)?;
+    Ok(mirror_with_module.is_some())
 }
 
 /// Adds the step that makes `node` load the DRBD module if it reports lacking it, or else a status
@@ -140,7 +136,7 @@ pub(super) fn load_drbd_on_both_nodes(
 /// # Errors
 /// The last attempt has failed, or the node's runner (its process that manages containers and
 /// volumes) is too old. Attempts continue, because a user may fix the cause.
-fn load(
+fn request_drbd_module(
     input: &PlanInput,
     pair: &MirroredVolume,
     node: &NodeRecord,
@@ -164,19 +160,26 @@ fn load(
         };
     };
     match status.is_loaded {
-        // A node of an earlier release reports `None`: it cannot load the module in advance, and
-        // tries only when replication starts. `Postponed` means that the volume stays unmirrored
-        // until two nodes are known to have the module, so such a node does not qualify.
-        None if pair.record.stage == MirrorStage::Postponed => {
-            Err(format!("the runner of {name} is of an earlier release"))
-        }
-        // In any other stage, assume that such a node will manage to load it.
-        None | Some(true) => Ok(true),
+        Some(true) => Ok(true),
         Some(false) => match failure {
             Some(error) => Err(format!("{name} cannot load the module `drbd`: {error}")),
             None => Ok(false),
         },
+        // Only a node of an earlier release does not say whether the module is loaded.
+        None => check_old_node_may_mirror(pair, node).map(|()| true),
     }
+}
+
+/// Checks whether `node`, which runs an earlier release, may be used for the mirrored volume. Such
+/// a node loads the DRBD module only when replication starts, and is assumed to succeed.
+///
+/// # Errors
+/// Mirroring has been postponed until two nodes confirm the module, which this node cannot do.
+fn check_old_node_may_mirror(pair: &MirroredVolume, node: &NodeRecord) -> Result<(), String> {
+    if pair.record.stage == MirrorStage::Postponed {
+        return Err(format!("the runner of {} is of an earlier release", node.name));
+    }
+    Ok(())
 }
 
 /// Chooses the best node for the mirror of `group`, other than the writer and `except`, which is
@@ -213,7 +216,7 @@ pub(super) fn choose(
         (comes_last, volume_count)
     });
     for node in candidates {
-        match load(input, &group[0], node, steps) {
+        match request_drbd_module(input, &group[0], node, steps) {
             Ok(is_loaded) => return Ok(is_loaded.then_some(node.id)),
             Err(failure) => reason = failure,
         }

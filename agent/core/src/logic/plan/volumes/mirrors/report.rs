@@ -1,12 +1,6 @@
 //! Describes mirrored volumes for `disco status` and `disco plan`, and checks users' requests about
-//! them. Such a volume is a disk image file, which DRBD replicates from the node that uses it, the
-//! *writer*, to a file on its *mirror* node. A `pair` is one volume with the latest statuses of
-//! these two nodes. Volumes that services use together form a *group*, and fail over together.
-//!
-//! A bug in an earlier release could leave zeros in place of data in either file. So the two files
-//! of a mirror from that release are *compared* by checksums. Until then, the mirror may have the
-//! only good copy, and is neither overwritten nor given up. If the files differ, the user chooses
-//! which node's data to keep with `disco volume promote`, which makes that node the writer.
+//! them. DRBD replicates such a volume's disk image file from the node that uses it, the *writer*,
+//! to its *mirror* node. Volumes that services use together fail over together, as a group.
 
 use super::{MirroredVolume, Steps, due_comparison, may_take_over, nodes, takes_over_in_ms};
 use crate::logic::{
@@ -142,7 +136,8 @@ fn last_status<'a>(
     input.observed.mirrors.last_status(pair.number, node, input.now.mono)
 }
 
-/// Like `MirroredVolume::of`, but also uses answers from earlier turns, which are good enough for display.
+/// Like `MirroredVolume::of`, but also uses answers from before the record last changed, which are
+/// good enough for display.
 fn last_seen<'a>(input: &PlanInput<'a>, number: u64) -> Option<MirroredVolume<'a>> {
     let pair = MirroredVolume::of(input, number)?;
     let status = |node| last_status(input, &pair, node);
@@ -184,8 +179,7 @@ fn describe_mirror(
     }
 
     // No node has the mirror yet. Try choosing one, to learn why that fails.
-    let excluded_node = None;
-    let reason = match nodes::choose(input, &group, excluded_node, &mut Steps::new()) {
+    let reason = match nodes::choose(input, &group, None, &mut Steps::new()) {
         Ok(_) => "its mirror begins".into(),
         Err(reason) => reason,
     };
@@ -202,23 +196,25 @@ fn describe_serious_fault(
 ) -> Option<(MirrorState, String)> {
     let state = input.state;
     let writer_node = pair.volume.node;
-    let wait_reason = why_waiting(input, name, pair, group);
-    let difference = difference(input, name, pair, group);
+    let reason_writes_are_blocked = why_waiting(input, name, pair, group);
+    let difference_in_this_volume = difference(input, name, pair, group);
 
-    // The writer is out of action, and the difference keeps the mirror from taking over.
-    if wait_reason.is_some() && state.mirror_differs(pair.number) {
+    // The mirror cannot take over if the files of any volume in the group differ.
+    let has_difference_in_group = state.mirror_differs(pair.number);
+    if reason_writes_are_blocked.is_some() && has_difference_in_group {
         let writer = name_of(state, writer_node);
-        let cause = if pair.writer.is_some() { "has stopped writing" } else { "does not answer" };
-        let reason = difference
+        let has_writer_answered = pair.writer.is_some();
+        let cause = if has_writer_answered { "has stopped writing" } else { "does not answer" };
+        let reason = difference_in_this_volume
             .as_deref()
             .unwrap_or("another volume of its services differs from its mirror");
         return Some((MirrorState::Waiting, format!("{writer} {cause}, and {reason}")));
     }
-    if let Some(reason) = difference {
+    if let Some(reason) = difference_in_this_volume {
         return Some((MirrorState::Differs, reason));
     }
 
-    let mut reason = wait_reason?;
+    let mut reason = reason_writes_are_blocked?;
     if state.is_present(writer_node)
         && let Some(error) = recent_error(input, pair, writer_node)
     {
@@ -262,7 +258,22 @@ fn describe_replication(
         return (MirrorState::CatchingUp, Some(percent), reason);
     }
 
-    // No resync is running, so explain why not.
+    describe_missing_resync(input, name, pair, group, mirror)
+}
+
+/// Explains why the node `mirror` is not catching up with the writer of the volume `name`. Returns
+/// the mirror's state, a percentage to show if any, and the explanation for the user.
+///
+/// A bug in an earlier release could damage either node's file. So a mirror from that release is
+/// neither overwritten nor replaced until the two files have been compared by checksums.
+fn describe_missing_resync(
+    input: &PlanInput,
+    name: &str,
+    pair: &MirroredVolume,
+    group: &[MirroredVolume],
+    mirror: NodeId,
+) -> (MirrorState, Option<u8>, String) {
+    let mirror_name = name_of(input.state, mirror);
     let unprotected = |reason: String| (MirrorState::Alone, None, reason);
     if !input.state.is_present(mirror) {
         let mut reason =
@@ -284,7 +295,7 @@ fn describe_replication(
             comparison_failure(input.state, name, pair).unwrap_or_else(|| other_volume.into()),
         );
     }
-    // The resync waits until a comparison has shown that it would overwrite no good data.
+    // The resync waits for the comparison, which can run only if the mirror answers.
     let has_mirror_answered = pair.mirror.is_some();
     if has_mirror_answered && group.iter().any(|member| member.must_postpone_resync(input)) {
         let reason = format!("its mirror on {mirror_name} is compared before it catches up");
@@ -297,6 +308,9 @@ fn describe_replication(
 
 /// Returns a message that describes how the writer's file differs from the mirror's, and advises
 /// the user which to keep. Returns `None` if no difference is known.
+///
+/// A bug in an earlier release could leave zeros in place of data in either file. The user chooses
+/// a node's data with `disco volume promote`, which makes that node the writer.
 fn difference(
     input: &PlanInput,
     name: &str,
@@ -388,7 +402,7 @@ pub(crate) fn notes(input: &PlanInput) -> Vec<String> {
 }
 
 /// Returns why no node may write to the mirrored volume `name` now, with advice if the user must
-/// act. Returns `None` if the writer is writing, or nothing is known against it.
+/// act. Returns `None` if the writer is writing, or if there is no sign that it has stopped.
 fn why_waiting(
     input: &PlanInput,
     name: &str,
@@ -408,6 +422,8 @@ fn why_waiting(
     if record.is_switching_roles {
         return Some(format!("it is moving to {mirror}"));
     }
+    // Mirroring is being switched on (`Starting`) or off. Resizing a volume ends its mirror and
+    // begins a new one, so the message names that cause too.
     if record.stage != MirrorStage::Active {
         let verb = if record.stage == MirrorStage::Starting { "gets" } else { "loses" };
         return Some(format!(
@@ -426,6 +442,33 @@ fn node_names<'a>(state: &'a State, pair: &MirroredVolume) -> (&'a str, &'a str)
     (name_of(state, pair.volume.node), mirror)
 }
 
+/// Returns a message about a writer of the volume `name` that has not answered the leader's polls.
+/// Returns `None` if the writer seems to work all the same, or has not been polled yet.
+fn describe_silent_writer(
+    input: &PlanInput,
+    name: &str,
+    pair: &MirroredVolume,
+    group: &[MirroredVolume],
+) -> Option<String> {
+    let takeover_in_ms = takes_over_in_ms(input, pair)?;
+    let (writer, mirror) = node_names(input.state, pair);
+    let mirror_answers = pair.mirror.is_some();
+    Some(if !may_take_over(group) {
+        let advice = recovery_advice(input, name, pair);
+        format!(
+            "{writer} does not answer, and no mirror is known to have all writes: bring it back, \
+             or {advice}"
+        )
+    } else if mirror_answers {
+        format!(
+            "{writer} does not answer, and {mirror} takes over in {}",
+            rough_duration(takeover_in_ms)
+        )
+    } else {
+        format!("neither {writer} nor its mirror on {mirror} answers")
+    })
+}
+
 /// Returns a message if the writer of the volume `name` does not answer, or has stopped writing
 /// while its mirror could take over. The message says whether and when the mirror does so.
 fn describe_writer_outage(
@@ -434,28 +477,19 @@ fn describe_writer_outage(
     pair: &MirroredVolume,
     group: &[MirroredVolume],
 ) -> Option<String> {
+    let Some(writer_status) = pair.writer else {
+        return describe_silent_writer(input, name, pair, group);
+    };
     let (writer, mirror) = node_names(input.state, pair);
     let mirror_answers = pair.mirror.is_some();
-    let Some(writer_status) = pair.writer else {
-        let takeover_in_ms = takes_over_in_ms(input, pair)?;
-        return Some(if !may_take_over(group) {
-            let advice = recovery_advice(input, name, pair);
-            format!(
-                "{writer} does not answer, and no mirror is known to have all writes: bring it \
-                 back, or {advice}"
-            )
-        } else if mirror_answers {
-            format!(
-                "{writer} does not answer, and {mirror} takes over in {}",
-                rough_duration(takeover_in_ms)
-            )
-        } else {
-            format!("neither {writer} nor its mirror on {mirror} answers")
-        });
-    };
 
+    // It is no outage if the writer is still DRBD's primary, or has given up that role on purpose.
     let is_planned_handover = pair.record.is_switching_roles && mirror_answers;
-    if writer_status.is_primary || is_planned_handover || !may_take_over(group) {
+    if writer_status.is_primary || is_planned_handover {
+        return None;
+    }
+    // If the mirror is out of sync, there is no takeover to describe.
+    if !may_take_over(group) {
         return None;
     }
     if mirror_answers {
@@ -702,19 +736,7 @@ fn unmet_mirror_requirements(
     name: &str,
     bytes: u64,
 ) -> Vec<String> {
-    let check = |node: &NodeRecord| {
-        check_support(node)?;
-        // The other volumes of this declaration may change their sizes too.
-        let others = state.volumes_on(node.id).chain(state.mirrors_on(node.id));
-        let other_bytes: u64 = others
-            .filter(|other_name| *other_name != name)
-            .filter_map(|other_name| settings.sizes.get(other_name))
-            .sum();
-        // The check adds the present sizes of the node's volumes. Tell it to skip those whose new
-        // sizes are in the sum already.
-        let is_already_counted = |other_name: &str| settings.sizes.contains_key(other_name);
-        state.check_room_for_mirror(node, bytes + other_bytes, is_already_counted)
-    };
+    let check = |node: &NodeRecord| check_can_hold_copy(state, settings, node, name, bytes);
 
     let writer = state.volume(name).and_then(|volume| state.nodes.get(&volume.node));
     let mut missing = Vec::from_iter(writer.and_then(|node| check(node).err()));
@@ -729,4 +751,25 @@ fn unmet_mirror_requirements(
         missing.push("a takeover needs three managers".into());
     }
     missing
+}
+
+/// Checks that `node` supports mirroring, and has room for `bytes` of the volume `name` beside its
+/// other volumes. If the new `settings` give one of those a size, that size counts.
+fn check_can_hold_copy(
+    state: &State,
+    settings: &BackupOptions,
+    node: &NodeRecord,
+    name: &str,
+    bytes: u64,
+) -> Result<(), String> {
+    check_support(node)?;
+    let volumes_on_node = state.volumes_on(node.id).chain(state.mirrors_on(node.id));
+    let newly_declared_bytes: u64 = volumes_on_node
+        .filter(|other| *other != name)
+        .filter_map(|other| settings.sizes.get(other))
+        .sum();
+
+    // `check_room_for_mirror` adds the present sizes of all volumes that are not counted yet.
+    let is_already_counted = |other: &str| settings.sizes.contains_key(other);
+    state.check_room_for_mirror(node, bytes + newly_declared_bytes, is_already_counted)
 }

@@ -11,61 +11,82 @@ use disco_model::volumes::mirror::{
 };
 
 pub(super) enum Next {
+    /// Tell the writer to take this step.
     Step(MirrorStep),
+    /// Change the mirror's record in the Raft log.
     Change(MirrorChange),
 }
 
-/// Checks the latest status of a volume's `writer` for faults, the most urgent first. Returns an
-/// instruction for the node (`Next::Step`), a change to the record in the Raft log
-/// (`Next::Change`), or `None` to wait.
+/// Checks the latest status of a volume's `writer` for faults, the most urgent first. Returns a
+/// step for the node, a change to the record, or `None` to wait.
 ///
-/// Suppose that the writer n1 has rebooted, so it is no longer DRBD's primary. If its mirror n2
-/// still counts as in sync (`may_take_over`), n1 must wait, because n2 can become the writer
-/// instead.
+/// `can_mirror_take_over` says whether the mirror still counts as in sync.
 pub(super) fn next_for_writer(
     input: &PlanInput,
     pair: &MirroredVolume,
     writer: &MirrorStatus,
-    may_take_over: bool,
+    can_mirror_take_over: bool,
 ) -> Option<Next> {
     let record = pair.record;
     if writer.disk == MirrorDisk::Failed {
         return Some(next_after_disk_failure(pair, writer));
     }
-    // Drop a DRBD link that does not replicate the writes to the current mirror.
     if has_useless_link(record, writer) {
         return Some(Next::Step(MirrorStep::Disconnect));
     }
-
-    // `may_lack_writes` is set after a fault such as a failed disk, and normally a user must then
-    // choose which node's data to keep. But if this node is accepting writes right now, no other
-    // node can have newer data. Then record that it continues `Alone`, without its mirror. `stamp`
-    // is the ID of the status report that this decision is based on.
     if record.may_lack_writes {
-        return writer.may_write().then_some(Next::Change(MirrorChange::Alone(writer.stamp)));
+        return next_for_doubted_writer(writer);
     }
 
-    // Do not make the node primary if the mirror may take over instead, or if the other node still
-    // writes, as it can just after a user has chosen a new writer.
-    let last_status = |node| input.observed.mirrors.last_status(pair.number, node, input.now.mono);
-    let other_writes = record.mirror.and_then(last_status).is_some_and(MirrorStatus::may_write);
-    if !writer.is_primary && (may_take_over || other_writes) {
+    // A writer that has rebooted is no longer DRBD's primary. It must not resume that role if the
+    // mirror can take over instead, or is writing.
+    if !writer.is_primary && (can_mirror_take_over || is_mirror_writing(input, pair)) {
         return None;
     }
 
-    // If the writer's file is gone, the mirror may have the only copy. `Doubt` sets
-    // `may_lack_writes` in the record, which keeps the mirror's data from being discarded.
+    // If the writer's file is gone, the mirror may have the only copy. Recording the doubt keeps
+    // the mirror's data from being discarded.
     if writer.lacks_file && record.mirror.is_some() {
         return Some(Next::Change(MirrorChange::Doubt));
     }
     next_for_sound_writer(input, pair, writer)
 }
 
+/// Returns what to do about a writer that might lack acknowledged writes, for example after a disk
+/// failure. Normally nothing happens until a user chooses which node's data to keep.
+///
+/// But if the writer is accepting writes right now, no other node can have newer data. So it
+/// continues without its mirror.
+fn next_for_doubted_writer(writer: &MirrorStatus) -> Option<Next> {
+    writer.may_write().then_some(record_writing_alone(writer))
+}
+
+/// Returns whether the mirror's node still writes, as it can just after a user has chosen a new
+/// writer.
+fn is_mirror_writing(input: &PlanInput, pair: &MirroredVolume) -> bool {
+    let Some(node) = pair.record.mirror else { return false };
+    let status = input.observed.mirrors.last_status(pair.number, node, input.now.mono);
+    status.is_some_and(MirrorStatus::may_write)
+}
+
+/// Returns the change that marks the mirror as out of sync, and permits `writer` to write without
+/// it. The permission names the writer's present status by its `stamp`, which changes with each
+/// freeze. So a later freeze needs a new permission.
+fn record_writing_alone(writer: &MirrorStatus) -> Next {
+    Next::Change(MirrorChange::Alone(writer.stamp))
+}
+
+/// Returns whether the record has the permission from `record_writing_alone` for the present status
+/// of `writer`.
+fn is_permitted_to_write_alone(record: &MirrorRecord, writer: &MirrorStatus) -> bool {
+    record.released == Some(writer.stamp)
+}
+
 /// Returns what to do when the writer's disk has failed, so that later writes have reached only the
 /// mirror. First records that the mirror is in sync, or else that the writer may lack writes. Then
 /// detaches the writer.
 fn next_after_disk_failure(pair: &MirroredVolume, writer: &MirrorStatus) -> Next {
-    if let Some(change) = in_sync_change(pair) {
+    if let Some(change) = change_if_newly_in_sync(pair) {
         Next::Change(change)
     } else if writer.is_primary && !pair.record.may_lack_writes {
         Next::Change(MirrorChange::Doubt)
@@ -76,7 +97,7 @@ fn next_after_disk_failure(pair: &MirroredVolume, writer: &MirrorStatus) -> Next
 
 /// Returns the change that records the mirror as in sync, if it is in sync and the record does not
 /// say so yet.
-fn in_sync_change(pair: &MirroredVolume) -> Option<MirrorChange> {
+fn change_if_newly_in_sync(pair: &MirroredVolume) -> Option<MirrorChange> {
     let attachment = pair.attachment_if_in_sync()?;
     let is_recorded = pair.record.synced_attachment == Some(attachment);
     if is_recorded { None } else { Some(MirrorChange::InStep(attachment)) }
@@ -135,7 +156,7 @@ fn next_for_sound_writer(
             Some(Next::Change(MirrorChange::Ended))
         } else {
             // Once no task uses the volume, have the node turn it back into a plain file.
-            step_once_unused(input, pair, MirrorStep::Release)
+            step_if_volume_unused(input, pair, MirrorStep::Release)
         };
     }
 
@@ -165,11 +186,8 @@ fn next_to_enable_writes(
         return None;
     }
 
-    // The writer's `stamp` is an id that differs for each freeze. Logging `Alone` stores it in
-    // `released`, which permits the writer to resume from this freeze, but not from a later one.
-    let is_logged = pair.record.released == Some(writer.stamp);
-    if !is_logged {
-        return Some(Next::Change(MirrorChange::Alone(writer.stamp)));
+    if !is_permitted_to_write_alone(pair.record, writer) {
+        return Some(record_writing_alone(writer));
     }
     let has_data = pair.volume.is_filled == Some(true);
     Some(Next::Step(if !is_starting {
@@ -191,15 +209,17 @@ fn next_while_writing(input: &PlanInput, pair: &MirroredVolume, is_linked: bool)
     if record.stage == MirrorStage::Starting {
         return Some(Next::Change(MirrorChange::Started));
     }
+    // Mirroring is being switched off. Disconnect as soon as no task uses the volume.
     if record.stage == MirrorStage::Ending {
-        return step_once_unused(input, pair, MirrorStep::Disconnect);
+        return step_if_volume_unused(input, pair, MirrorStep::Disconnect);
     }
     // In a planned handover to the mirror, the writer gives up DRBD's primary role.
     if record.is_switching_roles {
-        return step_once_unused(input, pair, MirrorStep::Demote);
+        return step_if_volume_unused(input, pair, MirrorStep::Demote);
     }
+    // With a link, all that is left is to record when the mirror has caught up.
     if is_linked {
-        return in_sync_change(pair).map(Next::Change);
+        return change_if_newly_in_sync(pair).map(Next::Change);
     }
 
     // Connect as soon as the mirror is listening.
@@ -210,6 +230,10 @@ fn next_while_writing(input: &PlanInput, pair: &MirroredVolume, is_linked: bool)
 }
 
 /// Returns `step`, or `None` as long as a stopping task still uses the volume.
-fn step_once_unused(input: &PlanInput, pair: &MirroredVolume, step: MirrorStep) -> Option<Next> {
+fn step_if_volume_unused(
+    input: &PlanInput,
+    pair: &MirroredVolume,
+    step: MirrorStep,
+) -> Option<Next> {
     if pair.is_in_use(input) { None } else { Some(Next::Step(step)) }
 }
