@@ -25,7 +25,11 @@ use disco_model::{
         node::NodeRecord,
     },
     services::{service::service_of_one_off, service_record::ServiceRecord, task::TaskRecord},
-    volumes::{lease::Lease, ties::ConstraintKind, volume::VolumeRecord},
+    volumes::{
+        lease::Lease,
+        ties::{ConstraintKind, PlacementConstraint},
+        volume::VolumeRecord,
+    },
 };
 use std::{
     cmp::Reverse,
@@ -96,14 +100,9 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
         .iter()
         .filter_map(|service| outage(after.state, service, &specs, &outages, &reasons));
 
-    // Public host names keep pointing at the lost nodes, unless a leader can change their DNS
-    // records or move the public IP address.
-    let mut fixed_names = Vec::new();
-    let can_redirect_names = state.sets_dns() || input.observed.attachment.address().is_some();
-    if !(keeps_majority && can_redirect_names) {
-        fixed_names.extend(state.public_hosts().into_iter().map(String::from));
-    }
+    let fixed_names = names_stuck_on_lost_nodes(input, keeps_majority);
     LossForecast {
+        // The forecast has room for one node only. For a lost zone, it names the first.
         node: lost[0],
         keeps_majority,
         services: services.collect(),
@@ -112,13 +111,40 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
             .flat_map(|node| volumes(input, &after, *node, keeps_majority))
             .collect(),
         fixed_names,
+        // The caller may attach a second forecast here, for the loss of the node's whole zone.
         zone: None,
     }
 }
 
-/// For each service that stops: how many milliseconds after the loss it works again, or `None` for
-/// never.
-type Outages<'a> = BTreeMap<&'a str, Option<u64>>;
+/// Returns the public host names that would keep pointing at the lost nodes. That is all of them,
+/// unless a leader remains and can change their DNS records or move the public IP address.
+fn names_stuck_on_lost_nodes(input: &PlanInput, has_leader: bool) -> Vec<String> {
+    let has_movable_address = input.observed.attachment.address().is_some();
+    if has_leader && (input.state.sets_dns() || has_movable_address) {
+        return Vec::new();
+    }
+    input.state.public_hosts().into_iter().map(String::from).collect()
+}
+
+/// When a service that has stopped works again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recovery {
+    /// This many milliseconds after the loss.
+    AfterMs(u64),
+    Never,
+}
+
+impl Recovery {
+    fn after_ms(self) -> Option<u64> {
+        match self {
+            Recovery::AfterMs(ms) => Some(ms),
+            Recovery::Never => None,
+        }
+    }
+}
+
+/// The services that stop working, by name.
+type Outages<'a> = BTreeMap<&'a str, Recovery>;
 
 /// Runs the `simulation` to its end, and records which of `services` stop working, and for how
 /// long. Without a leader, nothing recovers.
@@ -132,9 +158,10 @@ fn simulate_outages<'a>(
         for service in services {
             let name = service.name.as_str();
             if !works(simulated, name, has_leader) {
-                outages.insert(name, None);
-            } else if let Some(back_after_ms) = outages.get_mut(name) {
-                back_after_ms.get_or_insert(elapsed_ms);
+                outages.insert(name, Recovery::Never);
+            } else if outages.get(name) == Some(&Recovery::Never) {
+                // The service was down until now.
+                outages.insert(name, Recovery::AfterMs(elapsed_ms));
             }
         }
     };
@@ -165,45 +192,50 @@ fn explain_outages<'a>(
     let mut reasons = BTreeMap::new();
     for service in services {
         let name = service.name.as_str();
+        let recovery = outages.get(name).copied();
+        let mut lost_needs = needs_on_lost_nodes(before, service, lost);
 
-        // Find what the service has on the lost nodes that no failover brings along, such as a bind
-        // mount or a device.
-        let mut left_behind = irreplaceable_constraints(before, name, service.spec());
-        left_behind.retain(|it| {
-            let is_on_lost_node = it.nodes.iter().any(|node| lost.contains(node));
-            is_on_lost_node && !it.kind.moves_with_volumes()
-        });
-
-        // The new node may have its own, outdated copy of a bind-mounted folder. A service that has
-        // restarted on such a copy only gets a warning.
-        //
-        // `outages` maps each service that stopped working to `Some(time of recovery)`, or to
-        // `None` if it never recovered.
-        let has_recovered = matches!(outages.get(name), Some(Some(_)));
-        if has_recovered && let Some(warning) = outdated_files(after.state, service) {
-            left_behind.retain(|it| it.kind != ConstraintKind::Folder);
+        // If the service has restarted on an outdated copy of its folder, only warn about that.
+        if let Some(Recovery::AfterMs(_)) = recovery
+            && let Some(warning) = outdated_files(after.state, service)
+        {
+            lost_needs.retain(|need| need.kind != ConstraintKind::Folder);
             reasons.insert(name, warning);
         }
 
-        // If anything else is left behind, a service that has stopped counts as down even if a task
-        // starts elsewhere. A `WrittenFolder` counts even if other replicas kept running: each
-        // replica writes its own files there, so those on the lost node are gone.
-        let has_stopped = outages.contains_key(name);
-        let never_recovers = outages.get(name) == Some(&None);
-        if let Some(missing) = left_behind.first()
-            && (has_stopped || missing.kind == ConstraintKind::WrittenFolder)
+        let has_stopped = recovery.is_some();
+        if let Some(need) = lost_needs.first()
+            && (has_stopped || has_unique_files_on_each_node(need))
         {
-            outages.insert(name, None);
-
-            // `explain_tie` describes, for the user, what ties the service to the lost node.
-            let description_of_missing = before.explain_tie(missing);
-            reasons.insert(name, description_of_missing);
-        } else if never_recovers {
+            outages.insert(name, Recovery::Never);
+            reasons.insert(name, before.explain_tie(need));
+        } else if recovery == Some(Recovery::Never) {
             let reason = if has_leader { why_down(after, name) } else { NO_MAJORITY.into() };
             reasons.insert(name, reason);
         }
     }
     reasons
+}
+
+/// Returns what `service` needs from the nodes in `lost` that no failover brings along, such as a
+/// bind mount or a device.
+fn needs_on_lost_nodes(
+    state: &State,
+    service: &ServiceRecord,
+    lost: &[NodeId],
+) -> Vec<PlacementConstraint> {
+    let mut needs = irreplaceable_constraints(state, &service.name, service.spec());
+    needs.retain(|need| {
+        let is_on_lost_node = need.nodes.iter().any(|node| lost.contains(node));
+        is_on_lost_node && !need.kind.moves_with_volumes()
+    });
+    needs
+}
+
+/// Returns whether `need` is a folder to which each replica writes its own files. The files on a
+/// lost node are then gone, even if the other replicas keep running.
+fn has_unique_files_on_each_node(need: &PlacementConstraint) -> bool {
+    need.kind == ConstraintKind::WrittenFolder
 }
 
 /// Returns whether the cluster could still elect a leader without the nodes in `lost`: some
@@ -274,13 +306,12 @@ fn place<'a>(input: &PlanInput<'a>, service: &'a ServiceRecord) -> Result<NodeId
 /// Returns the outage that users of `service` would see, which is the longest among its own and
 /// those of the services it depends on. Returns `None` if it is not affected.
 ///
-/// `state` is the state after the simulated loss. `outages` gives, for each service that stops, the
-/// time until it is back (`None` for never), and `reasons` has the explanations.
+/// `state` is the state after the simulated loss. `reasons` has the explanations of `outages`.
 fn outage<'a>(
     state: &State,
     service: &'a ServiceRecord,
     specs: &Specs<'a>,
-    outages: &BTreeMap<&str, Option<u64>>,
+    outages: &Outages,
     reasons: &BTreeMap<&str, String>,
 ) -> Option<ServiceOutage> {
     let mut outage = ServiceOutage {
@@ -300,8 +331,9 @@ fn outage<'a>(
     let relevant_services = needed.into_iter().chain([service.name.as_str()]);
     let relevant_outages = relevant_services.filter_map(|name| Some((name, *outages.get(name)?)));
     // An outage without an end is the longest.
-    let (cause, back_after_ms) = relevant_outages.max_by_key(|(_, ms)| ms.unwrap_or(u64::MAX))?;
-    outage.back_after_ms = back_after_ms;
+    let (cause, recovery) =
+        relevant_outages.max_by_key(|(_, recovery)| recovery.after_ms().unwrap_or(u64::MAX))?;
+    outage.back_after_ms = recovery.after_ms();
     if cause != service.name {
         outage.needs = Some(cause.into());
     }
@@ -336,6 +368,7 @@ fn volumes(
     has_leader: bool,
 ) -> Vec<VolumeLoss> {
     let state = input.state;
+    // Skip the paths of which every node has its own instance. They never need to move.
     let volumes_on_node = || {
         state
             .volumes()
@@ -344,16 +377,10 @@ fn volumes(
 
     // Suggest one node for all the volumes if they fit, so that their services keep depending on a
     // single node.
-    let common_successor = successor(input, volumes_on_node().map(|(name, _)| name), node).ok();
+    let node_for_all = best_restore_node(input, volumes_on_node().map(|(name, _)| name), node).ok();
 
     let describe = |(name, volume): (&str, &VolumeRecord)| {
-        let outcome = match after.state.volume(name) {
-            // The other node of a mirror may be in the same lost zone.
-            Some(new) if new.node != node && after.state.is_lost(new.node) => VolumeOutcome::Stays,
-            Some(new) if new.number != volume.number => VolumeOutcome::Restored,
-            Some(new) if new.node != node => VolumeOutcome::Moves,
-            _ => VolumeOutcome::Stays,
-        };
+        let outcome = volume_outcome(after.state, name, volume);
         let reason = if outcome == VolumeOutcome::Stays {
             why_no_failover(state, after, name, volume, has_leader)
         } else {
@@ -365,10 +392,27 @@ fn volumes(
             outcome,
             backup_age_ms: on_loss::backup_age_ms(input, volume),
             reason,
-            restore_on: restore_on(input, name, node, common_successor),
+            restore_on: restore_on(input, name, node, node_for_all),
         }
     };
     volumes_on_node().map(describe).collect()
+}
+
+/// Returns what has become of the volume `name` in `after`, the state at the end of the simulation.
+/// `old` is the volume's record from before its node was lost.
+fn volume_outcome(after: &State, name: &str, old: &VolumeRecord) -> VolumeOutcome {
+    let Some(new) = after.volume(name) else { return VolumeOutcome::Stays };
+    let has_moved = new.node != old.node;
+
+    // If a whole zone is lost, the volume may have failed over to another lost node.
+    if has_moved && after.is_lost(new.node) {
+        return VolumeOutcome::Stays;
+    }
+    // A restore creates a volume with the same name and a new number.
+    if new.number != old.number {
+        return VolumeOutcome::Restored;
+    }
+    if has_moved { VolumeOutcome::Moves } else { VolumeOutcome::Stays }
 }
 
 /// Explains why the volume `name` has stayed on its lost node in the simulation. `before` is the
@@ -406,12 +450,11 @@ fn fails_over_by_option(state: &State, name: &str) -> bool {
     state.volume_backup_options(name).lease_ms().is_some()
 }
 
-/// Chooses the node on which to restore the volume `name` of the node `lost`, and the volumes used
-/// with it. A service needs all its volumes on one node. If only some were restored, it could not
-/// run even when the lost node is back.
+/// Suggests a node on which a user could restore the volume `name` of the node `lost`, together
+/// with the other volumes of its services. A service needs all its volumes on one node.
 ///
-/// Returns the node that already has some of these volumes, else `preferred`, else the best
-/// successor.
+/// Returns the node that already has some of these volumes, else `preferred`, else the node that an
+/// automatic failover would choose.
 ///
 /// # Errors
 /// One of the volumes cannot be restored from a backup, or no node can take them.
@@ -436,7 +479,7 @@ fn restore_on(
     }
     match restored_on.or(preferred) {
         Some(node) => Ok(node),
-        None => successor(input, group.into_iter(), lost),
+        None => best_restore_node(input, group.into_iter(), lost),
     }
 }
 
@@ -462,8 +505,8 @@ fn check_restorable(state: &State, name: &str, volume: &VolumeRecord) -> Result<
     }
 }
 
-/// The node that `on_loss` would choose for these volumes.
-fn successor<'a>(
+/// Returns the node on which an automatic failover (`on_loss`) would restore the volumes `names`.
+fn best_restore_node<'a>(
     input: &PlanInput,
     names: impl Iterator<Item = &'a str>,
     lost: NodeId,

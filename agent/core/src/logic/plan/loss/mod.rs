@@ -61,7 +61,7 @@ fn irreplaceable_constraints(
     service: &str,
     spec: &ServiceSpec,
 ) -> Vec<PlacementConstraint> {
-    // Each constraint names something that the service needs, and lists the nodes that have it.
+    // `ties` returns all constraints. Each lists the nodes that have what the service needs.
     let mut constraints = state.ties(service, spec);
 
     // Users copy bind-mounted folders between nodes themselves, and a copy may be unfinished. Count
@@ -76,7 +76,8 @@ fn irreplaceable_constraints(
         // Volumes may fail over, so they are checked separately. `Home` only says which node the
         // service prefers, and does not keep it from running elsewhere.
         ConstraintKind::Volume | ConstraintKind::Home => false,
-        // Replicas write to this folder, so each node has different files in it.
+        // Each replica writes its own files to this folder. So even if several nodes have the
+        // folder, none of them has the files of another.
         ConstraintKind::WrittenFolder => true,
         _ => constraint.nodes.len() == 1,
     });

@@ -10,7 +10,10 @@ use disco_model::{
     base::duration::DAY_MS,
     projects::{project::ProjectName, script::Declaration},
     services::service::ServiceSpec,
-    volumes::{backup_options::BackupOptions, ties::ConstraintKind},
+    volumes::{
+        backup_options::BackupOptions,
+        ties::{ConstraintKind, PlacementConstraint},
+    },
 };
 use std::collections::BTreeSet;
 
@@ -75,6 +78,7 @@ fn failover_obstacles(
     service: &str,
     spec: &ServiceSpec,
 ) -> Vec<String> {
+    // Check the volumes and writable bind mounts, unless every node has its own instance of them.
     let single_node_volumes: BTreeSet<&str> =
         input.state.node_bound_data(spec).filter(|name| !spec.is_on_each_node(name)).collect();
     let mut obstacles = Vec::new();
@@ -82,17 +86,23 @@ fn failover_obstacles(
         obstacles.extend(volume_obstacle(input, project, options, volume));
     }
     obstacles.extend(placement_obstacle(input, spec));
-    // Describe each thing that only one node has, such as a bind mount or a device, with a remedy.
+    // Add each thing that only one node has, such as a bind mount or a device.
     for constraint in irreplaceable_constraints(input.state, service, spec) {
-        let remedy = match constraint.kind {
-            ConstraintKind::WrittenFolder | ConstraintKind::NewFolder => "make it a volume".into(),
-            ConstraintKind::NamedNode => "remove `place.node` or `node.hostname`".into(),
-            kind => kind.removal_hint(&constraint.name),
-        };
-        let description = input.state.explain_tie(&constraint);
-        obstacles.push(format!("{description} ({remedy})"));
+        obstacles.push(describe_with_remedy(input, &constraint));
     }
     obstacles
+}
+
+/// Describes a `constraint` that ties a service to one node, and says how to get rid of it.
+fn describe_with_remedy(input: &PlanInput, constraint: &PlacementConstraint) -> String {
+    let remedy = match constraint.kind {
+        // Both are bind-mounted folders that the service's replicas write to.
+        ConstraintKind::WrittenFolder | ConstraintKind::NewFolder => "make it a volume".into(),
+        ConstraintKind::NamedNode => "remove `place.node` or `node.hostname`".into(),
+        kind => kind.removal_hint(&constraint.name),
+    };
+    let description = input.state.explain_tie(constraint);
+    format!("{description} ({remedy})")
 }
 
 /// Returns why the volume `name` would keep its service from surviving the loss of its node.

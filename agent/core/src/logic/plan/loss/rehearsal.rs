@@ -119,20 +119,30 @@ impl<'a> LossSimulation<'a> {
         let Now { mono, wall } = self.real.now;
         self.now = Now { mono: mono.saturating_add(ms), wall: wall.saturating_add(ms) };
 
-        // Mirrors take over once the writer's lease has expired. That depends on the nodes' recent
-        // answers, so it is decided from the real input.
+        // A volume with a live replica on another node fails over to it after a fixed wait.
         if ms >= MIRROR_LEASE_MS {
-            for &node in self.lost {
-                self.apply_all(proposed(mirrors::takeovers(self.real, node)));
-            }
+            self.fail_over_to_mirrors();
         }
-        let volumes = self.lost.iter().flat_map(|node| self.real.state.volumes_on(*node)).count();
-        for _ in 0..ROUNDS_MAX + volumes {
+
+        // A round begins at most one restore from a backup, so allow an extra round per volume.
+        let lost_volumes =
+            self.lost.iter().flat_map(|node| self.real.state.volumes_on(*node)).count();
+        for _ in 0..ROUNDS_MAX + lost_volumes {
             let has_planned = self.apply_all(self.plan());
             let has_answers = self.apply_all(self.simulated_replies());
             if !has_planned && !has_answers {
                 return;
             }
+        }
+    }
+
+    /// Lets the live replicas ("mirrors") of the lost nodes' volumes take over.
+    ///
+    /// Only a mirror that has just reported being in sync may do so. The simulated nodes send no
+    /// such reports, so this uses those of the real cluster.
+    fn fail_over_to_mirrors(&mut self) {
+        for &node in self.lost {
+            self.apply_all(proposed(mirrors::takeovers(self.real, node)));
         }
     }
 
@@ -197,8 +207,8 @@ impl<'a> LossSimulation<'a> {
                 DiskStep::Open => DiskChange::Opened,
                 DiskStep::Create | DiskStep::Ready | DiskStep::Free => continue,
             };
-            let (number, turn) = (disk_volume.volume.number, disk_volume.disk.generation);
-            commands.push(Command::Volume(VolumeChange::Disk { number, generation: turn, change }));
+            let (number, generation) = (disk_volume.volume.number, disk_volume.disk.generation);
+            commands.push(Command::Volume(VolumeChange::Disk { number, generation, change }));
         }
         commands
     }
