@@ -92,7 +92,7 @@ fn next_decision(input: &PlanInput) -> Option<Decision> {
     }
     if let Some(step) = longest_waiting_step(input, authority, &acme_names) {
         if let CertificateStep::Continue(name) = &step
-            && let Some(failure) = fail_expired_order(input, name)
+            && let Some(failure) = failure_if_order_expired(input, name)
         {
             return Some(Decision::Propose(failure));
         }
@@ -100,13 +100,26 @@ fn next_decision(input: &PlanInput) -> Option<Decision> {
     }
 
     // No order needs a step, so ask the authority whether it advises an early renewal (RFC 9773).
-    // Skip certificates that are renewed before the next round of such questions anyway.
-    let next_round_ms = input.cluster_time_ms() + ROUND_MS;
-    let not_due_soon = acme_names
-        .into_iter()
-        .filter(|name| needs_no_renewal_at(input, authority, name, next_round_ms));
-    let name = input.observed.advice.next(not_due_soon, input.observed.since, input.now.mono)?;
+    let name = name_due_for_renewal_advice(input, authority, &acme_names)?;
     call(CertificateStep::AskRenewalAdvice(name.into()))
+}
+
+/// Returns the next of `names` about which to ask `authority` whether it advises an early renewal.
+///
+/// The leader asks about each name once every `ROUND_MS`. It skips a certificate that will be
+/// renewed within that time anyway.
+fn name_due_for_renewal_advice<'a>(
+    input: &PlanInput,
+    authority: &CertificateAuthority,
+    names: &[&'a str],
+) -> Option<&'a str> {
+    let next_round_ms = input.cluster_time_ms() + ROUND_MS;
+    let not_renewed_soon = names
+        .iter()
+        .copied()
+        .filter(|name| needs_no_renewal_at(input, authority, name, next_round_ms));
+    let leader_since = input.observed.since;
+    input.observed.advice.next(not_renewed_soon, leader_since, input.now.mono)
 }
 
 /// Returns the next ACME step of the one among `names` whose step has been due for longest, so that
@@ -177,7 +190,7 @@ fn needs_no_renewal_at(
 }
 
 /// If the order for `name` has been open for too long, returns the command that marks it as failed.
-fn fail_expired_order(input: &PlanInput, name: &str) -> Option<Command> {
+fn failure_if_order_expired(input: &PlanInput, name: &str) -> Option<Command> {
     let order = input.state.certificate(name)?.order.as_ref()?;
     if input.waited_ms(order.since_ms) < ORDER_MS_MAX {
         return None;

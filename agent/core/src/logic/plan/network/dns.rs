@@ -68,9 +68,8 @@ impl<'a> DesiredRecords<'a> {
 /// updates the replicated list of names that have records.
 fn next_step(input: &PlanInput, desired: &DesiredRecords) -> Option<Decision> {
     let (state, dns, now) = (input.state, &input.observed.dns, input.now.mono);
-    // `listed_names` are the names that have records according to the replicated state. If the
-    // option `dns` has been removed, their records can no longer be deleted. So treat the list as
-    // empty, and spend no steps on them that the name in `seeds` needs.
+    // The replicated state lists the names that have records. Ignore that list if the option `dns`
+    // has been removed, because the records can then no longer be deleted.
     let no_names = BTreeSet::new();
     let listed_names =
         if state.sets_dns() { state.dns_names.as_ref().unwrap_or(&no_names) } else { &no_names };
@@ -96,9 +95,8 @@ fn next_step(input: &PlanInput, desired: &DesiredRecords) -> Option<Decision> {
         .filter(|name| dns.next_attempt_at(name) <= now)
         .min_by_key(|name| dns.next_attempt_at(name))?;
 
-    // List the name before creating its records, so that a later leader can delete them. The
-    // exception is the name in `seeds`, if the user has given that option a JavaScript function,
-    // `publish`, that writes the addresses in Disco's place.
+    // List the name before creating its records, so that a later leader can delete them. A name is
+    // not listed if the user's own function (`seeds.publish`) stores its addresses.
     if !listed_names.contains(name) && !state.is_published_by_function(name) {
         return Some(Decision::Propose(Command::DnsName { name: name.to_owned(), is_set: true }));
     }

@@ -30,11 +30,17 @@ struct Configuration {
 
 #[derive(Clone, Debug, Default)]
 struct NameRecords {
-    /// The addresses that were last set for the name, and when they were set.
-    addresses: Option<(Vec<IpAddr>, u64)>,
+    published: Option<Published>,
     tries: RetryBackoff,
     /// Why the last try failed.
     failure: Option<String>,
+}
+
+/// The addresses that were last set for a name, and when they were set.
+#[derive(Clone, Debug)]
+struct Published {
+    addresses: Vec<IpAddr>,
+    at: u64,
 }
 
 impl DnsRecords {
@@ -71,8 +77,8 @@ impl DnsRecords {
 
     /// Whether this leader has recently set exactly these addresses for the name.
     pub fn is_up_to_date(&self, name: &str, addresses: &[IpAddr], now: u64) -> bool {
-        let set = self.by_name.get(name).and_then(|records| records.addresses.as_ref());
-        set.is_some_and(|(set, at)| set == addresses && at + REPEAT_MS > now)
+        let published = self.by_name.get(name).and_then(|records| records.published.as_ref());
+        published.is_some_and(|it| it.addresses == addresses && it.at + REPEAT_MS > now)
     }
 
     /// Whether this leader has tried to set the records of the name, successfully or not.
@@ -85,8 +91,8 @@ impl DnsRecords {
         self.by_name.get(name).map_or(0, |records| records.tries.not_before)
     }
 
-    /// Stores the outcome of an attempt to set the records. After a failure, the next try waits 1
-    /// s, then 2 s, 4 s … 2 min.
+    /// Remembers the `outcome` of a finished attempt to point `name` to `addresses`. This does not
+    /// call the DNS provider. After repeated failures, the next try waits 1 s, 2 s, 4 s … 2 min.
     pub fn set(
         &mut self,
         name: &str,
@@ -97,13 +103,16 @@ impl DnsRecords {
         let records = self.by_name.entry(name.to_owned()).or_default();
         match outcome {
             Ok(()) => {
-                *records =
-                    NameRecords { addresses: Some((addresses, now)), ..NameRecords::default() }
+                let published = Some(Published { addresses, at: now });
+                *records = NameRecords { published, ..NameRecords::default() };
             }
             Err(reason) => {
-                records.tries.not_before = now + records.tries.fail(WAIT_MS_MAX);
+                // Count the failure, which lengthens the wait.
+                let wait_ms = records.tries.fail(WAIT_MS_MAX);
+                records.tries.not_before = now + wait_ms;
                 // After a failure, it is not known which records the provider has.
-                (records.addresses, records.failure) = (None, Some(reason));
+                records.published = None;
+                records.failure = Some(reason);
             }
         }
     }
