@@ -1,10 +1,8 @@
 //! Decides whether a node that finds no cluster creates a new one.
 //!
-//! The node first looks for a cluster for a while. If several nodes without a cluster see each
-//! other, only the one with the lowest id creates a cluster, and the others keep searching until
-//! they find that cluster. A cluster may answer but be unable to admit nodes for the moment,
-//! because it has no leader or no room. A node that has seen such a cluster never creates a second
-//! one, however long it must wait.
+//! A node searches for a cluster at its *seeds*, which are configured addresses of nodes. If
+//! several nodes without a cluster see each other, only the one with the lowest id creates a
+//! cluster. The others keep searching until they find that cluster.
 
 use disco_model::base::ids::NodeId;
 
@@ -52,22 +50,24 @@ impl ClusterFormation {
 
     /// Decides, after an unsuccessful `search` for a cluster, whether to search again or to create
     /// one. `now` is the time when the search ended.
-    ///
-    /// A node creates a cluster only at the end of a search window in which it saw no node with a
-    /// lower id, and was itself among the seeds. It never does once it has seen an existing
-    /// cluster.
     pub fn next_step(&mut self, search: &SeedSearchResult, now: u64) -> FormationStep {
+        // A cluster may answer but admit no node for now, because it has no leader or is full.
+        // Never create a second cluster then, however long the wait.
         self.has_seen_cluster |= search.has_found_cluster;
-        self.must_defer_to_others |=
-            search.is_not_a_seed || search.nodes_without_cluster.iter().any(|id| *id < self.node);
+
+        // Other nodes search only at the seeds. If this node is not a seed, they would never find
+        // its cluster.
+        let sees_lower_id = search.nodes_without_cluster.iter().any(|id| *id < self.node);
+        self.must_defer_to_others |= search.is_not_a_seed || sees_lower_id;
+
         if self.has_seen_cluster || now < self.deadline {
             return FormationStep::SearchAgain;
         }
         if !self.must_defer_to_others {
             return FormationStep::CreateCluster;
         }
-        // The node with the lowest id will create the cluster. If that node disappears instead,
-        // this node will find out in the next window.
+        // Another node should create the cluster. That node may disappear instead, so decide afresh
+        // after another period of searching.
         self.must_defer_to_others = false;
         self.deadline = now + self.window_ms;
         FormationStep::SearchAgain

@@ -58,11 +58,11 @@ impl HeldLease {
         // A lease is represented by its start time: the moment at which this node asked for it.
         let lease_start_ms = self.since?;
 
-        // A worker gets a new lease every second, and the runtime would write each of them to the
-        // disk. So send at most two in each renewal period.
-        let renewal_period_ms = shortest.renewed_after_ms();
+        // The runtime writes each lease to disk, and a new one may arrive every second. So skip
+        // leases that are only slightly newer than the last one sent.
+        let min_gap_ms = shortest.renewed_after_ms() / 2;
         if let Some(last_sent_start_ms) = self.last_sent
-            && lease_start_ms < last_sent_start_ms + renewal_period_ms / 2
+            && lease_start_ms < last_sent_start_ms + min_gap_ms
         {
             return None;
         }

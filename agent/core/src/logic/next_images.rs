@@ -16,7 +16,9 @@ use std::collections::BTreeMap;
 /// The images that the leader wants on this node, keyed by the running task whose successor needs
 /// the image.
 #[derive(Default)]
-pub(crate) struct NextImages(BTreeMap<TaskNumber, Fetch>);
+pub(crate) struct NextImages {
+    fetches: BTreeMap<TaskNumber, Fetch>,
+}
 
 struct Fetch {
     next: NextImage,
@@ -26,10 +28,8 @@ struct Fetch {
 }
 
 enum Phase {
-    /// The fetch begins at this time.
-    Waiting(u64),
-    /// The download is in progress. The value is the completed percentage.
-    Fetching(u8),
+    Waiting { until: u64 },
+    Fetching { percent: u8 },
     Fetched,
 }
 
@@ -37,11 +37,12 @@ impl NextImages {
     /// Replaces the set of wanted images. An image that was already wanted keeps the progress of
     /// its fetch.
     pub(super) fn set(&mut self, requested: Vec<NextImage>) {
-        let mut previous = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.fetches);
         for next in requested {
-            let new = |next| Fetch { next, phase: Phase::Waiting(0), failures: 0, error: None };
+            let new =
+                |next| Fetch { next, phase: Phase::Waiting { until: 0 }, failures: 0, error: None };
             let fetch = previous.remove(&next.task).filter(|fetch| fetch.next == next);
-            self.0.insert(next.task, fetch.unwrap_or_else(|| new(next)));
+            self.fetches.insert(next.task, fetch.unwrap_or_else(|| new(next)));
         }
     }
 
@@ -57,12 +58,14 @@ impl NextImages {
         again_after: impl Fn(u32) -> u64,
     ) {
         // The report can be about an image that is not wanted any more.
-        let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version)
+        let Some(fetch) = self.fetches.get_mut(&task).filter(|fetch| fetch.next.version == version)
         else {
             return;
         };
         match event {
-            ImageFetchEvent::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
+            ImageFetchEvent::Percent(percent) => {
+                fetch.phase = Phase::Fetching { percent: percent / 10 * 10 }
+            }
             ImageFetchEvent::Present => {
                 fetch.phase = Phase::Fetched;
                 fetch.error = None;
@@ -70,44 +73,50 @@ impl NextImages {
             ImageFetchEvent::Failed(reason) => {
                 fetch.error =
                     Some(DetailedNote::new(TaskNote::NextImageNotFetched { version }, &reason));
-                fetch.phase = Phase::Waiting(now + again_after(fetch.failures));
+                fetch.phase = Phase::Waiting { until: now + again_after(fetch.failures) };
                 fetch.failures += 1;
             }
         }
     }
 
-    /// Returns the runtime calls that start the fetches that are due. `runs` says whether a task is
-    /// running. `login` returns the credentials for an image's registry.
+    /// Returns the runtime calls that start the fetches that are due. An image is fetched only
+    /// while the task that it will replace is running. `login` returns the credentials for an
+    /// image's registry.
     pub(super) fn poll(
         &mut self,
         now: u64,
-        runs: impl Fn(TaskNumber) -> bool,
+        is_running: impl Fn(TaskNumber) -> bool,
         login: impl Fn(&NextImage) -> Option<SecretValue>,
     ) -> Vec<TaskCall> {
-        let due = |fetch: &&mut Fetch| {
-            matches!(fetch.phase, Phase::Waiting(at) if at <= now) && runs(fetch.next.task)
-        };
-        let call = |fetch: &mut Fetch| {
-            fetch.phase = Phase::Fetching(0);
-            TaskCall::FetchNext { next: fetch.next.clone(), login: login(&fetch.next) }
-        };
-        self.0.values_mut().filter(due).map(call).collect()
+        let mut calls = Vec::new();
+        for (&current_task, fetch) in &mut self.fetches {
+            let is_due = matches!(fetch.phase, Phase::Waiting { until } if until <= now);
+            if is_due && is_running(current_task) {
+                fetch.phase = Phase::Fetching { percent: 0 };
+                calls.push(TaskCall::FetchNext {
+                    next: fetch.next.clone(),
+                    login: login(&fetch.next),
+                });
+            }
+        }
+        calls
     }
 
     pub(super) fn deadline(&self, runs: impl Fn(TaskNumber) -> bool) -> Option<u64> {
-        let due =
-            |fetch: &Fetch| if let Phase::Waiting(at) = fetch.phase { Some(at) } else { None };
-        self.0.values().filter(|fetch| runs(fetch.next.task)).filter_map(due).min()
+        let due = |fetch: &Fetch| {
+            if let Phase::Waiting { until: at } = fetch.phase { Some(at) } else { None }
+        };
+        self.fetches.values().filter(|fetch| runs(fetch.next.task)).filter_map(due).min()
     }
 
     /// Adds to the `report` about a running task how far the image of its successor has been
     /// fetched, so that the leader stops the task only when that image is there. A failed fetch
     /// becomes the report's error, unless the task has an error of its own.
     pub(super) fn add_progress_to_report(&self, report: &mut TaskReport) {
-        let Some(fetch) = self.0.get(&report.number) else { return };
+        let Some(fetch) = self.fetches.get(&report.number) else { return };
         match fetch.phase {
-            Phase::Waiting(_) => {}
-            Phase::Fetching(percent) => report.pull_percent = Some(percent),
+            Phase::Waiting { .. } => {}
+            Phase::Fetching { percent } => report.pull_percent = Some(percent),
             Phase::Fetched => report.prefetched_version = Some(fetch.next.version),
         }
         if report.error.is_empty()

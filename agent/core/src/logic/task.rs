@@ -65,7 +65,7 @@ pub(super) struct SupervisedTask {
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drain_ends_at: Option<u64>,
-    pub held_files: Option<Vec<WithheldFiles>>,
+    pub withheld_files: Option<Vec<WithheldFiles>>,
     pub attachment: Option<NetworkAttachment>,
     /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that
     /// time.
@@ -73,7 +73,7 @@ pub(super) struct SupervisedTask {
     /// Until this time, the task's first start under this daemon waits for its `after` dependencies
     /// on this node.
     pub dependency_wait_deadline: Option<u64>,
-    /// The task was on disk when the daemon started, so no leader has chosen the moment of its start.
+    /// The task was on disk when the daemon started, so no leader has chosen when it starts.
     pub was_found_on_disk: bool,
     /// When this daemon first started the task.
     first_started_at: Option<u64>,
@@ -110,12 +110,12 @@ pub(super) enum TaskPhase {
 impl SupervisedTask {
     pub(super) fn new(order: TaskOrder, now: u64) -> SupervisedTask {
         let phase = TaskPhase::Waiting { until: now, has_image: false };
+        // The option `after` lists services that must come up first. Wait for them only so long.
+        let has_dependencies = order.spec.after.is_some();
+        let dependency_wait_deadline =
+            has_dependencies.then(|| now + order.spec.update.deadline_ms);
         SupervisedTask {
-            dependency_wait_deadline: order
-                .spec
-                .after
-                .as_ref()
-                .map(|_| now + order.spec.update.deadline_ms),
+            dependency_wait_deadline,
             was_found_on_disk: false,
             first_started_at: None,
             exited_after_ms: None,
@@ -128,16 +128,18 @@ impl SupervisedTask {
             pid: 0,
             is_exiting: false,
             held: false,
+            // `None` would mean that it is unknown whether the task is paused.
             paused: Some(false),
             ports: BTreeMap::new(),
             listening: None,
             exit: None,
             error: None,
             health: TaskHealth::default(),
+            // This is set only while the task initializes a new volume.
             first_start: None,
             lacks_secrets: false,
             drain_ends_at: None,
-            held_files: None,
+            withheld_files: None,
             attachment: None,
             has_slept: false,
         }
@@ -181,15 +183,16 @@ impl SupervisedTask {
             TaskPhase::Fetching { percent } if !self.has_slept => Some(percent),
             _ => None,
         };
-        let health_note = self.health.note(state == TaskState::Running);
+        // Each problem has a sentence for users, and a code for programs (its `note`).
+        let health_problem = self.health.note(state == TaskState::Running);
+        let main_problem = self.error.as_ref().or(health_problem);
         TaskReport {
             number: self.order.number,
             state,
             exit: self.exit,
             error: self.error.as_ref().map(DetailedNote::sentence).unwrap_or_default(),
-            unhealthy: health_note.map(DetailedNote::sentence),
-            // This is the machine-readable code of the error, or else of the health note.
-            note: self.error.as_ref().or(health_note).map(|detailed| detailed.note),
+            unhealthy: health_problem.map(DetailedNote::sentence),
+            note: main_problem.map(|problem| problem.note),
             ports: self.ports.clone(),
             listening: self.listening.clone(),
             restarts: self.restarts,
@@ -199,7 +202,7 @@ impl SupervisedTask {
             prefetched_version: None,
             // Uploaded files that were not copied into a volume, because they would overwrite the
             // service's data.
-            held_files: self.held_files.clone(),
+            held_files: self.withheld_files.clone(),
             // How the container is connected to the cluster's network: routed, or through a proxy.
             attachment: self.attachment,
             // Set while the task initializes a new volume, as a database does when it first starts.
@@ -331,11 +334,10 @@ impl SupervisedTask {
     /// Handles the end of a task that was stopped for being idle. That is no failure, however the
     /// program has ended.
     pub(super) fn handle_asleep(&mut self) {
-        // The phase is still the one from before the end. If it is not a running phase, the task
-        // fell asleep before this daemon started. The machine may have crashed in between and
-        // damaged the image, so the image must be checked again when the task wakes.
-        let was_running_under_this_daemon = self.runs();
-        self.phase = TaskPhase::Asleep { has_image: was_running_under_this_daemon };
+        // A restarted daemon also gets here for a task that it finds asleep, and never saw running.
+        // A crash of the machine may have damaged that task's image, so check it again on waking.
+        let is_image_intact = self.runs();
+        self.phase = TaskPhase::Asleep { has_image: is_image_intact };
         self.has_slept = true;
         self.recent_restarts = 0;
 
@@ -408,9 +410,9 @@ impl SupervisedTask {
         }
     }
 
-    /// Whether this is a new task of an update that has not answered a request yet. If it exits now,
-    /// it has failed even with exit code 0. Otherwise it would count as a finished job, and replace
-    /// the old version.
+    /// Whether this is a new task of an update that has not answered a request yet. If it exits
+    /// now, it has failed even with exit code 0. Otherwise it would count as a finished job, and
+    /// replace the old version.
     pub(super) fn awaits_first_response(&self) -> bool {
         self.order.response_watch.is_some() && self.health.awaits_ports()
     }
@@ -526,6 +528,7 @@ impl SupervisedTask {
         failed: bool,
         now: u64,
     ) {
+        // Stop tracking the initialization of a new volume, if one was in progress.
         self.first_start = None;
         if self.phase == TaskPhase::FallingAsleep {
             return self.handle_asleep();
@@ -549,22 +552,30 @@ impl SupervisedTask {
         self.paused = Some(false);
 
         // The restart policy applies only if nobody asked the task to stop.
-        let was_held = std::mem::take(&mut self.held);
-        let was_stopped =
+        // A stop because of a failure, such as being unhealthy, does not count as such a request.
+        let was_stopped_for_hold = std::mem::take(&mut self.held);
+        let was_asked_to_stop =
             self.phase == TaskPhase::Stopping { failed: false } || !self.order.should_run;
-        if !was_stopped {
+        if !was_asked_to_stop {
             self.error = Some(note);
             return self.apply_restart_policy(failed, now);
         }
         self.error = None;
-        self.phase = if !was_held || !self.order.should_run {
+        self.phase = if was_stopped_for_hold && self.order.should_run {
+            self.phase_after_hold_stop(now)
+        } else {
             TaskPhase::Ended { failed: false }
-        } else if self.order.hold.is_some() {
+        };
+    }
+
+    /// Returns the next phase of a task that was stopped only temporarily. It starts again at once
+    /// if the leader has lifted the hold while the process was stopping.
+    fn phase_after_hold_stop(&self, now: u64) -> TaskPhase {
+        if self.order.hold.is_some() {
             TaskPhase::Held
         } else {
-            // The hold was lifted before the process ended.
             TaskPhase::Waiting { until: now, has_image: false }
-        };
+        }
     }
 
     /// Schedules the restart of a task whose process has ended, with an exponential backoff. Ends

@@ -18,20 +18,14 @@ pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &Ta
         return true;
     }
 
-    // A service's option `after` lists the services that must come up before it, like Compose's
-    // `depends_on`. After a boot, for example, they may still be starting on this node. The wait
-    // for them is limited, and applies only while the task has a `dependency_wait_deadline`.
-    let Some(task) =
-        tasks.get(&order.number).filter(|task| task.dependency_wait_deadline.is_some())
-    else {
+    // The wait for dependencies is limited. Once it is over, the task has no deadline any more.
+    let Some(task) = tasks.get(&order.number) else { return false };
+    if task.dependency_wait_deadline.is_none() {
         return false;
-    };
+    }
+    // Wait for a dependency that is about to meet its `condition`, such as being healthy. But never
+    // wait in a cycle of dependencies, which a rollback can create.
     order.spec.after.iter().flatten().any(|(dependency, condition)| {
-        // Wait if the dependency is on its way to the required `condition`, such as being healthy.
-        // A task that was found on disk after a daemon restart also waits for a dependency that an
-        // update may be replacing, because no leader has timed its start.
-        //
-        // But never wait in a cycle of dependencies, which a rollback can create.
         is_expected_soon(tasks, dependency, *condition, task.was_found_on_disk)
             && !depends_transitively_on(tasks, dependency, &order.service)
     })
@@ -39,7 +33,7 @@ pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &Ta
 
 /// Whether the service `dependency` is likely to reach `condition` soon on this node, so that it is
 /// worth waiting for. `waiter_was_on_disk` says that the waiting task dates from before this daemon
-/// started, so that no leader has chosen the moment of its start.
+/// started.
 fn is_expected_soon(
     tasks: &BTreeMap<TaskNumber, SupervisedTask>,
     dependency: &str,
@@ -51,7 +45,8 @@ fn is_expected_soon(
     if tasks_to_run().next().is_some() {
         return tasks_to_run().all(|task| task.is_on_its_way_to(condition));
     }
-    // If the dependency only has tasks that must stop, an update may be replacing them.
+    // If the dependency only has tasks that must stop, an update may be replacing them. The leader
+    // allows for that when it starts a new task, but a task found on disk must wait by itself.
     waiter_was_on_disk && its_tasks().next().is_some()
 }
 
@@ -73,6 +68,6 @@ fn depends_transitively_on(
     reached.contains(to)
 }
 
-pub(super) fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
+fn is_up(entries: &BTreeMap<TaskNumber, SupervisedTask>, task: TaskNumber) -> bool {
     entries.get(&task).is_some_and(|entry| matches!(entry.phase, TaskPhase::Up { .. }))
 }

@@ -72,39 +72,19 @@ impl TaskSupervisor {
                 task.health.begin(limits);
                 task.handle_up(ready, now);
             }
-            TaskEvent::Ended(exit) => {
-                let failed = exit != ProcessExit::Code(0) || task.awaits_first_response();
-                task.handle_end(
-                    Some(exit),
-                    DetailedNote::new(TaskNote::of_exit(exit), ""),
-                    failed,
-                    now,
-                );
-            }
+            TaskEvent::Ended(exit) => handle_exit(task, exit, now),
 
-            // These reasons are not the program's fault, so its restart policy does not apply: the
-            // lease has expired, the task is on hold or idle, or the machine is shutting down.
+            // The node's lease, a time-limited permission to run the task, has expired.
             TaskEvent::Failed { reason, .. } | TaskEvent::NotStarted { reason }
                 if reason == LAPSED =>
             {
                 self.lease.mark_rejected_by_runtime();
                 task.handle_lease_expiry(now);
             }
-            TaskEvent::Failed { exit, reason } if reason == HELD || reason == SHUT_DOWN => {
-                task.handle_interruption(Some(exit), now)
-            }
+            TaskEvent::Failed { exit, reason } => handle_end_with_reason(task, exit, &reason, now),
             TaskEvent::NotStarted { reason } if reason == SHUT_DOWN => {
                 // Retry after a delay, because every start is refused during the shutdown.
                 task.handle_interruption(None, now + FETCH_AGAIN_MS)
-            }
-            TaskEvent::Failed { reason, .. } if reason == ASLEEP => task.handle_asleep(),
-
-            // Any other reason is a failure of the task.
-            TaskEvent::Failed { exit, reason } => {
-                let was_stopped_as_unhealthy = task.phase == TaskPhase::Stopping { failed: true };
-                let note =
-                    if was_stopped_as_unhealthy { TaskNote::Unhealthy } else { TaskNote::Failed };
-                task.handle_failure(Some(exit), DetailedNote::new(note, &reason), now);
             }
             TaskEvent::NotStarted { mut reason } => {
                 if let Some(order) = self.orders.get(&number)
@@ -116,7 +96,7 @@ impl TaskSupervisor {
             }
 
             TaskEvent::HeldFiles(files) => {
-                task.held_files = Some(files).filter(|files| !files.is_empty())
+                task.withheld_files = Some(files).filter(|files| !files.is_empty())
             }
             TaskEvent::NewVolume(used) => task.handle_new_volume(used, now),
             TaskEvent::Building => task.phase = TaskPhase::Starting,
@@ -141,6 +121,28 @@ impl TaskSupervisor {
                     task.error = Some(DetailedNote::new(TaskNote::OutputLost { lines, bytes }, ""));
                 }
             }
+        }
+    }
+}
+
+/// Handles the exit of a task's program, for which the runtime gives no other reason.
+fn handle_exit(task: &mut SupervisedTask, exit: ProcessExit, now: u64) {
+    let failed = exit != ProcessExit::Code(0) || task.awaits_first_response();
+    task.handle_end(Some(exit), DetailedNote::new(TaskNote::of_exit(exit), ""), failed, now);
+}
+
+/// Handles the end of a task for which the runtime gives a `reason`.
+fn handle_end_with_reason(task: &mut SupervisedTask, exit: ProcessExit, reason: &str, now: u64) {
+    match reason {
+        // These are not the program's fault, so its restart policy does not apply: the task is
+        // stopped temporarily, the machine is shutting down, or the task is idle.
+        HELD | SHUT_DOWN => task.handle_interruption(Some(exit), now),
+        ASLEEP => task.handle_asleep(),
+        _ => {
+            let was_stopped_as_unhealthy = task.phase == TaskPhase::Stopping { failed: true };
+            let note =
+                if was_stopped_as_unhealthy { TaskNote::Unhealthy } else { TaskNote::Failed };
+            task.handle_failure(Some(exit), DetailedNote::new(note, reason), now);
         }
     }
 }

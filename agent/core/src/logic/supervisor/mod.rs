@@ -1,13 +1,9 @@
 //! Supervises this node's tasks (replicas of services). Its inputs are *orders*, in which the
-//! leader says which tasks must run, and events from the runtime, which runs the processes. Its
-//! outputs are calls to that runtime. An order's *hold* stops or pauses a task for now.
+//! leader says which tasks must run, and events from the runtime, which runs the processes.
 //!
 //! Tasks keep running while the daemon restarts, and their orders are saved on disk. Saved orders
 //! may be outdated, so nothing is started until the orders are *trusted*: a leader has sent them
 //! since the daemon started, or no manager has answered for a while.
-//!
-//! A task whose volume can fail over must never run on two nodes at once. So it needs a *lease*: a
-//! time-limited permission that the leader grants to the whole node (`model::volumes::lease`).
 
 mod dependencies;
 mod events;
@@ -153,6 +149,9 @@ impl TaskSupervisor {
     }
 
     /// When this node must ask for a lease; `None`: no task needs one.
+    ///
+    /// A task whose volume can fail over must never run on two nodes at once. So it needs a lease:
+    /// a time-limited permission that the leader grants to the node (`model::volumes::lease`).
     pub fn lease_due(&self) -> Option<u64> {
         self.shortest_lease(|entry| !matches!(entry.phase, TaskPhase::Ended { .. }))
             .map(|shortest| self.lease.renewal_at(shortest))
@@ -185,13 +184,13 @@ impl TaskSupervisor {
 
     /// Whether a task of the service should run here but does not have its image yet.
     pub(crate) fn awaits_image(&self, service: &str) -> bool {
-        let is_new_container = |order: &&TaskOrder| {
+        let needs_image = |order: &&TaskOrder| {
             order.should_run
-                && !is_ended_run(order)
+                && !is_finished_cron_run(order)
                 && order.service == service
                 && order.spec.container.is_some()
         };
-        self.orders.values().filter(is_new_container).any(|order| {
+        self.orders.values().filter(needs_image).any(|order| {
             let phase = self.tasks.get(&order.number).map(|entry| &entry.phase);
             matches!(
                 phase,
@@ -204,16 +203,14 @@ impl TaskSupervisor {
 
     /// Compares the tasks with their orders, and returns the runtime calls that are due, such as
     /// fetching an image, or starting or stopping a task.
-    ///
-    /// Nothing is started until the orders are trusted: a leader has sent them since the daemon
-    /// started, or no manager has answered for a while.
     pub fn poll(&mut self, now: u64) -> Vec<TaskCall> {
         let mut calls = Vec::new();
+        // First wait until the runtime has said which tasks the previous daemon left behind.
         if !self.has_listed_tasks_on_disk {
             return calls;
         }
 
-        self.forget_without_order(now, &mut calls);
+        self.forget_unlisted_tasks(now, &mut calls);
         self.stop_unwanted(now, &mut calls);
         self.stop_tasks_with_expired_lease(now, &mut calls);
         if self.are_orders_trusted {
@@ -225,31 +222,33 @@ impl TaskSupervisor {
             // Check whether the task has finished initializing a new volume.
             entry.poll_first_start(now, &mut calls);
         }
-
-        // Without trusted orders, an ended task could not be restarted, so do not end unhealthy
-        // tasks.
         if self.are_orders_trusted {
-            self.send_secrets(&mut calls);
-            self.stop_unhealthy(now, &mut calls);
-            self.sleep_and_wake_tasks(now, &mut calls);
-            for entry in self.tasks.values_mut() {
-                // Do not retry a failed cron job if, for example, its next run is due first.
-                entry.cancel_late_retry(now, self.wall_ms);
-            }
+            self.poll_with_trusted_orders(now, &mut calls);
         }
 
-        // Tasks that were moved to another node must end here before any other task starts.
-        if self.are_orders_trusted && !self.has_tasks_without_order() {
-            self.start(now, &mut calls);
-        }
-
-        // The runtime refuses to start a task whose lease it lacks, so this call goes before all
-        // others.
+        // Some tasks need a lease, a time-limited permission from the leader. The runtime refuses
+        // to start them without it, so this call goes before all others.
         if let Some(call) = self.lease_call() {
             calls.insert(0, call);
         }
         self.prefetch_images(now, &mut calls);
         calls
+    }
+
+    /// Takes the steps that need trusted orders: starting tasks, and ending those that must start
+    /// again later, such as unhealthy or idle ones.
+    fn poll_with_trusted_orders(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
+        self.send_secrets(calls);
+        self.stop_unhealthy(now, calls);
+        self.sleep_and_wake_tasks(now, calls);
+        for entry in self.tasks.values_mut() {
+            // Give up on a failed cron run if its retry would come too late.
+            entry.cancel_late_retry(now, self.wall_ms);
+        }
+        // Tasks that were moved to another node must end here before any other task starts.
+        if !self.has_tasks_without_order() {
+            self.start(now, calls);
+        }
     }
 
     /// Returns the call that passes the node's renewed lease to the runtime, if one is due.
@@ -279,7 +278,7 @@ impl TaskSupervisor {
     /// Cleans up after the tasks that the leader no longer lists in `self.orders` and that have no
     /// process: forgets them, and tells the runtime to delete their records. Does nothing while
     /// that list may be outdated.
-    fn forget_without_order(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
+    fn forget_unlisted_tasks(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         if !self.are_orders_trusted {
             return;
         }
@@ -472,7 +471,8 @@ impl TaskSupervisor {
     fn start(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         // Begin to track new tasks. A cron job's task that has ended (an "ended run") keeps its
         // order only as a record, and must not start again.
-        for (number, order) in self.orders.iter().filter(|(_, order)| !is_ended_run(order)) {
+        for (number, order) in self.orders.iter().filter(|(_, order)| !is_finished_cron_run(order))
+        {
             self.tasks.entry(*number).or_insert_with(|| SupervisedTask::new(order.clone(), now));
         }
 
@@ -522,9 +522,9 @@ impl TaskSupervisor {
     pub fn task_reports(&self) -> Vec<TaskReport> {
         let mut reports = Vec::with_capacity(self.tasks.len());
         for task in self.tasks.values() {
-            // A cron job's failed task that waits for a retry would be reported as starting. But it
-            // may have been given up long before the daemon restarted, so leave it out until the
-            // orders are up to date.
+            // A failed cron run that waits for a retry is reported as starting. That would be wrong
+            // if its retries were cancelled before the daemon restarted. So wait for trusted
+            // orders.
             if !self.are_orders_trusted && task.attempts.is_retry_pending() {
                 continue;
             }
@@ -570,25 +570,8 @@ impl TaskSupervisor {
     fn next_phase_change_at(&self, task: &SupervisedTask, may_start: bool) -> Option<u64> {
         match task.phase {
             TaskPhase::Waiting { .. } if !may_start => None,
-            // The task has yet to start. `until` is the end of its retry delay.
             TaskPhase::Waiting { until, has_image } => {
-                let needs_fetch = !has_image && task.spec().container.is_some();
-                if needs_fetch {
-                    Some(until)
-                } else if self.unsaved_orders.contains(&task.order.number) {
-                    // The task waits until its order is written to disk.
-                    None
-                } else if must_wait(&self.tasks, &task.order) {
-                    // The task waits for another task to come up, at most until this deadline.
-                    task.dependency_wait_deadline
-                } else if has_image && Lease::for_spec(task.spec()).is_some() {
-                    // This is a container whose image has been fetched, and that needs a lease.
-                    // With a lease, it would have started right after the fetch. So it is waiting
-                    // for the leader to grant one.
-                    None
-                } else {
-                    Some(until)
-                }
+                self.next_start_step_at(task, until, has_image)
             }
             // The task is finishing its open requests, and is stopped at `drain_ends_at`.
             TaskPhase::Up { .. } if task.drain_ends_at.is_some() => task.drain_ends_at,
@@ -597,11 +580,35 @@ impl TaskSupervisor {
             _ => task.ready_at(),
         }
     }
+
+    /// Returns when to fetch the image of a waiting `task`, or to start the task. Its retry delay
+    /// ends at `retry_at`. Returns `None` if the task waits for an event instead of a time.
+    fn next_start_step_at(
+        &self,
+        task: &SupervisedTask,
+        retry_at: u64,
+        has_image: bool,
+    ) -> Option<u64> {
+        // Only the retry delay can hold up a fetch.
+        if !has_image && task.spec().container.is_some() {
+            return Some(retry_at);
+        }
+        // A task starts only after its order has been written to disk.
+        if self.unsaved_orders.contains(&task.order.number) {
+            return None;
+        }
+        if must_wait(&self.tasks, &task.order) {
+            return task.dependency_wait_deadline;
+        }
+        // Only a missing lease (the leader's permission to run) can still hold up a fetched task.
+        let awaits_lease = has_image && Lease::for_spec(task.spec()).is_some();
+        if awaits_lease { None } else { Some(retry_at) }
+    }
 }
 
 /// Whether the task is a scheduled run that has ended, and is only kept as a record. If its program
 /// never started, a new daemon does not find the task on disk, and must not start it now.
-fn is_ended_run(order: &TaskOrder) -> bool {
+fn is_finished_cron_run(order: &TaskOrder) -> bool {
     order.should_run && order.retries_until_ms == Some(0)
 }
 
