@@ -1,13 +1,5 @@
 //! Scores how suitable a node is as a manager, which is a node that votes in Raft. The leader
 //! replaces a voter with another node if that gains enough points.
-//!
-//! A node gets 16 points for each doubling of its memory (from 1 MiB to 4 GiB), and 2 for each
-//! doubling of the minutes since its state last changed (12 at most). It loses 4 for each doubling
-//! of its round-trip time beyond 8 ms, and 24 for each other voter with the same `zone` label.
-//!
-//! Managers hold the cluster's keys, so a node must not gain much by lying about itself. For
-//! example, the memory size that the cloud provider reports overrides the one that the node
-//! reports.
 
 use crate::logic::plan::PlanInput;
 use disco_model::cluster::node::NodeRecord;
@@ -31,9 +23,11 @@ const PER_LATENCY_DOUBLING: u32 = 4;
 const ROUND_TRIP_GOOD_MS: u32 = 8;
 const SAME_ZONE: i64 = 24;
 
-/// Returns the score of one node, without the penalty for sharing a zone. If the provider does not
-/// know the node's memory, the size that the node reports counts once it has been stable for ten
-/// minutes.
+/// Returns the score of one node, without the penalty for sharing a zone.
+///
+/// Managers hold the cluster's keys, so a node must not gain much by lying about itself. The memory
+/// size that the node reports therefore counts only if the provider reports none, and only once it
+/// has been stable for ten minutes.
 pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
     let memory = provided_memory(input, node)
         .or_else(|| input.observed.claimed_memory(node.id, input.now.mono));
@@ -41,7 +35,7 @@ pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
 }
 
 /// Returns how many points the set of Raft `voters` gains if `candidate` replaces the voter at
-/// `index`.
+/// `index`. The result is negative if the candidate is worse.
 pub(crate) fn gain(
     input: &PlanInput,
     voters: &[&NodeRecord],
@@ -51,29 +45,27 @@ pub(crate) fn gain(
     let replaced = voters[index];
     let others: Vec<&NodeRecord> =
         voters.iter().filter(|voter| voter.id != replaced.id).copied().collect();
-    let round_trip_of = |node: &NodeRecord| input.observed.round_trip_ms(node.id).unwrap_or(0);
+    let zone_gain = same_zone_penalty(replaced, &others) - same_zone_penalty(candidate, &others);
+    let total_gain = score_difference(input, replaced, candidate) + zone_gain;
 
+    // Nodes also earn points for uptime, but a longer uptime alone must not cause a swap.
+    let uptime_gain = time_points(input, candidate) - time_points(input, replaced);
+    let gains_only_by_uptime = total_gain > 0 && total_gain <= uptime_gain;
+    if gains_only_by_uptime { 0 } else { total_gain }
+}
+
+/// Returns the score of `candidate` minus that of the voter `replaced`, ignoring their zones.
+///
+/// The candidate could lie to obtain a manager's keys. So a memory size or round-trip time that it
+/// reports itself never counts as better than the voter's.
+fn score_difference(input: &PlanInput, replaced: &NodeRecord, candidate: &NodeRecord) -> i64 {
+    let round_trip_of = |node: &NodeRecord| input.observed.round_trip_ms(node.id).unwrap_or(0);
     let old_memory = provided_memory(input, replaced).unwrap_or(replaced.memory);
     let old_round_trip = round_trip_of(replaced);
-    let old_score = score_with(input, replaced, old_memory, old_round_trip)
-        - same_zone_penalty(replaced, &others);
-
-    // The candidate could lie to obtain a manager's keys, so a value that it reports itself never
-    // counts as better than that of the replaced voter. The only exception is its `zone` label, which it can set if its join token allows labels.
     let new_memory = provided_memory(input, candidate).unwrap_or(candidate.memory.min(old_memory));
     let new_round_trip = round_trip_of(candidate).max(old_round_trip);
-    let new_score = score_with(input, candidate, new_memory, new_round_trip)
-        - same_zone_penalty(candidate, &others);
-
-    // Having been stable for longer must not be enough to replace a voter. So a gain counts only if
-    // the candidate is also better without the points for time. A loss always counts.
-    let gain = new_score - old_score;
-    let gain_from_time = time_points(input, candidate) - time_points(input, replaced);
-    let is_better_apart_from_time = gain > gain_from_time;
-    if gain > 0 && !is_better_apart_from_time {
-        return 0;
-    }
-    gain
+    score_with(input, candidate, new_memory, new_round_trip)
+        - score_with(input, replaced, old_memory, old_round_trip)
 }
 
 /// The memory of the node's machine, as its provider reports it.
@@ -82,6 +74,10 @@ fn provided_memory(input: &PlanInput, node: &NodeRecord) -> Option<u64> {
     input.observed.found(instance.operation)?.memory
 }
 
+/// Returns the score of `node` for the given `memory` (in bytes) and round-trip time. It gets:
+/// - 16 points for each doubling of its memory, from 1 MiB to 4 GiB;
+/// - 2 for each doubling of the minutes since its state last changed, 12 at most;
+/// - minus 4 for each doubling of its round-trip time beyond 8 ms.
 fn score_with(input: &PlanInput, node: &NodeRecord, memory: u64, round_trip_ms: u32) -> i64 {
     let slow = PER_LATENCY_DOUBLING * (round_trip_ms / ROUND_TRIP_GOOD_MS).max(1).ilog2();
     memory_points(memory) + time_points(input, node) - i64::from(slow)
@@ -100,8 +96,8 @@ fn memory_points(bytes: u64) -> i64 {
     i64::from(doublings) * PER_MEMORY_DOUBLING as i64 + beyond as i64
 }
 
-/// Returns the penalty for making `node` a voter. It grows with each voter in `others` that is in
-/// the same zone.
+/// Returns the penalty for making `node` a voter. It grows with each voter in `others` that has the
+/// same `zone` label. A node can set that label itself if its join token allows labels.
 pub(crate) fn same_zone_penalty(node: &NodeRecord, others: &[&NodeRecord]) -> i64 {
     let Some(zone) = node.labels.get(ZONE) else { return 0 };
     let same =

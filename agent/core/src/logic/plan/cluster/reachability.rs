@@ -39,7 +39,14 @@ struct NodeReachability {
     failed_since: Option<u64>,
     failure: Option<UnreachableCause>,
     /// True if some other call to the node has failed since the last attempt to connect.
-    has_failed_call: bool,
+    needs_early_test: bool,
+}
+
+impl NodeReachability {
+    fn forget_failures(&mut self) {
+        self.failed_since = None;
+        self.failure = None;
+    }
 }
 
 /// The result of an attempt to connect to a node.
@@ -60,33 +67,38 @@ impl Reachability {
     /// The node counts as unreachable after the second failure in a row, or after the first if it
     /// has just joined.
     pub fn tested(&mut self, node: NodeId, attempt: ConnectAttempt, heard_at: u64, now: u64) {
-        let ConnectAttempt { address, obstacle, is_new } = attempt;
+        let ConnectAttempt { address, obstacle: error, is_new: has_just_joined } = attempt;
         let fresh_record = || NodeReachability {
             address: address.clone(),
             tested_at: now,
             is_reached: false,
             failed_since: None,
             failure: None,
-            has_failed_call: false,
+            needs_early_test: false,
         };
         let record = self.known.entry(node).or_insert_with(fresh_record);
         if record.address != address {
             *record = fresh_record();
         }
-        (record.tested_at, record.has_failed_call) = (now, false);
-        match obstacle {
-            None => (record.is_reached, record.failed_since, record.failure) = (true, None, None),
-            // The node is silent too, so it may simply have stopped. That is no network problem.
-            Some(_) if heard_at + ALIVE_WITHIN_MS < now => {
-                (record.failed_since, record.failure) = (None, None)
-            }
-            Some(obstacle) => {
-                let has_failed_before = record.failed_since.is_some();
-                record.failed_since.get_or_insert(now);
-                if has_failed_before || is_new {
-                    (record.is_reached, record.failure) = (false, Some(obstacle));
-                }
-            }
+        record.tested_at = now;
+        record.needs_early_test = false;
+
+        let Some(cause) = error else {
+            record.is_reached = true;
+            record.forget_failures();
+            return;
+        };
+        // If the node is silent too, it may simply have stopped. That is no network problem.
+        if heard_at + ALIVE_WITHIN_MS < now {
+            record.forget_failures();
+            return;
+        }
+
+        let has_failed_before = record.failed_since.is_some();
+        record.failed_since.get_or_insert(now);
+        if has_failed_before || has_just_joined {
+            record.is_reached = false;
+            record.failure = Some(cause);
         }
     }
 
@@ -94,7 +106,7 @@ impl Reachability {
     /// `RETRY_MS` instead of a minute.
     pub(crate) fn doubt(&mut self, node: NodeId) {
         if let Some(record) = self.known.get_mut(&node) {
-            record.has_failed_call = true;
+            record.needs_early_test = true;
         }
     }
 
@@ -139,7 +151,7 @@ impl Reachability {
             return true;
         }
         let is_healthy =
-            record.is_reached && record.failed_since.is_none() && !record.has_failed_call;
+            record.is_reached && record.failed_since.is_none() && !record.needs_early_test;
         let wait_ms = if is_healthy { TEST_AGAIN_MS } else { RETRY_MS };
         record.tested_at + wait_ms <= now
     }

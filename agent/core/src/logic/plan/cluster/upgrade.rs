@@ -1,12 +1,8 @@
-//! Decides when an upgrade of the cluster is finished.
+//! Decides when an upgrade of the cluster is finished: once the leader has seen every node run the
+//! newer release for an hour, or earlier at an administrator's request.
 //!
-//! Each release understands the commands of the Raft log up to some version, which the code calls a
-//! "kind". The log may contain only versions up to a replicated limit (`State::kinds_allowed`).
-//! Finishing an upgrade raises that limit. Until then, each node can return to its previous
-//! release.
-//!
-//! The leader finishes an upgrade once it has seen every node run the newer release for an hour. An
-//! administrator can finish it earlier.
+//! Each release can read the Raft log up to some *log version* (`kind` in field names). Finishing
+//! an upgrade allows the newer log version. Until then, nodes can return to their previous release.
 
 use crate::logic::{
     plan::{Decision, PlanInput},
@@ -22,8 +18,8 @@ use disco_model::{
 /// Proposes to finish an upgrade once every node has run the newer release for long enough. This
 /// allows that release's commands in the log, so older releases cannot read the log afterwards.
 pub(in crate::logic::plan) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Wait while the membership changes. `common_log_version` ignores lost nodes outside the Raft group,
-    // but the change might be adding such a node to the group.
+    // Wait while the membership changes. `common_log_version` ignores lost nodes outside the Raft
+    // group, but the change might be adding such a node to the group.
     if input.membership.pending || input.state.destroying {
         return;
     }
@@ -45,8 +41,7 @@ pub fn common_log_version(state: &State, group: &Membership) -> u32 {
     relevant_nodes(state, group).map(|node| node.newest_known_kind).min().unwrap_or_default()
 }
 
-/// Returns the generation of log commands (the kind) to allow if an administrator finishes the
-/// upgrade now.
+/// Returns the log version to allow if an administrator finishes the upgrade now.
 ///
 /// # Errors
 /// A message for the user if a node still runs an older release, or the Raft membership is

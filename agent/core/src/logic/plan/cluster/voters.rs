@@ -1,13 +1,8 @@
 //! Chooses which nodes are the Raft group's voters (the managers) and learners, and changes the
 //! group one step at a time, through joint consensus. All other nodes are workers.
 //!
-//! The number of voters is odd, and at most the cluster option `managers`. A lost voter is
-//! replaced. If no node can replace it, the group shrinks after a while, so that the rest keeps a
-//! quorum.
-//!
-//! A node that is shutting down announces that first (a *departure*), and keeps running briefly so
-//! that another node can take over its vote or its leadership. An administrator can promote or
-//! demote a node, which is stored as the node's `preference`.
+//! A node announces its shutdown (a *departure*), and keeps running briefly so that another node
+//! can take over. An administrator's promotion or demotion of a node is that node's `preference`.
 
 use super::{manager_score, reachability::ALIVE_WITHIN_MS, upgrade};
 use crate::logic::{
@@ -136,28 +131,25 @@ pub fn has_no_successor(input: &PlanInput) -> bool {
     let departures = &input.observed.departures;
     let Some(announced_at) = departures.since(input.me) else { return false };
 
-    // If the last voter stops, the cluster stands still. So wait a little for a node that could
-    // take over, even if the leader has not connected to it yet. The node must have been heard from
-    // recently: within the time after which this cluster counts a node as lost
-    // (`input.lost_after_ms`), but at most the default for that time (`LOST_AFTER_MS`).
-    let silence_limit_ms = input.lost_after_ms.min(LOST_AFTER_MS);
-    let is_possible_successor = |node: &NodeRecord| {
-        may_take_over_vote(input, node) && now < input.observed.heard_at(node.id) + silence_limit_ms
-    };
-    let expects_successor = now < announced_at + WAIT_FOR_SUCCESSOR_MS
-        && input.state.nodes.values().any(is_possible_successor);
-    // Right after an announcement, more nodes may announce their shutdown, so it is too early to
-    // tell which nodes stay.
-    let may_get_more_announcements = departures.may_get_more(now);
-    if may_get_more_announcements || expects_successor {
+    // More nodes may be about to announce their shutdown, so it is too early to tell which stay.
+    if departures.may_get_more(now) {
         return false;
     }
+    // If the last voter stops, the cluster stands still. So wait a little for a node that could
+    // take over, even if the leader has not connected to that node yet.
+    let may_still_wait = now < announced_at + WAIT_FOR_SUCCESSOR_MS;
+    if may_still_wait && input.state.nodes.values().any(|node| is_possible_successor(input, node)) {
+        return false;
+    }
+    !has_remaining_member(input, &desired_group(input, None))
+}
 
-    // The wait is over. Choose the voters and learners as usual, with no promotion or demotion by
-    // an administrator (`role_change`). There is a successor if one of them is reachable and is not
-    // shutting down.
-    let role_change = None;
-    !has_remaining_member(input, &desired_group(input, role_change))
+/// Returns whether `node` could take over a departing manager's vote, and has recently sent a
+/// message.
+fn is_possible_successor(input: &PlanInput, node: &NodeRecord) -> bool {
+    let max_silence_ms = input.lost_after_ms.min(LOST_AFTER_MS);
+    may_take_over_vote(input, node)
+        && input.now.mono < input.observed.heard_at(node.id) + max_silence_ms
 }
 
 /// Leaves the joint configuration. The leader may belong to the old set of voters but not to the
@@ -192,7 +184,11 @@ impl DesiredGroup<'_> {
 
 /// An administrator's request to promote or demote a node. The request is still being checked, and
 /// is not stored in the state yet.
-type Request = Option<(NodeId, Role)>;
+#[derive(Clone, Copy)]
+struct RoleChange {
+    node: NodeId,
+    role: Role,
+}
 
 /// Checks whether the node `id` can be promoted or demoted to `role` now, by choosing the voters as
 /// if the request had been accepted. Accepts an unknown node.
@@ -203,7 +199,7 @@ type Request = Option<(NodeId, Role)>;
 pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), String> {
     let Some(node) = input.state.nodes.get(&id) else { return Ok(()) };
     let name = &node.name;
-    let future_group = desired_group(input, Some((id, role)));
+    let future_group = desired_group(input, Some(RoleChange { node: id, role }));
     let would_vote = future_group.voters.iter().any(|voter| voter.id == id);
     match role {
         _ if input.state.is_leaving(node) => Err(format!("node {name} is leaving the cluster")),
@@ -247,7 +243,8 @@ enum Rank {
     /// A voter that an administrator demoted, or a leader that steps down.
     DemotedVoter,
     Demoted,
-    /// Its machine must be terminated, so it is chosen only if no other live node is available.
+    /// Its machine must be terminated, so it is chosen only if no other live node is available. It
+    /// keeps this rank after handing over the leadership, or its successor would hand that back.
     Surplus,
     /// A lost voter that keeps its vote only if no other node can take it.
     LostLongAgo,
@@ -257,12 +254,15 @@ enum Rank {
 /// `managers: 3` and five healthy nodes, the three current voters stay. If one is lost for long, a
 /// worker takes its place.
 ///
-/// `request` is an optional promotion or demotion by an administrator, to be treated as accepted.
-fn desired_group<'a>(input: &PlanInput<'a>, request: Request) -> DesiredGroup<'a> {
+/// The number of voters is odd, and at most the cluster option `managers`. If no node can replace a
+/// lost voter, the group shrinks after a while, so that the rest keeps a quorum.
+///
+/// `trial` is set to find out what an administrator's promotion or demotion would lead to.
+fn desired_group<'a>(input: &PlanInput<'a>, trial: Option<RoleChange>) -> DesiredGroup<'a> {
     // Give each node a priority, its `Rank`. Roughly, promoted nodes come first, then the current
     // voters, then learners and workers, and last demoted and long-lost nodes. So the group changes
     // as little as possible.
-    let Candidates { mut ranked, absent_members } = rank_nodes(input, request);
+    let Candidates { mut ranked, absent_members } = rank_nodes(input, trial);
 
     // Suppose that all machines must be replaced, but `max_nodes` allows no launch until one has
     // ended. None can end while it is in the Raft group, so shrink the group to the leader alone.
@@ -292,8 +292,9 @@ fn desired_group<'a>(input: &PlanInput<'a>, request: Request) -> DesiredGroup<'a
 
     // If a non-voter has a much higher score as a manager than one of the voters, swap the two. The
     // replaced voter returns to `ranked`, so it may still become a learner.
-    if let Some((replaced_index, replacement)) =
-        find_better_voter(input, &voters, &ready_non_voters, request)
+    if trial.is_none()
+        && let Some((replaced_index, replacement)) =
+            find_better_voter(input, &voters, &ready_non_voters)
     {
         ranked.push((Rank::Voter, voters[replaced_index]));
         voters[replaced_index] = replacement;
@@ -332,49 +333,52 @@ struct Candidates<'a> {
 /// Ranks the nodes that could be Raft voters. Separately lists the `absent_members`, which are lost
 /// or shutting down: they cannot vote, but may stay as learners, and so keep their copy of the log.
 ///
-/// If `request` is set, it is a promotion or demotion to treat as if it had been accepted.
-fn rank_nodes<'a>(input: &PlanInput<'a>, request: Request) -> Candidates<'a> {
+/// `trial` is set to find out what an administrator's promotion or demotion would lead to.
+fn rank_nodes<'a>(input: &PlanInput<'a>, trial: Option<RoleChange>) -> Candidates<'a> {
     let mut ranked = Vec::new();
     let mut absent_members = Vec::new();
     let surplus_node = node_count::node_to_terminate(input);
     for node in input.state.nodes.values() {
-        let preference = match request {
-            Some((id, role)) if id == node.id => Some(role),
+        let preference = match trial {
+            Some(change) if change.node == node.id => Some(change.role),
             _ => node.preference,
         };
         if !may_vote(input, node, preference) {
             continue;
         }
 
-        // Do not rank a node that is shutting down. Its vote is thus taken away while it still
-        // runs, and can help to commit that change.
-        let is_learner =
-            node.member.is_some_and(|member| input.membership.learners.contains(&member));
+        // A node that is shutting down must lose its vote now, while the node can still help to
+        // commit that change.
         if input.observed.departures.contains(node.id) {
-            if is_voter(input, node) || is_learner {
+            if is_voter(input, node) || is_learner(input, node) {
                 absent_members.push(node);
             }
             continue;
         }
 
-        // A node joins the group only after the leader has connected to it. Skip this condition
-        // when checking an administrator's request, which is stored and can take effect later.
+        // A node joins the group only after the leader has connected to it. A trial ignores this,
+        // because a promotion is stored and can take effect later.
         let is_newcomer = node.id != input.me && node.member.is_none();
-        if request.is_none() && is_newcomer && !input.observed.reach().is_reached(node.id) {
+        if trial.is_none() && is_newcomer && !input.observed.reach().is_reached(node.id) {
             continue;
         }
 
         let is_surplus = surplus_node == Some(node.id);
         if let Some(rank) = rank_of(input, node, preference, is_surplus) {
             ranked.push((rank, node));
-        } else if is_learner {
-            let (state, _in_state_ms) = state_for_raft(input, node);
-            if state == NodeState::Lost {
-                absent_members.push(node);
-            }
+        } else if is_lost_learner(input, node) {
+            absent_members.push(node);
         }
     }
     Candidates { ranked, absent_members }
+}
+
+fn is_learner(input: &PlanInput, node: &NodeRecord) -> bool {
+    node.member.is_some_and(|member| input.membership.learners.contains(&member))
+}
+
+fn is_lost_learner(input: &PlanInput, node: &NodeRecord) -> bool {
+    is_learner(input, node) && matches!(state_for_raft(input, node), (NodeState::Lost, _))
 }
 
 /// Returns the state of `node`, and for how many milliseconds it has had it. A live node that the
@@ -388,47 +392,42 @@ fn state_for_raft(input: &PlanInput, node: &NodeRecord) -> (NodeState, u64) {
 
 /// Returns the priority of `node` in the choice of voters, or `None` if it cannot be chosen.
 /// `is_surplus` means that its machine must be terminated because the cluster is scaling down.
-///
-/// From best to worst, the order is: promoted nodes, the leader, other voters, voters that were
-/// lost just now, learners, workers, demoted nodes, a surplus node, and voters that were lost long
-/// ago.
 fn rank_of(
     input: &PlanInput,
     node: &NodeRecord,
     preference: Option<Role>,
     is_surplus: bool,
 ) -> Option<Rank> {
-    let is_leader = node.id == input.me;
-    let steps_down =
-        is_leader && (input.observed.was_asked_to_step_down(input.now.mono) || is_surplus);
-    let is_promoted = preference == Some(Role::Manager) && !steps_down;
-    let is_demoted = preference == Some(Role::Worker) || steps_down;
-    let votes = is_voter(input, node);
     let (state, in_state_ms) = state_for_raft(input, node);
     let is_ready = state == NodeState::Ready;
     let is_live = is_ready || state == NodeState::Draining;
 
-    // A surplus node gets this rank whether or not it leads. If it ranked higher after handing over
-    // the leadership, its successor would hand the leadership back.
+    // A surplus node ranks low even if it leads or was promoted, because it must leave the group.
     if is_live && is_surplus {
         return Some(Rank::Surplus);
     }
-    if is_promoted && is_live && votes {
-        return Some(Rank::PromotedVoter);
+
+    // A leader that must step down counts as demoted.
+    let is_leader = node.id == input.me;
+    let steps_down = is_leader && must_step_down(input, is_surplus);
+    let preference = if steps_down { Some(Role::Worker) } else { preference };
+    let is_demoted = preference == Some(Role::Worker);
+    let votes = is_voter(input, node);
+
+    match preference {
+        Some(Role::Manager) if is_live && votes => Some(Rank::PromotedVoter),
+        Some(Role::Manager) if is_ready => Some(Rank::Promoted),
+        _ if is_leader && !is_demoted => Some(Rank::Leader),
+        _ if votes => rank_of_voter(state, in_state_ms, is_demoted),
+        _ if is_ready => Some(rank_of_ready_non_voter(node, is_demoted)),
+        _ => None,
     }
-    if is_promoted && is_ready {
-        return Some(Rank::Promoted);
-    }
-    if is_leader && !is_demoted {
-        return Some(Rank::Leader);
-    }
-    if votes {
-        rank_of_voter(state, in_state_ms, is_demoted)
-    } else if is_ready {
-        Some(rank_of_ready_non_voter(node, is_demoted))
-    } else {
-        None
-    }
+}
+
+/// Returns whether this leader must give up its vote: at a user's request, or because its machine
+/// is surplus.
+fn must_step_down(input: &PlanInput, is_surplus: bool) -> bool {
+    input.observed.was_asked_to_step_down(input.now.mono) || is_surplus
 }
 
 /// Returns the priority of a current voter that has been in `state` for `in_state_ms`. Returns
@@ -496,13 +495,11 @@ fn take_best<'a>(
 /// Looks for one of `candidates` that scores clearly better as a manager than one of `voters`.
 /// Returns the index of the voter to replace and its replacement, for the swap that gains most.
 ///
-/// `voters` are the nodes just chosen as voters. `request` is set if that choice is only a trial,
-/// made to check an administrator's promotion or demotion. A trial makes no swaps.
+/// `voters` are the nodes just chosen as voters, and `candidates` are other nodes that are ready.
 fn find_better_voter<'a>(
     input: &PlanInput,
     voters: &[&'a NodeRecord],
     candidates: &[&'a NodeRecord],
-    request: Request,
 ) -> Option<(usize, &'a NodeRecord)> {
     // Swap only if Raft's current voters have been the same for a while, are exactly the chosen
     // ones, and are all reachable.
@@ -512,14 +509,14 @@ fn find_better_voter<'a>(
     let current_voters = &input.membership.voters;
     let is_stable = unchanged_since + input.swap_after_ms <= input.now.mono
         && voters.len() == current_voters.len();
-    if request.is_some() || !is_stable || !voters.iter().all(|node| is_reachable_voter(node)) {
+    if !is_stable || !voters.iter().all(|node| is_reachable_voter(node)) {
         return None;
     }
 
     let mut best = None;
     for &candidate in candidates {
-        // Skip a candidate that votes already, or that became ready only recently.
-        if is_reachable_voter(candidate) || input.in_state_ms(candidate) < input.swap_after_ms {
+        let ready_for_ms = input.in_state_ms(candidate);
+        if is_reachable_voter(candidate) || ready_for_ms < input.swap_after_ms {
             continue;
         }
         // Ask less of a candidate that is already in the group, so that a small change of its score
@@ -616,12 +613,13 @@ fn prepare_learners(
             decisions.push(Decision::Propose(Command::MemberAssign(node.id)));
             continue;
         };
-        let is_or_was_in_group = input.membership.contains(member) || node.has_joined_raft;
-        if is_or_was_in_group {
+        // A member id joins the group only once. A former member must first get a new id.
+        if input.membership.contains(member) || node.has_joined_raft {
             continue;
         }
-        let has_started_raft = input.observed.is_added(member);
-        if has_started_raft {
+        // The call `AddMember` only tells the node to start Raft. It does not change the group.
+        let has_answered_call = input.observed.is_added(member);
+        if has_answered_call {
             return Some(member);
         }
         if input.observed.may_call(CallKey::AddMember(member), input.now.mono) {
@@ -652,7 +650,7 @@ fn is_ready_to_vote(input: &PlanInput, member: MemberId) -> bool {
 }
 
 /// Cleans up after the nodes that are outside the Raft group. Takes away their member ids, and
-/// removes those that are leaving the cluster.
+/// removes those that are leaving the cluster. `chosen` is the desired set of voters and learners.
 fn clean_up_former_members(
     input: &PlanInput,
     chosen: &DesiredGroup,
@@ -663,14 +661,22 @@ fn clean_up_former_members(
         if is_in_group || node.id == input.me {
             continue;
         }
-        if !input.state.is_leaving(node) {
+        if input.state.is_leaving(node) {
+            decisions.extend(next_removal_step(input, node));
+        } else {
+            // The node stays in the cluster, so it may have to stop Raft before it loses its id.
             decisions.extend(release_member_id(input, chosen, node));
-        } else if node.member.is_some() {
-            decisions.push(Decision::Propose(Command::MemberClear(node.id)));
-        } else if may_remove(input, node) {
-            decisions.push(Decision::Propose(Command::NodeRemove(node.id)));
         }
     }
+}
+
+/// Returns the next step in removing `node`, which is leaving the cluster and is outside the Raft
+/// group: first clear its member id, and then delete its record.
+fn next_removal_step(input: &PlanInput, node: &NodeRecord) -> Option<Decision> {
+    if node.member.is_some() {
+        return Some(Decision::Propose(Command::MemberClear(node.id)));
+    }
+    may_remove(input, node).then_some(Decision::Propose(Command::NodeRemove(node.id)))
 }
 
 /// Returns whether the record of `node`, which is leaving the cluster, may be removed now.
