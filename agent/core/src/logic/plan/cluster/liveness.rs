@@ -88,7 +88,7 @@ pub fn silent_machines(input: &PlanInput) -> Vec<String> {
 fn machine_gone(input: &PlanInput, node: &NodeRecord) -> Option<&'static str> {
     let instance = input.state.instance_of(node.id).filter(|record| record.id.is_some())?;
     let listed = input.observed.found(instance.operation)?;
-    let listed_at = input.observed.described_at()?;
+    let listed_at = input.observed.last_polled_at()?;
     if input.observed.has_heard(node.id) && input.observed.heard_at(node.id) > listed_at {
         return None;
     }

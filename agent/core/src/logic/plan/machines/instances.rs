@@ -1,10 +1,7 @@
-//! Brings each machine into its desired state (running, stopped or terminated), and records what
-//! the provider reports.
+//! Brings each cloud machine into its desired state (running, stopped or terminated), and records
+//! what the cloud provider reports. `node_count.rs` decides which machines should exist.
 //!
-//! A machine that should run but has stopped is started again, not replaced. `node_count.rs`
-//! decides which machines should exist. The decision to launch a machine is a command in the log.
-//! The launch has an operation id, so any leader may repeat the provider call. If a cloud makes a
-//! second machine for it, that machine is ended.
+//! A machine is identified by the id of the `operation` that launched it.
 
 use crate::logic::plan::{
     CallKey, Decision, ListedInstance, PlanInput, PlannedCall, ProviderPolling, volumes::disks,
@@ -21,13 +18,15 @@ use std::collections::BTreeMap;
 /// The intervals at which the leader asks the provider for its list of machines, if
 /// `ProviderPolling` allows it. `ALERT` applies if something is suspicious, and `URGENT` applies if
 /// a node is unreachable.
-const DESCRIBE_ALERT_MS: u64 = 1_000;
-const DESCRIBE_URGENT_MS: u64 = 100;
+const POLL_ALERT_MS: u64 = 1_000;
+const POLL_URGENT_MS: u64 = 100;
 /// If a launch has no answer after this long, the provider's list of machines decides whether it
 /// succeeded.
 pub(super) const LAUNCH_SETTLES_AFTER_MS: u64 = 60_000;
-/// Ask the provider more often once a node has been silent for longer than this.
+/// Poll the provider more often once a node has been silent for longer than this.
 const SUSPICIOUS_SILENCE_MS: u64 = 1_000;
+/// The longest time that a new leader waits before it first polls the provider.
+const FIRST_POLL_DELAY_MS: u64 = SUSPICIOUS_SILENCE_MS;
 
 /// Records what the provider reports about each machine, and makes the calls that bring it into its
 /// desired state. Also terminates machines that should not exist, and polls the provider when due.
@@ -67,13 +66,14 @@ fn record_provider_report(
     instance: &InstanceRecord,
     decisions: &mut Vec<Decision>,
 ) {
-    let Some(listed) = input.observed.found(instance.operation) else { return };
-    let ListedInstance { id, address, state, problem, .. } = listed;
-    // Assume that a machine was never created if the provider does not list it, never answered its
-    // launch call, and the cluster has abandoned the launch.
-    let never_made =
-        listed.unlisted && instance.id.is_none() && is_launch_abandoned(input, instance);
-    let state = if never_made { InstanceState::Failed } else { state.unwrap_or(instance.state) };
+    let Some(report) = input.observed.found(instance.operation) else { return };
+    let ListedInstance { id, address, state, problem, .. } = report;
+
+    // If there is no trace of the machine, record an abandoned launch as failed.
+    let has_no_trace = report.unlisted && instance.id.is_none();
+    let was_never_created = has_no_trace && is_launch_abandoned(input, instance);
+    let state =
+        if was_never_created { InstanceState::Failed } else { state.unwrap_or(instance.state) };
     let id = id.clone().or_else(|| instance.id.clone());
     let is_unchanged = id == instance.id
         && state == instance.state
@@ -112,6 +112,8 @@ pub(super) fn may_repeat(input: &PlanInput, instance: &InstanceRecord) -> bool {
 
 /// Makes the provider call that brings `instance` closer to its desired state: launch, start, stop
 /// or terminate. Makes none if the same call is in progress or backing off.
+///
+/// A machine that should run but has stopped is started again, not replaced.
 fn pursue_desired_state(
     input: &PlanInput,
     instance: &InstanceRecord,
@@ -153,7 +155,8 @@ fn pursue_desired_state(
 }
 
 /// Returns whether the provider should be asked, perhaps again, to launch `instance`, for which no
-/// machine id is recorded yet.
+/// machine id is recorded yet. The launch and its operation id are in the Raft log, so any leader
+/// may repeat the call.
 fn needs_launch_call(input: &PlanInput, instance: &InstanceRecord) -> bool {
     let observed = input.observed;
     // The provider may have answered already, with an id or a refusal that is not in the log yet.
@@ -210,14 +213,15 @@ fn is_stray(input: &PlanInput, operation: &OperationId) -> bool {
     is_of_cluster && input.state.instances.get(operation).is_none_or(InstanceRecord::ended)
 }
 
-pub(super) fn billed_strays(input: &PlanInput) -> usize {
+/// Counts the machines of this cluster that cost money although they have no live record.
+pub(super) fn unrecorded_machine_count(input: &PlanInput) -> usize {
     input.observed.unaccounted().iter().filter(|operation| is_stray(input, operation)).count()
 }
 
 /// Asks the provider for its list of machines, if a poll is due.
 fn poll_provider_if_due(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let interval_ms = shortest_poll_interval_ms(input);
-    let last_poll_at = input.observed.described_at();
+    let last_poll_at = input.observed.last_polled_at();
 
     // After a recovery from the loss of most managers, the state may lack some machines. The leader
     // must then poll at once, even if it knows of no machine.
@@ -233,7 +237,8 @@ fn poll_provider_if_due(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let due_at = match last_poll_at {
         Some(polled_at) => polled_at + interval_ms,
         None if must_poll_at_once => leader_since,
-        None => leader_since + SUSPICIOUS_SILENCE_MS.min(interval_ms),
+        // A new leader polls soon, even if the usual interval is long.
+        None => leader_since + FIRST_POLL_DELAY_MS.min(interval_ms),
     };
     if input.now.mono >= due_at {
         decisions.push(Decision::Call(PlannedCall::ListMachines));
@@ -246,16 +251,17 @@ fn shortest_poll_interval_ms(input: &PlanInput) -> u64 {
     let (state, observed) = (input.state, input.observed);
     let mut interval_ms = observed.polling.routine_interval_ms();
     for instance in state.instances.values().filter(|record| !record.ended()) {
-        interval_ms = interval_ms.min(describe_interval_ms(input, instance));
+        interval_ms = interval_ms.min(machine_poll_interval_ms(input, instance));
     }
 
+    // If the cluster's public IP address moves, the addresses of two machines change.
     let public_address_has_moved = observed.attachment.is_recent(input.now.mono);
     let has_duplicate_machines = observed.has_twins();
     // A disk may be waiting for a machine whose zone is not known yet.
     let needs_zone = state.needs_disks() && state.machines().any(|machine| machine.site.is_none());
     // A recovery from the loss of most managers can leave unrecorded machines to terminate.
     let was_recovered = state.epoch > 0;
-    let has_unrecorded_machines = was_recovered && billed_strays(input) > 0;
+    let has_unrecorded_machines = was_recovered && unrecorded_machine_count(input) > 0;
     if public_address_has_moved || has_duplicate_machines || needs_zone || has_unrecorded_machines {
         interval_ms = interval_ms.min(frequent_poll_ms(input));
     }
@@ -265,7 +271,7 @@ fn shortest_poll_interval_ms(input: &PlanInput) -> u64 {
 /// Returns the polling interval for a machine that is changing. Unless polls are free, it grows
 /// with the time since any machine last changed.
 fn frequent_poll_ms(input: &PlanInput) -> u64 {
-    poll_interval_ms(input, DESCRIBE_ALERT_MS, 0)
+    poll_interval_ms(input, POLL_ALERT_MS, 0)
 }
 
 /// Returns the polling interval for a situation that began at `since` and calls for a poll every
@@ -281,7 +287,7 @@ fn poll_interval_ms(input: &PlanInput, desired_ms: u64, since: u64) -> u64 {
 /// Returns how often the provider must be polled on account of `instance`, in milliseconds. The
 /// interval is short if the machine has no node yet, is not in its desired state, or its node has
 /// gone quiet. The provider can then confirm a failure before the node's timeout.
-fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
+fn machine_poll_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     let Some(node) = instance.node.and_then(|id| input.state.nodes.get(&id)) else {
         return frequent_poll_ms(input);
     };
@@ -290,34 +296,33 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     // Instead of a built-in cloud, the provider can be a script that the user wrote, whose routine
     // polls may be minutes apart. DNS records cannot wait that long for the machine's public
     // address.
-    let listed = input.observed.found(instance.operation);
-    let lacks_public_address = listed.is_none_or(|listed| listed.public_address.is_none());
-    if polling == ProviderPolling::Script && lacks_public_address {
+    let provider_report = input.observed.found(instance.operation);
+    let knows_public_address = provider_report.is_some_and(|it| it.public_address.is_some());
+    if polling == ProviderPolling::Script && !knows_public_address {
         return frequent_poll_ms(input);
     }
     // This code runs on the leader, so the leader's own machine is evidently running.
     if node.id == input.me {
         return polling.routine_interval_ms();
     }
-    describe_interval_for_other_node_ms(input, instance, node)
+    other_node_poll_interval_ms(input, instance, node)
 }
 
 /// Returns how often the provider must be polled on account of `instance`, whose `node` is not the
 /// leader. The stronger the signs that the machine has failed, the shorter the interval.
-fn describe_interval_for_other_node_ms(
+fn other_node_poll_interval_ms(
     input: &PlanInput,
     instance: &InstanceRecord,
     node: &NodeRecord,
 ) -> u64 {
     let polling = input.observed.polling;
     let last_message_at = input.observed.heard_at(node.id);
-    // If polls are costly, the interval starts at `initial_ms`, and grows while the node stays
-    // silent.
+    // `poll_interval_ms` may lengthen the interval while the node stays silent, to save requests.
     let growing_interval = |initial_ms| poll_interval_ms(input, initial_ms, last_message_at);
 
     // Poll fastest if the node is unreachable, but has not been declared lost yet.
     if input.observed.is_unreachable(node.id) && node.state != NodeState::Lost {
-        return growing_interval(DESCRIBE_URGENT_MS);
+        return growing_interval(POLL_URGENT_MS);
     }
 
     let silent_ms = input.now.mono.saturating_sub(last_message_at);
@@ -325,7 +330,7 @@ fn describe_interval_for_other_node_ms(
     match (instance.desired, instance.state) {
         // A machine that was stopped on purpose is expected to be silent.
         (InstanceDesired::Stopped, InstanceState::Stopped) => polling.routine_interval_ms(),
-        _ if is_silent => growing_interval(DESCRIBE_ALERT_MS),
+        _ if is_silent => growing_interval(POLL_ALERT_MS),
         (InstanceDesired::Running, InstanceState::Running) => polling.routine_interval_ms(),
         // The machine has yet to reach its desired state.
         _ => frequent_poll_ms(input),

@@ -1,15 +1,11 @@
 //! Keeps the number of cloud machines at the desired number of nodes: launches missing machines,
 //! replaces those whose node is lost or never joins, and ends (terminates) surplus ones.
 //!
-//! A node that a user started by hand counts towards the desired number, so fewer machines are
-//! launched. But it never makes a machine surplus; only lowering the desired number does.
-//!
-//! A machine that holds volumes is never ended, because only a user may discard data. Volumes on a
-//! cloud disk (such as EBS) are exempt, because they outlive the machine. But a disk can only be
-//! attached within its zone, so one machine stays in each zone that has a disk.
+//! A *manual* node is one that a user started by hand. A *disk* is a cloud disk, such as EBS, which
+//! outlives its machine but can be attached only within its zone.
 
 use super::{
-    instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat},
+    instances::{LAUNCH_SETTLES_AFTER_MS, may_repeat, unrecorded_machine_count},
     zones::{self, wants_spot},
 };
 use crate::logic::{
@@ -26,7 +22,7 @@ use disco_model::{
     machines::instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState, parameter},
     problem::Problem,
 };
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// A new leader observes the nodes for this long before it replaces a machine, or for
 /// `replace_after` if that is shorter.
@@ -132,7 +128,8 @@ pub(in crate::logic::plan) fn join_problem(input: &PlanInput) -> Option<Problem>
 }
 
 /// How many machines must end. A lost machine with volumes must not be ended and runs no tasks, so
-/// it does not count as one of the wanted nodes.
+/// it does not count as one of the wanted nodes. Nor does a manual node, which thus never makes a
+/// machine surplus.
 fn surplus_count(input: &PlanInput) -> usize {
     let is_lost = |node: NodeId| {
         input.state.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost)
@@ -143,25 +140,26 @@ fn surplus_count(input: &PlanInput) -> usize {
     input.state.machines().filter(counts).count().saturating_sub(input.state.desired_nodes as usize)
 }
 
-/// Returns how many machines to launch. Normally that is one for each missing node, where nodes
-/// that a user started by hand count too.
-///
-/// The number is higher if too few nodes may be managers, because some joined with a worker's
-/// token, or if a detached disk has no machine in its zone.
+/// Returns how many machines to launch: enough for the desired number of nodes, for the managers,
+/// and for the disks. One machine can serve all three purposes.
 fn missing_count(input: &PlanInput) -> usize {
     let desired = input.state.desired_nodes as usize;
     let machines = input.state.machines().count();
-    let manual_nodes =
-        || input.state.nodes.values().filter(|node| is_counted_manual_node(input, node));
     let missing_nodes = desired.saturating_sub(existing_node_count(input));
-    let possible_managers =
-        machines + manual_nodes().filter(|node| node.admitted_role == Role::Manager).count();
-    let missing_managers =
-        (input.state.settings.managers as usize).min(desired).saturating_sub(possible_managers);
-    // A node that was started by hand takes no disks, so it cannot replace the last machine in a
-    // disk's zone.
-    let missing_for_disks =
-        disks::zones_without_machine(input.state).min(desired.saturating_sub(machines));
+
+    // Every launched machine can become a manager, but a manual node only if it joined with a
+    // manager's token.
+    let manual_nodes =
+        input.state.nodes.values().filter(|node| is_counted_manual_node(input, node));
+    let manual_managers = manual_nodes.filter(|node| node.admitted_role == Role::Manager).count();
+    let desired_managers = (input.state.settings.managers as usize).min(desired);
+    let missing_managers = desired_managers.saturating_sub(machines + manual_managers);
+
+    // Each zone with a disk needs a launched machine, because manual nodes take no disks. But never
+    // have more machines than the desired number of nodes.
+    let max_launches = desired.saturating_sub(machines);
+    let missing_for_disks = disks::zones_without_machine(input.state).min(max_launches);
+
     missing_nodes.max(missing_managers).max(missing_for_disks)
 }
 
@@ -199,15 +197,7 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return;
     }
 
-    // Choose the zone. `zone_to_launch_in` looks for one that has a cloud disk but fewer than two
-    // machines, so that the disk can fail over. If there is none, take the zone with the fewest
-    // machines.
-    let is_last_launch = missing_count(input) == 1;
-
-    // `zone_to_launch_in` normally skips a zone that has just refused a launch. With
-    // `is_last_launch`, it retries such a zone if it has no machine at all, because no later launch
-    // would give the disk there a machine.
-    let zone = disks::zone_to_launch_in(input, is_last_launch).or_else(|| zones::emptiest(input));
+    let zone = choose_zone(input);
     // If a zone is chosen, launch only one machine, so that the zone of the next is chosen afresh.
     let count = if has_failed || zone.is_some() { 1 } else { missing_count(input) };
     let count = count.min(launches_allowed(input));
@@ -218,6 +208,15 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
         }
         decisions.push(Decision::Propose(Command::Launch { ordinal, parameters }));
     }
+}
+
+/// Chooses the zone for the next machine: one whose disks need another machine, or else the one
+/// with the fewest machines. `None` lets the provider choose.
+fn choose_zone<'a>(input: &PlanInput<'a>) -> Option<&'a str> {
+    // The last launch is the last chance to give a disk a machine. It therefore retries a zone that
+    // has a disk but no machine, even if that zone has just refused a launch.
+    let is_last_launch = missing_count(input) == 1;
+    disks::zone_to_launch_in(input, is_last_launch).or_else(|| zones::emptiest(input))
 }
 
 /// Returns whether the outcome of the launch of `instance` is not known yet.
@@ -239,11 +238,12 @@ fn launches_allowed(input: &PlanInput) -> usize {
     if input.state.epoch == 0 {
         return usize::MAX;
     }
-    if input.observed.described_at().is_none() {
+    if input.observed.last_polled_at().is_none() {
         return 0;
     }
     let alive = input.state.instances.values().filter(|instance| !instance.ended()).count();
-    (input.state.settings.max_nodes as usize).saturating_sub(alive + billed_strays(input))
+    (input.state.settings.max_nodes as usize)
+        .saturating_sub(alive + unrecorded_machine_count(input))
 }
 
 /// Proposes to end up to `surplus` machines, the least valuable first, and among equals the
@@ -264,24 +264,31 @@ fn end_surplus(input: &PlanInput, surplus: usize, decisions: &mut Vec<Decision>)
     let mut ending = Vec::new();
     while ending.len() < count {
         let value = |index: &usize| {
-            // Most important are reasons such as having a live node, or storing backups.
-            let (reasons, machine) = candidates[*index];
-            // Next, try to keep a machine in every zone. This is only a preference.
-            let is_alone_in_zone = zones::is_alone_in_zone(input, machine, &ending);
-            // Next, a Raft voter ranks above a worker, and that above a joining or lost node.
-            let node_rank = worth(input, machine);
-            let age = std::cmp::Reverse(machine.ordinal);
-            (reasons, is_alone_in_zone, node_rank, age)
+            let (reasons_to_keep, machine) = candidates[*index];
+            MachineValue {
+                reasons_to_keep,
+                is_alone_in_zone: zones::is_alone_in_zone(input, machine, &ending),
+                node_rank: node_rank(input, machine),
+                age: Reverse(machine.ordinal),
+            }
         };
         let Some(least_valuable) = (0..candidates.len()).min_by_key(value) else { break };
         let (_, machine) = candidates.swap_remove(least_valuable);
-        // In a zone that has a cloud disk, keeping one machine is mandatory.
         let is_needed_for_disk = disks::is_last_in_zone(input.state, machine, &ending);
         if !is_needed_for_disk {
             ending.push(machine);
         }
     }
     decisions.extend(ending.into_iter().map(|machine| end(input, machine, EndReason::TooMany)));
+}
+
+/// How much the cluster would lose by ending a machine. Earlier fields matter more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MachineValue {
+    reasons_to_keep: [bool; 5],
+    is_alone_in_zone: bool,
+    node_rank: u8,
+    age: Reverse<u32>,
 }
 
 /// Returns which reasons there are to keep `machine` when the cluster scales down, the most
@@ -377,12 +384,14 @@ pub(in crate::logic::plan) fn is_replacement_deadlocked(input: &PlanInput) -> bo
     is_stuck && state.launch_obstacle(now).is_some() && could_launch_after_shrinking
 }
 
+/// Returns whether the machine holds needed data, such as a local volume. Such a machine is never
+/// ended, because only a user may discard data.
 fn has_data(input: &PlanInput, instance: &InstanceRecord) -> bool {
     instance.node.is_some_and(|node| input.state.holds_data(node))
 }
 
-/// How valuable a machine is. If there are too many machines, the least valuable ones end first.
-fn worth(input: &PlanInput, instance: &InstanceRecord) -> u8 {
+/// Ranks a machine by its node. From lowest to highest: no node, lost, joining, worker, Raft voter.
+fn node_rank(input: &PlanInput, instance: &InstanceRecord) -> u8 {
     let Some(node) = instance.node.and_then(|id| input.state.nodes.get(&id)) else { return 0 };
     let votes = node.member.is_some_and(|member| input.membership.voters.contains(&member));
     match node.state {

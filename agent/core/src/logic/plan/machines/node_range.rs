@@ -82,6 +82,7 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         let target = desired.clamp(range.min, upper_bound);
         return set_desired(state, target, "the number of nodes was outside the range of `nodes`");
     }
+    // Wait while a machine is starting or awaits replacement, because it will add capacity.
     if state.machines().any(|machine| will_add_capacity(input, machine)) {
         return None;
     }
@@ -94,9 +95,7 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
 
     // No task needs another machine, so stop asking for machines that cannot be launched.
     if desired > existing {
-        let cannot_launch = input.observed.refusal().is_some()
-            || state.launch_obstacle(input.launches_counted_at()).is_some();
-        if !cannot_launch {
+        if can_launch_machines(input) {
             return None;
         }
         return set_desired(
@@ -109,6 +108,13 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         return None;
     }
     first_spare_node(input, range).map(LoadChange::Retire)
+}
+
+/// Returns false if the provider has refused the last launch, or if one of the cluster's own
+/// limits, such as that on launches per hour, forbids another.
+fn can_launch_machines(input: &PlanInput) -> bool {
+    input.observed.refusal().is_none()
+        && input.state.launch_obstacle(input.launches_counted_at()).is_none()
 }
 
 /// Returns the change that sets the desired number of nodes to `target`, unless it has that value.

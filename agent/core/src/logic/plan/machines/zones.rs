@@ -20,24 +20,33 @@ pub(super) fn emptiest<'a>(input: &PlanInput<'a>) -> Option<&'a str> {
 /// lie with that zone.
 fn has_recent_failure(input: &PlanInput, zone: &str) -> bool {
     input.state.instances.values().any(|launch| {
-        let is_over = launch.ended() || launch.desired == InstanceDesired::Terminated;
-        if launch.node.is_some() || !is_over {
-            return false;
-        }
-        // A refused spot launch says nothing about the zone, because an on-demand launch follows.
-        // Neither does a launch with parameters that have been changed since.
-        let is_refused_spot =
-            launch.state == InstanceState::Failed && wants_spot(&launch.parameters);
-        if is_refused_spot
-            || input.observed.failed_in_all_zones(launch.operation)
-            || is_outdated(input, launch)
-        {
-            return false;
-        }
-        let is_recent = !launch.ended()
-            || launch.since_ms + disks::ZONE_REFUSED_FOR_MS > input.cluster_time_ms();
-        is_recent && zone_of(input, launch) == Some(zone)
+        has_failed_recently(input, launch)
+            && may_blame_zone(input, launch)
+            && zone_of(input, launch) == Some(zone)
     })
+}
+
+/// Returns whether `launch` never produced a node, and its machine either is gone since a short
+/// while or is about to be terminated.
+fn has_failed_recently(input: &PlanInput, launch: &InstanceRecord) -> bool {
+    if launch.node.is_some() {
+        return false;
+    }
+    if launch.ended() {
+        launch.since_ms + disks::ZONE_REFUSED_FOR_MS > input.cluster_time_ms()
+    } else {
+        launch.desired == InstanceDesired::Terminated
+    }
+}
+
+/// Returns whether the failed `launch` suggests that the next launch in its zone would fail too.
+fn may_blame_zone(input: &PlanInput, launch: &InstanceRecord) -> bool {
+    // After a refused spot launch, the next one asks for an on-demand machine.
+    let is_refused_spot = launch.state == InstanceState::Failed && wants_spot(&launch.parameters);
+    let has_other_cause = is_refused_spot
+        || input.observed.failed_in_all_zones(launch.operation)
+        || is_outdated(input, launch);
+    !has_other_cause
 }
 
 /// Whether the machine's zone would be left without a machine if it ended too, in addition to the

@@ -93,6 +93,10 @@ impl RecordedInstance {
     }
 }
 
+fn has_record(records: &[RecordedInstance], operation: OperationId) -> bool {
+    records.iter().any(|record| record.operation == operation)
+}
+
 impl LeaderObservations {
     pub fn found(&self, operation: OperationId) -> Option<&ListedInstance> {
         self.found.get(&operation)
@@ -102,53 +106,48 @@ impl LeaderObservations {
         self.found.entry(operation).or_default()
     }
 
-    /// Handles the provider's answer to a request to describe (list) the cluster's machines.
-    /// `listed` is the answer, and `began` is when it was requested.
-    ///
-    /// Compares it with the cluster's own records, `recorded_instances`. This updates what is known
-    /// about each machine, and finds machines that cost money but should not exist.
+    /// Handles the provider's list of the cluster's machines, which was requested at `listed_at`.
+    /// Updates what is known about each of the cluster's `records`, and finds the machines that
+    /// should not exist.
     pub fn described(
         &mut self,
         listed: &[InstanceObservation],
-        recorded_instances: &[RecordedInstance],
-        began: u64,
+        records: &[RecordedInstance],
+        listed_at: u64,
     ) {
-        self.described_at = Some(began);
-        let is_recorded = |operation: OperationId| {
-            recorded_instances.iter().any(|record| record.operation == operation)
-        };
+        self.last_polled_at = Some(listed_at);
+        self.record_strays(listed, records);
 
-        // Machines without a record are strays, and must be terminated.
+        // A repeated launch call can create two machines for one record. Search for those afresh.
+        self.duplicates_to_terminate = Vec::new();
+        self.has_duplicates = false;
+        for record in records {
+            self.record_duplicates(record, listed);
+            match record.find_machine(listed) {
+                Some(machine) => self.record_listed(record, machine, listed_at),
+                None => self.record_absent(record, listed_at),
+            }
+        }
+
+        // Forget the provider's earlier reports about machines whose record is gone.
+        self.found.retain(|operation, _| has_record(records, *operation));
+    }
+
+    /// Notes the strays: the machines that the provider has `listed` and bills, but that are not
+    /// among the cluster's `records`.
+    fn record_strays(&mut self, listed: &[InstanceObservation], records: &[RecordedInstance]) {
         self.strays = Vec::new();
         for machine in listed {
             if let Some(operation) = machine.operation
                 && machine.state != InstanceState::Terminated
-                && !is_recorded(operation)
+                && !has_record(records, operation)
             {
                 self.strays.push((operation, machine.id.clone()));
             }
         }
-        // `strays` is a to-do list, from which a machine is removed when the call to terminate it
-        // begins. But it is still billed then, so `unaccounted` remembers it until the provider's
-        // next answer.
+        // A machine leaves `strays` when the call to terminate it begins, but is still billed then.
+        // So keep a second list, which stays as it is until the provider's next answer.
         self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
-
-        // A repeated launch call can create two machines for one record. `record_duplicates` then
-        // sets `has_duplicates`. Once it is known which machine has joined the cluster, it also
-        // adds the other to `duplicates_to_terminate`.
-        self.duplicates_to_terminate = Vec::new();
-        self.has_duplicates = false;
-        for record in recorded_instances {
-            self.record_duplicates(record, listed);
-            match record.find_machine(listed) {
-                Some(machine) => self.record_listed(record, machine, began),
-                None => self.record_absent(record, began),
-            }
-        }
-
-        // `found` holds what the provider has said about each machine. Drop those whose record is
-        // gone.
-        self.found.retain(|operation, _| is_recorded(*operation));
     }
 
     /// Notes the duplicate machines ("twins") in `listed` that the launch of `record` has created.
@@ -242,7 +241,7 @@ impl LeaderObservations {
         &self.unaccounted
     }
 
-    pub(crate) fn described_at(&self) -> Option<u64> {
-        self.described_at
+    pub(crate) fn last_polled_at(&self) -> Option<u64> {
+        self.last_polled_at
     }
 }

@@ -167,7 +167,7 @@ pub struct LeaderObservations {
     backoffs: BTreeMap<CallKey, RetryBackoff>,
     added_members: BTreeSet<MemberId>,
     removed_members: BTreeSet<MemberId>,
-    described_at: Option<u64>,
+    last_polled_at: Option<u64>,
     pub polling: ProviderPolling,
     /// When the provider's list of machines last showed a change, or this leader began to change a
     /// machine.
@@ -563,36 +563,37 @@ impl LeaderObservations {
         }
     }
 
-    /// Updates the observations about the nodes' health, memory and disk cleanup, and forgets the
-    /// errors of backup prunes that are no longer pending.
-    ///
-    /// A node whose disk is nearly full asks the leader for space. The leader then deletes data
-    /// there step by step, such as old backups, and waits for each step's effect before it takes
-    /// the next.
+    /// Brings the observations about the nodes' health, memory and disks up to date with `state`.
     fn watch_nodes(&mut self, state: &State, now: u64) {
         self.conditions.watch(state);
         self.memory.watch(state, now);
         self.failed_starts.watch(state, now);
         self.stability.watch(state, |node| self.conditions.is_broken(node), now);
-        self.prune_failures.retain(|number, _| {
-            state.repository(*number).is_some_and(|backups| backups.pruning.is_some())
-        });
+        self.forget_obsolete_prune_failures(state);
+        self.watch_disk_cleanup(state);
+    }
 
-        // A node is still freeing space while it has a backup repository to delete or prune.
-        let is_freeing_space = |node| {
-            state.repositories().any(|(_, backups)| {
-                let is_to_be_deleted = backups.is_obsolete;
-                // A repository in a folder that the user has chosen does not count as the node's
-                // own storage.
-                let is_on_node = backups.node() == Some(node) && !backups.is_in_folder();
-                is_on_node && (is_to_be_deleted || backups.pruning.is_some())
+    /// Forgets the errors of backup repositories that no longer wait to be pruned.
+    fn forget_obsolete_prune_failures(&mut self, state: &State) {
+        self.prune_failures.retain(|number, _| {
+            state.repository(*number).is_some_and(|repository| repository.pruning.is_some())
+        });
+    }
+
+    /// Tracks the cleanup of nodes whose disk is nearly full. The leader deletes data there in
+    /// steps. Before the next step, it waits until the deletion has finished and the node has
+    /// measured its disk again.
+    fn watch_disk_cleanup(&mut self, state: &State) {
+        let is_still_deleting = |node| {
+            state.repositories().any(|(_, repository)| {
+                // A backup folder that the user has chosen is not the node's own storage.
+                let is_on_node = repository.node() == Some(node) && !repository.is_in_folder();
+                is_on_node && (repository.is_obsolete || repository.pruning.is_some())
             })
         };
-        // Each request for space says how many times the node has measured its disk. A higher count
-        // shows that the node has measured again since the last step.
-        let measurement_number =
+        let measurement_count =
             |node| disk_space::measurement_count_if_space_requested(self.conditions.of(node));
-        self.disk_cleanup.watch(state, measurement_number, is_freeing_space);
+        self.disk_cleanup.watch(state, measurement_count, is_still_deleting);
     }
 
     /// Notes that this leader has proposed `command` to the Raft log. Two commands need such a
@@ -634,14 +635,17 @@ impl LeaderObservations {
         if let Some(reason) = failure {
             self.prune_failures.insert(repository, reason);
         }
-        // Back off even after a success. The repository stays marked for pruning until the success
-        // has been committed to the Raft log, so it would otherwise be pruned again at once. `fail`
-        // just counts the attempt and returns the next delay, which is short after a success has
-        // reset the count.
+        // Wait briefly even after a success. The repository stays marked for pruning until the
+        // success is committed to the Raft log, so it would otherwise be pruned again at once.
+        self.delay_next_prune(key, now);
+        true
+    }
+
+    /// Delays the next prune call `key`. The delay doubles each time, until a success resets it.
+    fn delay_next_prune(&mut self, key: CallKey, now: u64) {
         let backoff = self.backoffs.entry(key).or_default();
         let delay_ms = backoff.fail(PRUNE_BACKOFF_MAX_MS);
         backoff.not_before = now + delay_ms;
-        true
     }
 
     /// Tracks since when each pushed image has been unused, so that it can be deleted later. Scans
