@@ -195,7 +195,7 @@ impl<'a> DataNotes<'a> {
         self.state.plan_update_backups(name, spec, self.declaration.backups.as_deref())
     }
 
-    /// Returns a note that names the volumes of the service `name` that start empty. `implicit_volume_notes`
+    /// Returns a note that names the volumes of the service `name` that start empty. `new_volumes`
     /// lists its volumes for which the cluster has no data.
     pub(in crate::logic::plan) fn empty_volumes(
         &self,
@@ -235,7 +235,7 @@ impl<'a> DataNotes<'a> {
     /// abandon for another source. For example, if its volume `db` becomes `database`, the service
     /// would start with an empty volume.
     ///
-    /// `implicit_volume_notes` lists the service's volumes that do not exist yet. `moved_folders` has the old
+    /// `new_volumes` lists the service's volumes that do not exist yet. `moved_folders` has the old
     /// and new paths of folders that moved together with their data, which need no warning.
     pub(in crate::logic::plan) fn abandoned_volumes(
         &self,
@@ -265,60 +265,49 @@ impl<'a> DataNotes<'a> {
     /// Returns pairs of an old mount source that holds data, and the new source that seems to
     /// replace it in the service `name`. The user is then warned that the data is left behind.
     ///
-    /// For example, changing the mount `old:/data` to `new:/data` gives `("old", "new")`. Less
-    /// obvious cases are guessed, first by container path and then by name. `new_volumes` lists the
-    /// service's sources that would start empty.
+    /// For example, changing the mount `old:/data` to `new:/data` gives `("old", "new")`.
+    /// `new_volumes` lists the service's sources that would start empty.
     fn replaced_sources<'s>(
         &'s self,
         name: &str,
         new_volumes: &[&'s str],
     ) -> Vec<(&'s str, &'s str)> {
-        let spec = &self.declaration.services[name];
-        // Begin with the deployed service's writable mounts that keep their container path but
-        // change their source.
+        // The clear case: a deployed mount keeps its container path, but changes its source.
         let mut pairs = self.swapped_sources(name);
-        let mut unpaired_new = self.unpaired_new_sources(name, new_volumes, &pairs);
 
-        // `former_volumes` finds more old sources, such as those of a service that was removed or
-        // renamed. Pair each with a new source at the same container path, if there is one.
+        // Guess partners for the remaining sources, first by container path and then by name.
+        let mut unpaired_new = self.unpaired_new_sources(name, new_volumes, &pairs);
+        let unpaired_old = self.pair_by_path(name, &mut unpaired_new, &mut pairs);
+        pair_by_name(unpaired_old, unpaired_new, &mut pairs);
+        pairs
+    }
+
+    /// Pairs each source that the service `name` stops using with the one of `new_sources` that is
+    /// mounted at the same container path. Moves these to `pairs`.
+    ///
+    /// Returns the old sources that have no partner, each with its container path if that is known.
+    fn pair_by_path<'s>(
+        &'s self,
+        name: &str,
+        new_sources: &mut Vec<&'s str>,
+        pairs: &mut Vec<(&'s str, &'s str)>,
+    ) -> Vec<(&'s str, Option<&'s str>)> {
+        let spec = &self.declaration.services[name];
         let mut unpaired_old = Vec::new();
         for (old, path) in self.former_volumes(name) {
             let source_at_path =
                 mounts(spec).find(|mount| Some(mount.path.as_str()) == path).map(source_name);
-            match unpaired_new.iter().position(|new| Some(*new) == source_at_path) {
-                Some(index) => pairs.push((old, unpaired_new.remove(index))),
+            match new_sources.iter().position(|new| Some(*new) == source_at_path) {
+                Some(index) => pairs.push((old, new_sources.remove(index))),
                 None => unpaired_old.push((old, path)),
             }
         }
-
-        // Drop the old sources that have found a partner in either step.
         unpaired_old.retain(|(old, _)| pairs.iter().all(|(paired, _)| paired != old));
-
-        // A bind mount (a source that starts with `/`) rarely replaces a named volume at another
-        // container path. So rule out the new bind mounts if every old source is a named volume.
-        // Its `path` must be known too, or the paths could not be compared above.
-        let are_all_volumes =
-            unpaired_old.iter().all(|(old, path)| path.is_some() && !old.starts_with('/'));
-        if are_all_volumes {
-            unpaired_new.retain(|new| !new.starts_with('/'));
-        }
-        // A new image may need its data at another path, so pair the rest by how alike the ends of
-        // their names are. For example, `git_data` is paired with `gitea_data`, not with
-        // `gitea_logs`.
-        let mut unpaired_old = Vec::from_iter(unpaired_old.into_iter().map(|(old, _)| old));
-        unpaired_old.dedup();
-        pair_by_suffix(&mut unpaired_old, &mut unpaired_new, &mut pairs);
-        pairs
+        unpaired_old
     }
 
-    /// Returns the volumes and bind mounts that the service `name` is about to use, and in which it
-    /// will not find its earlier data.
-    ///
-    /// For example, if the user changes the mount `old:/data` to `new:/srv`, this returns `new`.
-    /// The caller then matches it with `old`, and warns that the data stays behind there.
-    ///
-    /// `new_volumes` lists the service's sources that would start empty. Those that the caller has
-    /// already matched, in the (old, new) `pairs`, are left out.
+    /// Returns the new mount sources of the service `name` that lack its earlier data, and that are
+    /// not yet in the (old, new) `pairs`. `new_volumes` lists the sources that would start empty.
     fn unpaired_new_sources<'s>(
         &'s self,
         name: &str,
@@ -327,32 +316,34 @@ impl<'a> DataNotes<'a> {
     ) -> Vec<&'s str> {
         let mut sources = Vec::new();
         for &source in new_volumes {
-            // If the spec still uses the former name of a renamed volume, the service waits instead
-            // of getting an empty volume, so no warning is needed.
-            let was_renamed = self.state.renamed_to(source).is_some();
+            // No empty volume is created under the former name of a renamed volume.
+            let is_former_name = self.state.renamed_to(source).is_some();
             let is_paired = pairs.iter().any(|(_, paired)| *paired == source);
             // A system path of the node, such as a socket, holds no data of the service.
-            let is_system_path = is_system(source);
-            if !was_renamed && !is_system_path && !is_paired {
+            if !is_former_name && !is_system(source) && !is_paired {
                 sources.push(source);
             }
         }
 
-        // A service that is not deployed now may still have earlier data, as after `disco down`. If
-        // it is pointed at a volume that only other services have written to, that volume is not
-        // empty, but it does not hold this service's data either.
+        // A service that returns after `disco down` may be pointed at another service's volume.
+        // That volume is not empty, but lacks this service's data too.
         if !self.state.services.contains_key(name) {
-            for mount in mounts(&self.declaration.services[name]).filter(|mount| !mount.read_only) {
-                if let Some(volume) = self.state.volume(source_name(mount))
-                    && let Some(writers) = &volume.writers
-                    && !writers.is_empty()
-                    && writers.iter().all(|writer| writer.service != name)
-                {
-                    sources.push(source_name(mount));
+            let writable =
+                mounts(&self.declaration.services[name]).filter(|mount| !mount.read_only);
+            for source in writable.map(source_name) {
+                if self.is_written_only_by_others(source, name) {
+                    sources.push(source);
                 }
             }
         }
         sources
+    }
+
+    /// Returns whether some services have written to `volume`, but `service` has not.
+    fn is_written_only_by_others(&self, volume: &str, service: &str) -> bool {
+        let Some(record) = self.state.volume(volume) else { return false };
+        let Some(writers) = &record.writers else { return false };
+        !writers.is_empty() && writers.iter().all(|writer| writer.service != service)
     }
 
     /// Returns the mounts in which the deployed service `name` may have stored data, each paired
@@ -438,9 +429,7 @@ impl<'a> DataNotes<'a> {
         let spec = &self.declaration.services[name];
         let mut former: Vec<_> = match state.services.get(name) {
             Some(service) => mounts(service.spec()).filter_map(data_source_and_path).collect(),
-            // The service is not deployed, but may have been renamed, or removed by `disco down`.
-            // Take the sources that it wrote to earlier, and those that a service which is being
-            // removed mounts at the same paths.
+            // A new service can have old data too, after a rename or after `disco down`.
             None => self.sources_of_predecessors(name),
         };
 
@@ -450,8 +439,7 @@ impl<'a> DataNotes<'a> {
             // record that, so also assume data if the service has ever run.
             let has_data =
                 state.volume(source).is_some_and(|volume| volume.is_filled.is_some() || has_run);
-            let is_still_used = spec.stateful_mounts().any(|used| used == source)
-                || mounts(spec).any(|mount| source_name(mount) == source);
+            let is_still_used = uses_source(spec, source);
             // This apply may copy the volume's content into another volume (a merge). Then no data
             // is left behind.
             let is_merged = self.merges.iter().any(|merge| merge.from == source);
@@ -581,8 +569,7 @@ impl<'a> DataNotes<'a> {
     /// no volume. Returns `None` unless the mount is a `VOLUME` of the image, or holds uploaded
     /// files.
     ///
-    /// `Note::new` takes a full text, and a short one for terminals. `Note::from` uses one text for
-    /// both.
+    /// `Note::new` takes a full text, and a short one for terminals.
     fn implicit_volume_note(&self, mount: &Mount, volume: &str) -> Option<Note> {
         let volume = self.project.short_name(volume);
         if mount.initial_content == Some(MountContent::FromImage) {
@@ -598,18 +585,17 @@ impl<'a> DataNotes<'a> {
 
         let MountSource::Local(uploaded_files) = &mount.source else { return None };
         let path = uploaded_files.declared_path();
-        // Uploads that overlap share one volume. For example, `./data/db` is in the volume of
-        // `./data`.
+        // Only a writable upload gets a volume of its own. Uploads that overlap with it share that
+        // volume. For example, `./data/db` is stored in the volume of `./data`.
         let volume_root = &mount.location_in_volume()?.root;
-
-        // A read-only mount needs no volume of its own. So if it is in one, that too is because it
-        // overlaps with a writable mount.
-        if volume_root != path || mount.read_only {
+        let has_own_volume = volume_root == path && !mount.read_only;
+        if !has_own_volume {
             return Some(Note::from(format!(
                 "{path} is in the volume `{volume}`, because it overlaps with files that are \
                  written"
             )));
         }
+        // The hint says that the user can avoid the volume by making the mount read-only.
         Some(Note::new(
             format!("{path} is the volume `{volume}` (`:ro` needs no volume)"),
             format!("{path} is kept on the server, and changes are not copied back"),
@@ -627,17 +613,16 @@ impl<'a> DataNotes<'a> {
         if !is_implicit || self.merges.iter().any(|merge| merge.from == volume) {
             return None;
         }
-        let is_file = |mount: &Mount| mount.location_in_volume().is_some_and(|part| part.is_file);
-        let new_mount = container
-            .mounts
-            .iter()
-            .find(|mount| mount.source.as_declared() == old.source.as_declared());
         let path = &old.path;
         let short = self.project.short_name(volume);
         if !container.volumes().any(|used| used == volume) {
             return Some(format!("it no longer uses the volume `{short}`, which has its {path}"));
         }
-        if is_file(new_mount?) == is_file(old) {
+
+        // Find the new mount with the same source, such as `./data`.
+        let old_source = old.source.as_declared();
+        let new = container.mounts.iter().find(|mount| mount.source.as_declared() == old_source)?;
+        if is_single_file(new) == is_single_file(old) {
             return None;
         }
         Some(format!(
@@ -665,32 +650,55 @@ fn container_storage_note(spec: &ServiceSpec, container: &ContainerSpec) -> Opti
 /// Returns the paths at which the `old` container has stored data in its own file system, and whose
 /// files are lost when `new` replaces it.
 ///
-/// Suppose that a database ran without a volume, and the update mounts one at its data path. The
-/// old files are lost, unless the update copies them into the volume. `filled_mounts` are the
-/// mounts of `new` for which it does.
+/// For example, a database ran without a volume, and the update mounts one at its data path. The
+/// old files survive only if the update copies them into that volume. `filled_mounts` lists the
+/// mounts that get such a copy.
 fn lost_container_paths(
     old: &ContainerSpec,
     new: &ContainerSpec,
     filled_mounts: &[&Mount],
 ) -> Vec<String> {
-    // Data is expected at the image's `VOLUME` paths where `old` mounted nothing. If an earlier
-    // release stored `old`, it does not list the `VOLUME`s, so take the list from `new`.
-    let unmounted_image_volumes = image_volumes::uncovered(new.volumes_of_image(), old);
-
-    // It is also expected in uploaded files that `old` mounted writable but that have no volume
-    // yet.
-    let old_data_paths =
-        unmounted_image_volumes.into_iter().chain(old.writable_uploads_without_volume());
-
     // Paths that still have no volume get a warning of their own.
-    let still_without_volume = new.data_paths_without_volume();
-    let is_saved = |path: &str| filled_mounts.iter().any(|mount| contains(&mount.path, path));
+    let warned_elsewhere = new.data_paths_without_volume();
+    let is_copied = |path: &str| filled_mounts.iter().any(|mount| contains(&mount.path, path));
     // If a path becomes read-only, assume that nothing was written to it.
     let is_read_only =
         |path: &str| new.mounts.iter().any(|mount| mount.path == path && mount.read_only);
-    let needs_no_warning =
-        |path: &String| still_without_volume.contains(path) || is_saved(path) || is_read_only(path);
-    old_data_paths.filter(|path| !needs_no_warning(path)).collect()
+    paths_with_data_in_container(old, new)
+        .filter(|path| !warned_elsewhere.contains(path) && !is_copied(path) && !is_read_only(path))
+        .collect()
+}
+
+/// Returns the paths at which `old` probably has data but no volume: the image's `VOLUME` paths
+/// where it mounted nothing, and writable uploads that have no volume yet.
+fn paths_with_data_in_container(
+    old: &ContainerSpec,
+    new: &ContainerSpec,
+) -> impl Iterator<Item = String> {
+    // Use the `VOLUME` paths of `new`, because earlier releases did not record them for `old`.
+    let unmounted_image_volumes = image_volumes::uncovered(new.volumes_of_image(), old);
+    unmounted_image_volumes.into_iter().chain(old.writable_uploads_without_volume())
+}
+
+/// Pairs old and new mount sources whose names look alike, and adds them to `pairs`. This catches
+/// a new image that needs its data at another container path. Each old source comes with its
+/// container path, if that is known.
+fn pair_by_name<'a>(
+    old_sources: Vec<(&'a str, Option<&'a str>)>,
+    mut new_sources: Vec<&'a str>,
+    pairs: &mut Vec<(&'a str, &'a str)>,
+) {
+    // A bind mount rarely replaces a named volume that was at a different path.
+    let is_bind_mount = |source: &str| source.starts_with('/');
+    let are_all_volumes_at_other_paths =
+        old_sources.iter().all(|(old, path)| path.is_some() && !is_bind_mount(old));
+    if are_all_volumes_at_other_paths {
+        new_sources.retain(|new| !is_bind_mount(new));
+    }
+
+    let mut old_names = Vec::from_iter(old_sources.into_iter().map(|(old, _)| old));
+    old_names.dedup();
+    pair_by_suffix(&mut old_names, &mut new_sources, pairs);
 }
 
 /// Removes the sources from `old_sources` and `new_sources` in pairs, and adds these to `pairs`.
@@ -726,11 +734,8 @@ pub(super) fn is_attempted(prospect: UpdateBackupPlan) -> bool {
 }
 
 /// Returns whether `mount`, in the `next` spec of the service `name`, takes the place of another
-/// volume, as when a new image moves its `VOLUME` from `/db/data` to `/db`.
-///
-/// An update normally fills a new volume with the old container's files at that path, so no data is
-/// lost. But if the data is in another volume, it is not copied, and the new volume counts as
-/// empty.
+/// volume, as when a new image moves its `VOLUME` from `/db/data` to `/db`. The data then stays in
+/// the old volume, so the user needs a warning.
 pub(super) fn replaces_other_volume(
     state: &State,
     name: &str,
@@ -749,15 +754,18 @@ pub(super) fn replaces_other_volume(
         return false;
     }
 
-    // The mount replaces a volume that was mounted at or below its path, and is no longer used.
+    // Case 1: a volume was mounted at or below the same path, and is no longer used.
     let is_unused = |volume: &str| next.stateful_mounts().all(|used| used != volume);
     let covers_unused_volume = old_container
         .mounts
         .iter()
         .any(|old| contains(&mount.path, &old.path) && old.source.volume().is_some_and(is_unused));
-    // If the new image has dropped a `VOLUME`, it may now expect that data at any path. So assume
-    // that any new mount could be the replacement.
-    covers_unused_volume || !dropped_volumes(old_container, new_container).is_empty()
+    if covers_unused_volume {
+        return true;
+    }
+
+    // Case 2: the new image has dropped a `VOLUME`, and may now expect that data at any path.
+    !dropped_volumes(old_container, new_container).is_empty()
 }
 
 /// The `VOLUME`s of the old image that the new one lacks, and whose volumes nothing mounts instead.
@@ -791,6 +799,17 @@ fn data_source_and_path(mount: &Mount) -> Option<(&str, Option<&str>)> {
 /// Returns what `mount` mounts: the name of a volume, an NFS share, or a path on the node.
 fn source_name(mount: &Mount) -> &str {
     mount.source.volume().unwrap_or(mount.source.as_declared())
+}
+
+/// Returns whether the service mounts `source`, or depends on the data in it.
+fn uses_source(spec: &ServiceSpec, source: &str) -> bool {
+    spec.stateful_mounts().any(|used| used == source)
+        || mounts(spec).any(|mount| source_name(mount) == source)
+}
+
+/// Returns whether `mount` is one uploaded file in a volume, rather than a folder.
+fn is_single_file(mount: &Mount) -> bool {
+    mount.location_in_volume().is_some_and(|location| location.is_file)
 }
 
 fn mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {

@@ -184,6 +184,9 @@ fn docker_socket(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Warns of services that newly mount Docker's socket although no node is known to run Docker.
+///
+/// Such a service gets Disco's read-only emulation of the Docker API instead. There is no warning
+/// if the user has already made a choice with the option `docker_api`.
 pub(crate) fn missing_docker(
     state: &State,
     project: &ProjectName,
@@ -325,7 +328,7 @@ fn add_removed_secrets<'a>(
     by_stack: &mut BTreeMap<&'a String, StackSecrets>,
 ) {
     let deployed_files = state.script_of(project).and_then(|script| script.deployed());
-    let Some(old_secrets) = deployed_files.and_then(|files| files.secrets.as_ref()) else { return };
+    let Some(old_secrets) = deployed_files.and_then(|old| old.secrets.as_ref()) else { return };
     let Some(new_secrets) = &files.secrets else { return };
     // If the user applies only some named services, a secret that is missing from `files` may
     // belong to one of the others, so it is not reported as removed.
@@ -334,8 +337,8 @@ fn add_removed_secrets<'a>(
         return;
     }
 
-    // Even a full apply can leave some deployed services as they are, although its files do not
-    // declare them. These untouched services keep their secrets.
+    // `declaration` also contains the deployed services that this apply leaves untouched. They
+    // still need their secrets.
     let untouched = declaration.services.iter().filter(|(name, _)| declaration.is_untouched(name));
     let still_used: BTreeSet<&str> = untouched.flat_map(|(_, spec)| spec.secrets()).collect();
     for (name, secret) in old_secrets {
@@ -430,7 +433,8 @@ pub fn ignored_nodes(
 /// node has that name, or something else, such as a volume, binds the service to another node.
 fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<String> {
     let matching_nodes = state.named_nodes(spec);
-    // Each placement constraint lists the nodes that it allows.
+    // `ties` returns the placement constraints in effect, each with the nodes that it allows. It
+    // omits the constraint for `place.node` if that option is ignored.
     let constraints = state.ties(name, spec);
     let is_honoured =
         constraints.iter().any(|constraint| constraint.kind == ConstraintKind::NamedNode);
@@ -443,7 +447,8 @@ fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<
         );
     };
 
-    // Blame a constraint that excludes the node, or else a folder that the service writes to.
+    // Name a constraint that excludes the node. If none does, the likely cause is a writable bind
+    // mount, because `place.node` applies only to a node that has all of the service's data.
     let excluding =
         constraints.iter().find(|constraint| !constraint.nodes.contains(requested_node));
     let written_folder =

@@ -102,64 +102,71 @@ impl<'a> Update<'a> {
         self.running_tasks().count() <= self.spec.update.parallel.max(1) as usize
     }
 
-    /// Warns if the service's update should start the new task beside the old one but cannot, or if
-    /// doing so is risky. The update is simulated on the cluster's free `capacity`.
-    ///
-    /// For example, a user has chosen `start-first` to avoid downtime, but no node has room for a
-    /// second task. A service that stops first by default or by choice gets no warning.
+    /// Warns if the update should start the new task beside the old one but cannot, or if doing so
+    /// is risky. The update is simulated on the cluster's free `capacity`.
     fn add_order_warnings(&self, capacity: &mut FreeCapacity<'a>, warnings: &mut Vec<String>) {
-        let Update { state, name, spec, .. } = *self;
-        // What the options ask for: `start-first` may be just the default, or the user may have
-        // written it explicitly.
-        let wants_start_first = spec.update.start_first;
-        let is_start_first_explicit = spec.update.insists_on_start_first();
-
-        // What the service allows: it may have something that cannot exist twice, such as a host
-        // port. Or the update may add a volume at a path where the old container has data, which
-        // can be moved into the volume only after that container has stopped.
-        let can_run_twice = || spec.may_start_first();
-        let moves_files = || state.task_with_files_for_volumes(name, spec).is_some();
-        let starts_first = wants_start_first && can_run_twice() && !moves_files();
-
-        // If all tasks are replaced in one step, no other replica serves clients meanwhile.
-        let replaces_all_tasks_at_once = || self.is_all_at_once();
-
-        // What the nodes allow: one of them must have room for the new task.
-        let node = if starts_first { self.node_for_new_task(capacity) } else { None };
-        let Some(node) = node else {
-            // The old task will stop first. That surprises the user if only room was lacking, or if
-            // they explicitly asked for `start-first`.
-            let is_unexpected = starts_first || is_start_first_explicit;
-            if replaces_all_tasks_at_once() && is_unexpected {
+        if !self.tries_to_start_first() {
+            // The downtime is a surprise only if the user explicitly asked for `start-first`.
+            if self.is_all_at_once() && self.spec.update.insists_on_start_first() {
                 warnings.push(self.no_overlap_warning());
             }
             return;
-        };
+        }
+        match self.node_for_new_task(capacity) {
+            Some(node) => self.add_overlap_warnings(node, capacity, warnings),
+            // No node has space for a second task, so the old task stops first.
+            None if self.is_all_at_once() => warnings.push(self.no_overlap_warning()),
+            // Other replicas serve the clients meanwhile.
+            None => {}
+        }
+    }
 
-        // The new task fits on paper, but the memory that is really free on the node may be too
-        // little.
-        let is_measured = capacity.measured_memory.bytes_per_task(name, spec).is_some();
-        if is_measured && capacity.measured_memory.lacks_memory_for_task(name, spec, node) {
-            // If memory is short, Disco falls back to `stop-first`, unless the user chose
-            // `start-first`. The fallback is off until the whole cluster has been upgraded to a
-            // release that has it.
-            let has_fallback = state.allows(kinds::MEASURED_MEMORY);
-            let stops_first = has_fallback && !is_start_first_explicit;
+    /// Returns whether the update's order is `start-first`, and the service itself allows that.
+    fn tries_to_start_first(&self) -> bool {
+        let Update { state, name, spec, .. } = *self;
+        // The service may have something that cannot exist twice, such as a host port.
+        if !spec.update.start_first || !spec.may_start_first() {
+            return false;
+        }
+        // Files can be moved from the old container into a new volume only after it has stopped.
+        state.task_with_files_for_volumes(name, spec).is_none()
+    }
+
+    /// Warns of the risks of running the new task on `node` while the old task still runs: too
+    /// little memory, or two writers on the same volumes.
+    fn add_overlap_warnings(
+        &self,
+        node: NodeId,
+        capacity: &mut FreeCapacity<'a>,
+        warnings: &mut Vec<String>,
+    ) {
+        let Update { name, spec, .. } = *self;
+        let free_memory = &mut capacity.measured_memory;
+        let is_usage_known = free_memory.bytes_per_task(name, spec).is_some();
+        if is_usage_known && free_memory.lacks_memory_for_task(name, spec, node) {
+            let stops_first = self.stops_first_if_memory_is_short();
             warnings.push(self.memory_warning(stops_first));
             if stops_first {
                 return;
             }
         }
+        // Reserve the new task's memory, because the updates of one apply run at the same time.
+        free_memory.take(name, spec, node);
 
-        // The updates of one apply run at the same time, so later services have less memory.
-        capacity.measured_memory.take(name, spec, node);
-        if replaces_all_tasks_at_once() && spec.update.shares_data.is_some() {
+        let tasks_share_volumes = spec.update.shares_data.is_some();
+        if self.is_all_at_once() && tasks_share_volumes {
             let short = self.project.short_name(name);
             warnings.push(format!(
                 "the old and the new task of service `{short}` write to its volumes at the same \
                  time (`start-first`)"
             ));
         }
+    }
+
+    /// Returns whether the update falls back to `stop-first` if a node lacks memory for both tasks.
+    /// It does unless the user chose `start-first`, or the cluster still runs an older release.
+    fn stops_first_if_memory_is_short(&self) -> bool {
+        self.state.allows(kinds::MEASURED_MEMORY) && !self.spec.update.insists_on_start_first()
     }
 
     /// Returns the node on which a new task would be placed while the old tasks still run, or

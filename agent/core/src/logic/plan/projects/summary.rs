@@ -1,6 +1,6 @@
 //! The short form of a service's line in a plan, which `disco` shows on a terminal.
 //!
-//! Pipes and JSON get the full form, whose words stay as released.
+//! Pipes and JSON get the full form instead, whose wording must not change between releases.
 
 use disco_model::services::{
     container::{ContainerSpec, Mount, MountSource},
@@ -61,6 +61,8 @@ fn changed_mounts(old: &ContainerSpec, new: &ContainerSpec) -> Option<String> {
                 changes.push(format!("mount {} -> {shown}", without_digest(old)))
             }
             Some(old) => {
+                // The texts are equal without digests. If they differ with digests, the content of
+                // the uploaded files has changed.
                 if let MountSource::Local(files) = &mount.source
                     && old.to_string() != mount.to_string()
                 {

@@ -1,8 +1,8 @@
 //! Warns administrators in advance if services will run as a different Unix user.
 //!
-//! Machines that were installed by an earlier release run all tasks as the node's own user. When
-//! such a machine gets a runner with root privileges, each service gets its own Unix user. The
-//! service can then no longer use files that belong to the node's own user.
+//! A *legacy* node was installed by an earlier release, and runs all tasks as the daemon's user
+//! (`TaskUsers::Former`). Once it is reinstalled or replaced, each service gets a separate user
+//! (`TaskUsers::Own`), and can no longer use the files of the daemon's user.
 
 use crate::logic::plan::PlanInput;
 use disco_model::{
@@ -16,13 +16,13 @@ use std::collections::BTreeSet;
 /// At most this many files are named for each service.
 const PATHS_MAX: usize = 16;
 
-/// Returns a status note about machines whose tasks still run as the node's own user.
+/// Returns a status note that names the legacy nodes, or `None` if there are none.
 pub fn note(input: &PlanInput) -> Option<String> {
-    let former: Vec<&NodeRecord> = nodes_running_tasks_as(input, TaskUsers::Former)
+    let legacy_nodes: Vec<&NodeRecord> = nodes_running_tasks_as(input, TaskUsers::Former)
         .filter(|node| node.state != NodeState::Lost)
         .collect();
-    let first = former.first()?;
-    let names: Vec<&str> = former.iter().map(|node| node.name.as_str()).collect();
+    let first = legacy_nodes.first()?;
+    let names: Vec<&str> = legacy_nodes.iter().map(|node| node.name.as_str()).collect();
     let run = if names.len() == 1 { "it runs its" } else { "they run their" };
     Some(format!(
         "an earlier release installed {}, so {run} tasks as the node's own user, who can read the \
@@ -33,9 +33,9 @@ pub fn note(input: &PlanInput) -> Option<String> {
     ))
 }
 
-/// Lists the project's existing services that will run as a different Unix user once their machine
-/// is replaced or the upgrade is finished. Each entry has the absolute paths from the service's
-/// declaration, because the new user may be unable to access them.
+/// Lists the project's existing services whose Unix user is going to change. Each entry has the
+/// absolute paths from the service's declaration, because the new user may be unable to access
+/// them.
 pub fn user_changes(
     input: &PlanInput,
     project: &ProjectName,
@@ -61,7 +61,7 @@ fn describe_user_change(input: &PlanInput, name: &str) -> Option<String> {
         input.state.tasks_of(name).any(|task| task.should_run && task.node == node.id)
     };
 
-    // Machines that an earlier release installed run all tasks as the node's own user.
+    // Messages call the daemon's user "the node's own user".
     let legacy_nodes: Vec<&NodeRecord> = nodes_running_tasks_as(input, TaskUsers::Former)
         .filter(|node| runs_service(node))
         .collect();
@@ -94,7 +94,7 @@ fn nodes_running_tasks_as<'a>(
     nodes.filter_map(|(node, _)| input.state.nodes.get(node))
 }
 
-/// The command that gives the machine a runner with root privileges.
+/// Returns the command that reinstalls or replaces a legacy node.
 fn upgrade_command(node: &NodeRecord) -> String {
     match &node.instance {
         Some(instance) => {

@@ -62,7 +62,8 @@ pub(crate) fn changes_with_summary(
 ) -> (Vec<PlannedChange>, PlanSummary) {
     let secrets = &state.secret_changes(project, files, is_rollback);
     let deployed_files = state.script_of(project).and_then(|script| script.deployed());
-    // Volumes are merged if the project folders that they hold begin to overlap.
+    // A writable project folder is stored in a volume. If `./data/db` has one, and a service now
+    // mounts `./data`, that volume is merged into the volume of `./data`.
     let merges = &state.merges_for(project, declaration);
     let data_notes = DataNotes::new(state, project, declaration, merges);
     let comparison = ServiceComparison {
@@ -83,11 +84,11 @@ pub(crate) fn changes_with_summary(
     comparison.add_removed_services(&mut changes);
     changes.extend(exposure::secrets(state, project, declaration, files, secrets));
     changes.append(&mut abandoned_volumes);
-    for VolumeMerge { from, into, subpath: below, .. } in merges {
+    for VolumeMerge { from, into, subpath, .. } in merges {
         changes.push(PlannedChange::VolumeMerged {
             volume: project.short_name(from).into_owned(),
             into: project.short_name(into).into_owned(),
-            below: below.clone(),
+            below: subpath.clone(),
         });
     }
     add_key_changes(state, project, declaration, &mut changes);
@@ -162,9 +163,8 @@ impl ServiceComparison<'_> {
                 continue;
             }
             // Warn if an empty volume would replace one with data, as when the user renames a
-            // volume. `new_data` returns the service's volumes that would start empty. It omits
-            // those into which this apply copies another volume (`self.merges`).
-            let new_volumes = new_data(self.state, name, spec, self.merges);
+            // volume.
+            let new_volumes = volumes_starting_empty(self.state, name, spec, self.merges);
             abandoned_volumes.extend(self.data_notes.abandoned_volumes(
                 name,
                 &new_volumes,
@@ -178,10 +178,8 @@ impl ServiceComparison<'_> {
             };
             match self.changed_service(name, &new_volumes, summary) {
                 Some(change) => changes.push(change),
-                // The service is unchanged, but there may still be something to report. Suppose
-                // that it mounts `./data` from the project folder, and both it and the user have
-                // changed a file there. Disco withholds the user's version so as not to overwrite
-                // the service's. List such files.
+                // The service is unchanged. Still list the uploaded files that were not copied into
+                // its volumes, because they would overwrite the service's own changes.
                 None => add_withheld_files(existing, changes),
             }
         }
@@ -221,10 +219,8 @@ impl ServiceComparison<'_> {
     }
 
     /// Returns the plan's entry for the deployed service `name`, and adds a one-line form of it to
-    /// `summary`. Returns `None` if the service does not change.
-    ///
-    /// `new_volumes` lists the service's volumes that would start empty, which the entry points
-    /// out.
+    /// `summary`. Returns `None` if the service does not change. `new_volumes` lists the service's
+    /// volumes that would start empty.
     fn changed_service(
         &self,
         name: &str,
@@ -233,35 +229,36 @@ impl ServiceComparison<'_> {
     ) -> Option<PlannedChange> {
         let existing = &self.state.services[name];
         let spec = &self.declaration.services[name];
-        // Ignore differences that the user did not make, such as fields that an earlier release did
-        // not store.
         let comparable = self.comparable_spec(name, existing.spec(), spec);
-        let (options, texts): (Vec<_>, Vec<_>) =
+        let (option_names, descriptions): (Vec<_>, Vec<_>) =
             differences(existing, &comparable).into_iter().unzip();
-        if options.is_empty() {
+        if option_names.is_empty() {
             return None;
         }
 
-        // Notes tell the user about consequences, such as a newly opened port. Each has a full and
-        // a short text. The one-line form lists the changed options, followed by the short texts.
-        let service = self.project.short_name(name).into_owned();
-        let (notes, mut short_parts) = self.notes(name, new_volumes);
-        let short_texts = options.iter().zip(&texts).map(|(option, text)| {
-            short_change(option, existing.spec(), spec).unwrap_or_else(|| text.clone())
-        });
-        short_parts.insert(0, Vec::from_iter(short_texts).join(", "));
-        summary.services.insert(service.clone(), short_parts.join("; "));
+        // Notes tell the user about consequences, such as a newly opened port.
+        let (full_notes, short_notes) = self.notes(name, new_volumes);
 
-        // Files that are stored in the container itself are lost when it is replaced. The entry
-        // names their paths. The notes about them are already part of `notes`.
-        let (_notes_about_data, lost_paths) = self.data_notes.notes(name);
+        let service = self.project.short_name(name).into_owned();
+        let short_changes = option_names.iter().zip(&descriptions).map(|(option, description)| {
+            short_change(option, existing.spec(), spec).unwrap_or_else(|| description.clone())
+        });
+        summary.services.insert(service.clone(), summary_line(short_changes, short_notes));
+
         Some(PlannedChange::ServiceChanged {
             service,
-            options,
-            changes: texts,
-            notes,
-            lost: lost_paths,
+            options: option_names,
+            changes: descriptions,
+            notes: full_notes,
+            lost: self.paths_lost_by_update(name),
         })
+    }
+
+    /// Describes the paths whose files are lost when the containers of the service `name` are
+    /// replaced.
+    fn paths_lost_by_update(&self, name: &str) -> Option<String> {
+        let (_notes, lost_paths) = self.data_notes.notes(name);
+        lost_paths
     }
 
     /// Returns the `new` spec of the service `name`, adjusted so that it differs from the `old` one
@@ -272,24 +269,16 @@ impl ServiceComparison<'_> {
         // not show up as a change of the host name.
         let mut comparable = self.state.ignoring_default_hostname(name, new).into_owned();
         let Some(deployed_files) = self.deployed_files else { return comparable };
-        // Each deployment records the version number of the data format in which it was stored, in
-        // the field `kind`. The oldest releases recorded none.
-        let old_format = deployed_files.kind;
 
-        // Suppose that the user wrote `update.rollback: true`, and has not touched it since. The
-        // oldest releases stored only the value (`rollback`). Newer ones also store that the user
-        // wrote it (`written_rollback`). Clear that extra field, so that the specs are equal.
-        let has_same_rollback = comparable.update.written_rollback == Some(old.update.rollback);
-        if old_format.is_none() && has_same_rollback {
-            comparable.update.written_rollback = None;
+        // The fields `written_*` record that the user wrote an option explicitly, instead of
+        // leaving the default. Ignore each of them if `old` was stored before that field existed.
+        let update = &mut comparable.update;
+        let has_same_rollback = update.written_rollback == Some(old.update.rollback);
+        if !records_explicit_rollback(deployed_files) && has_same_rollback {
+            update.written_rollback = None;
         }
-
-        // Likewise, old formats do not record that the user wrote the update order `start-first`.
-        // That was added in the same format version as memory measurements, after which the
-        // version's constant is named.
-        let first_format_with_explicit_order = crate::logic::kinds::MEASURED_MEMORY;
-        if old_format < Some(first_format_with_explicit_order) {
-            comparable.update.written_start_first = old.update.written_start_first;
+        if !records_explicit_start_first(deployed_files) {
+            update.written_start_first = old.update.written_start_first;
         }
         comparable
     }
@@ -482,17 +471,17 @@ fn link_change_note(state: &State, name: &str, next: &ServiceSpec) -> Option<Str
     }
 }
 
-/// Returns the volumes and bind mounts of a declared service for which the cluster has no data.
-/// Omits new volumes that get existing data: from a running task, or from another volume through
-/// one of `merges`.
-fn new_data<'a>(
+/// Returns the volumes and bind mounts of a declared service that would start empty: the cluster
+/// has no data for them, and the update copies none into them.
+fn volumes_starting_empty<'a>(
     state: &State,
     service: &str,
     spec: &'a ServiceSpec,
     merges: &[VolumeMerge],
 ) -> Vec<&'a str> {
     let mut prefilled: Vec<&str> = Vec::new();
-    // If a path gets a volume, the files that a running task has there are copied into it.
+    // If the update mounts a new volume at `/data`, it copies the running container's `/data` into
+    // that volume. But data that was in another volume is not copied.
     if let Some((_running_task, mounts)) = state.task_with_files_for_volumes(service, spec) {
         for mount in mounts {
             if !replaces_other_volume(state, service, spec, mount) {
@@ -500,10 +489,30 @@ fn new_data<'a>(
             }
         }
     }
+    // A merge copies one volume into another.
     prefilled.extend(merges.iter().map(|merge| merge.into.as_str()));
     spec.stateful_mounts()
         .filter(|name| state.volume(name).is_none() && !prefilled.contains(name))
         .collect()
+}
+
+/// Joins a service's changes and notes into one line: `change, change; note; note`.
+fn summary_line(changes: impl Iterator<Item = String>, notes: Vec<String>) -> String {
+    let mut parts = notes;
+    parts.insert(0, Vec::from_iter(changes).join(", "));
+    parts.join("; ")
+}
+
+/// Returns whether the release that stored `files` knew `written_rollback`. Only the oldest
+/// releases did not, and they stored no format version (`kind`) either.
+fn records_explicit_rollback(files: &ModuleSet) -> bool {
+    files.kind.is_some()
+}
+
+/// Returns whether the release that stored `files` knew `written_start_first`, which came with the
+/// format version (`kind`) `MEASURED_MEMORY`.
+fn records_explicit_start_first(files: &ModuleSet) -> bool {
+    files.kind >= Some(crate::logic::kinds::MEASURED_MEMORY)
 }
 
 /// Returns a note that says where the earlier data is, if one of `new_volumes` has existed before:

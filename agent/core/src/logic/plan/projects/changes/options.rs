@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const SHOWN_BYTES_MAX: usize = 60;
 
 /// The names of the options that differ, each with a text for people.
-pub(super) type Differences = Vec<(String, String)>;
+type Differences = Vec<(String, String)>;
 
 /// Lists the cluster options that differ between `old` and `new`.
 pub(super) fn settings(old: &Settings, new: &Settings) -> Differences {
@@ -119,11 +119,7 @@ pub(super) fn differences(existing: &ServiceRecord, new: &ServiceSpec) -> Differ
     if existing.manual_stop.is_some() {
         changes.push(("stopped".into(), "starts again".into()));
     }
-    // Suppose that an update has failed after its new image may have changed the data, for example
-    // by upgrading a database's files. The old image might not read them, so Disco postpones the
-    // rollback. By applying the new image again, the user decides to keep it.
-    let is_rollback_postponed = existing.changed_data.is_some();
-    if is_rollback_postponed && old.image_fingerprint() == new.image_fingerprint() {
+    if keeps_image_of_failed_update(existing, new) {
         changes.push(("image".into(), "keeps its new image".into()));
     }
     compare(&old.options(), &new.options(), &mut changes);
@@ -132,15 +128,24 @@ pub(super) fn differences(existing: &ServiceRecord, new: &ServiceSpec) -> Differ
         hide_arguments(new, &mut changes);
     }
     // The comparison above uses display texts, in which sizes such as a memory limit are rounded.
-    // So compare the specs themselves too. Leave out their record of the image's `VOLUME` paths,
-    // which matters only through the mounts that result from it.
+    // So compare the specs themselves too.
     if changes.is_empty() && old.without_image_volumes() != new.without_image_volumes() {
         changes.push(("spec".into(), "spec changes".into()));
     }
     changes
 }
 
-/// Rewrites the texts in `differences` for `update.before` and `post_start` to show only the
+/// Returns whether applying `new` confirms the image of a failed update.
+///
+/// A new image may have changed the data, for example by upgrading a database's files. The old
+/// image might not read them, so Disco postpones the rollback. By applying the new image again, the
+/// user decides to keep it.
+fn keeps_image_of_failed_update(existing: &ServiceRecord, new: &ServiceSpec) -> bool {
+    let is_rollback_postponed = existing.changed_data.is_some();
+    is_rollback_postponed && existing.spec().image_fingerprint() == new.image_fingerprint()
+}
+
+/// Rewrites the `differences` in `post_start` and `update.before` so that they name only the
 /// program, without its arguments. In these options, a Compose file's variables become plain text
 /// instead of secrets, and plans end up in CI logs.
 fn hide_arguments(new: &ServiceSpec, differences: &mut Differences) {
@@ -198,7 +203,7 @@ pub(super) fn program(spec: &ServiceSpec) -> String {
 
 /// Formats the parts of a value, such as a program and its arguments. For a long part, such as a
 /// whole script, only the length is shown.
-pub(super) fn format_value(value: &[String]) -> String {
+fn format_value(value: &[String]) -> String {
     if value.is_empty() {
         "none".into()
     } else {

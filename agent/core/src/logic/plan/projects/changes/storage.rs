@@ -1,4 +1,7 @@
 //! Lists, for `disco plan`, the changes to a project's backups, volume sizes and cloud disks.
+//!
+//! In the names of `PlannedChange`, "copies" are backups. The *first project* is the cluster's
+//! main, unnamed project, whose backup destination is the default for all other projects.
 
 use crate::logic::state::State;
 use disco_model::{
@@ -24,7 +27,7 @@ pub(super) fn add_storage_changes(
     let before = stored.unwrap_or(&defaults);
     let after = declaration.backups.as_deref().unwrap_or(&defaults);
 
-    // Only the first project can give the cluster a bucket of its own.
+    // Only the first project can choose a backup bucket for the whole cluster.
     if let Some(bucket) = after.cluster_bucket()
         && project.is_first()
         && before.cluster_bucket() != Some(bucket)
@@ -102,33 +105,17 @@ fn backup_destination_changes(
     after: &BackupOptions,
 ) -> Vec<PlannedChange> {
     let mut changes = Vec::new();
-    let settings_of = |options: &BackupOptions| {
-        let destination = state.backup_location_with_options(project, Some(options));
-        (destination, options.rate, options.retention_ms(), options.verify_ms)
-    };
-    let (old, new) = (settings_of(before), settings_of(after));
-    if old != new {
-        let (destination, rate, kept_ms, verify_ms) = new;
-        let (bucket, endpoint, folder) = match destination {
-            Some(BackupDestination::Bucket(bucket)) => {
-                (Some(bucket.path), Some(bucket.endpoint), None)
-            }
-            Some(BackupDestination::Folder(folder)) => (None, None, Some(folder)),
-            None => (None, None, None),
-        };
-        let rate = rate.unwrap_or(COPY_RATE);
-        changes.push(PlannedChange::CopiesChanged {
-            bucket,
-            endpoint,
-            folder,
-            rate,
-            kept_ms,
-            verify_ms,
-        });
+    let old_destination = state.backup_location_with_options(project, Some(before));
+    let new_destination = state.backup_location_with_options(project, Some(after));
+    if old_destination != new_destination
+        || before.rate != after.rate
+        || before.retention_ms() != after.retention_ms()
+        || before.verify_ms != after.verify_ms
+    {
+        changes.push(new_backup_settings(new_destination, after));
     }
 
-    // The destination of the cluster's first project is the default for all other projects, so list
-    // those that are affected.
+    // List the other projects whose default destination changes as a result.
     if project.is_first() {
         let (projects, destination) = state.default_place_change(Some(after));
         if !projects.is_empty() {
@@ -137,4 +124,28 @@ fn backup_destination_changes(
         }
     }
     changes
+}
+
+/// Returns the plan's entry that shows a project's new backup `destination` and `options`.
+fn new_backup_settings(
+    destination: Option<BackupDestination>,
+    options: &BackupOptions,
+) -> PlannedChange {
+    let (mut bucket, mut endpoint, mut folder) = (None, None, None);
+    match destination {
+        Some(BackupDestination::Bucket(location)) => {
+            bucket = Some(location.path);
+            endpoint = Some(location.endpoint);
+        }
+        Some(BackupDestination::Folder(location)) => folder = Some(location),
+        None => {}
+    }
+    PlannedChange::CopiesChanged {
+        bucket,
+        endpoint,
+        folder,
+        rate: options.rate.unwrap_or(COPY_RATE),
+        kept_ms: options.retention_ms(),
+        verify_ms: options.verify_ms,
+    }
 }
