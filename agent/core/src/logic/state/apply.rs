@@ -1,11 +1,8 @@
-//! Applies the commands of the Raft log to the replicated state, which changes in no other way.
+//! Applies the commands of the Raft log to the replicated state, which changes in no other way. The
+//! result depends only on the state and the log entry, and a refused command changes nothing.
 //!
-//! Everything here depends only on the state and the log entry. A command that is refused changes
-//! nothing and returns the reason. The answer to each request is remembered, so that a retry gets
-//! the same answer.
-//!
-//! All managers must compute the same state. So `allows(kinds::X)` keeps a newer rule off until the
-//! whole cluster has been upgraded to a release that has it.
+//! All managers must compute the same state. So a newer rule stays off until the whole cluster is
+//! upgraded to its *feature level*, a constant in `kinds`. `allows` tests for such a level.
 
 use super::{State, events::bounded};
 use crate::logic::kinds;
@@ -27,6 +24,9 @@ use disco_model::{
     refusal::RefusalReason,
     topic::CommandTopic,
 };
+
+/// The feature level from which a worker's labels are restricted.
+const LABEL_LIMITS: u32 = kinds::DESCRIPTIONS;
 
 /// The code of a refusal that is only temporary: the client may send the same request again.
 pub(crate) const BUSY: &str = "busy";
@@ -94,8 +94,8 @@ impl State {
             self.extend_lineage(LogPosition { term, index }, leader, proposal.stamp_ms);
         }
 
-        // A script's command carries the term in which the script ran (the fence), so that an
-        // earlier leader's script cannot change anything.
+        // The leader runs the user's script, `cluster.js`. That script's commands carry the term in
+        // which it ran (the fence), so that an earlier leader's script cannot change anything.
         let is_from_script = proposal.fence.is_some();
         let outcome = match proposal.fence {
             Some(fence) if fence != term => CommandOutcome::refused(
@@ -105,14 +105,20 @@ impl State {
             _ => self.run_and_update_derived_data(index, command, proposal.author, is_from_script),
         };
 
-        // Remember the answer in case the client retries.
         if let Some(id) = proposal.request {
-            let evicts_when_full = !self.allows(kinds::ANSWERS_BY_AGE);
-            let keeps_reasons = self.allows(kinds::CODES);
-            let stored = self.stored_outcome(&outcome);
-            self.clients.remember(id, index, &stored, evicts_when_full, keeps_reasons);
+            self.remember_answer(id, index, &outcome);
         }
         (index, outcome)
+    }
+
+    /// Stores the `outcome` of the request `id`, so that a retry gets the same answer.
+    fn remember_answer(&mut self, id: RequestId, index: u64, outcome: &CommandOutcome) {
+        // In early releases, a new client displaces another one if the table of answers is full.
+        let evicts_when_full = !self.allows(kinds::ANSWERS_BY_AGE);
+        // Newer releases store a refusal as its code and fields, instead of its message.
+        let keeps_reasons = self.allows(kinds::CODES);
+        let stored = self.stored_outcome(outcome);
+        self.clients.remember(id, index, &stored, evicts_when_full, keeps_reasons);
     }
 
     /// Returns the answer to the request `id` at this log `index` if its command must not run,
@@ -358,61 +364,60 @@ impl State {
     }
 
     /// Finishes an upgrade by raising the cluster's feature level to `new_level`, after which older
-    /// builds can no longer be used. Each constant in `kinds` is the level that enables one
-    /// feature.
-    ///
-    /// Records that older releases wrote lack what the newly enabled features need, so they are
-    /// converted here. Does nothing if the cluster has that level already.
+    /// releases can no longer run in the cluster. Also converts the records that they wrote.
     fn finish_upgrade(&mut self, new_level: u32) -> CommandOutcome {
-        if new_level <= self.kinds_allowed() {
+        let current_level = self.kinds_allowed();
+        if new_level <= current_level {
             return CommandOutcome::Done;
         }
         self.raise_feature_level(new_level);
 
-        // Attach existing backups to the names of their volumes.
+        // Begin the backup history of each volume name, with the backups that exist.
         self.begin_history();
-        // Replace the stored hash of each join token with a public key.
+        // Store only a public key for each join token, instead of the token's hash.
         self.keep_only_keys_of_tokens();
         self.event("cluster.upgraded", "", "programs of before the upgrade can no longer be used");
-        // Begin the list of admin certificates, and give each service its own Unix user.
+        // Create the list of admin certificates, which older releases did not keep.
         self.list_admins();
         self.assign_user_ids();
         CommandOutcome::Done
     }
 
-    /// Sets the cluster's feature level to `new_level`, and runs the conversions of old records
-    /// that must happen exactly once, when the level first reaches their feature's constant in
-    /// `kinds`.
+    /// Sets the cluster's feature level to `new_level`, and converts old records for each feature
+    /// that this turns on.
     fn raise_feature_level(&mut self, new_level: u32) {
-        let begins_label_limits =
-            !self.allows(kinds::DESCRIPTIONS) && new_level >= kinds::DESCRIPTIONS;
+        let turns_on = |feature: u32| !self.allows(feature) && new_level >= feature;
+        let turns_on_label_limits = turns_on(LABEL_LIMITS);
+        let turns_on_placement_constraints = turns_on(kinds::TIES);
 
-        // These four come first, because each compares `new_level` with the previous level.
-        // Assume that existing volumes contain data, unless they clearly were never used.
-        self.mark_older_volumes(new_level);
-        // Compare each volume's replica with the original, because an old bug may have made them
-        // differ.
-        self.mark_older_mirrors(new_level);
-        // Older releases did not record when jobs and deployments finished, so use the current
-        // time.
-        self.date_older_jobs(new_level);
-        self.date_older_deploys(new_level);
-
-        let begins_placement_constraints = !self.allows(kinds::TIES) && new_level >= kinds::TIES;
+        self.fill_in_older_records(new_level);
         self.kinds_allowed = Some(new_level);
-        if begins_placement_constraints {
+
+        if turns_on_placement_constraints {
             // Record each service's current nodes as those to which it returns after a failover.
             self.record_homes();
         }
-        if begins_label_limits {
-            // Older join tokens did not limit a worker's labels, so allow only those that it has
-            // now.
+        if turns_on_label_limits {
+            // Workers could set any label so far. Restrict each worker to its current labels.
             self.limit_labels();
         }
     }
 
+    /// Adds to existing records what older releases did not store. Call this before the feature
+    /// level is raised, because each step compares `new_level` with the current level.
+    fn fill_in_older_records(&mut self, new_level: u32) {
+        // Assume that existing volumes contain data, unless they clearly were never used.
+        self.mark_older_volumes(new_level);
+        // Have each volume's replica compared with the original, because an old bug may have made
+        // them differ.
+        self.mark_older_mirrors(new_level);
+        // Use the current time as the time when earlier jobs and deployments finished.
+        self.date_older_jobs(new_level);
+        self.date_older_deploys(new_level);
+    }
+
     /// Sets how many nodes the cluster should have. `replaced_node` names a node that the user is
-    /// going to remove afterwards, so that the new machine can take over its zone.
+    /// going to remove afterwards. A machine that is launched meanwhile can take over its zone.
     ///
     /// Refuses a number outside the limits or the autoscaling range, and a reduction to fewer nodes
     /// than there are machines with data.
@@ -444,18 +449,17 @@ impl State {
 
         let machines_with_data: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && machines_with_data.len() > nodes as usize {
-            let message = "machines have volumes, and end only after `disco node drain NODE \
-                       --volumes` has moved them";
-            return CommandOutcome::refused(
-                "has_volumes",
-                format!(
-                    "{} {message}: {}",
-                    machines_with_data.len(),
-                    machines_with_data.join("; ")
-                ),
+            let message = format!(
+                "{} machines have volumes, and end only after `disco node drain NODE --volumes` \
+                 has moved them: {}",
+                machines_with_data.len(),
+                machines_with_data.join("; ")
             );
+            return CommandOutcome::refused("has_volumes", message);
         }
 
+        // After a cluster restore, services wait until enough nodes are ready. Do not let them wait
+        // for more than `nodes`.
         self.count_awaited_nodes(nodes);
         self.replaced_node = replaced_node;
         if nodes != self.desired_nodes {
@@ -487,8 +491,19 @@ impl State {
         change: &SettingsChange,
     ) -> Result<Settings, String> {
         let mut settings = self.settings.clone();
-        let nodes_max = self.capacity().nodes;
+        self.change_node_settings(&mut settings, change)?;
+        self.change_network_settings(&mut settings, change)?;
+        self.change_notification_urls(&mut settings, change)?;
+        Ok(settings)
+    }
 
+    /// Validates and applies the part of `change` about the number of nodes and their replacement.
+    fn change_node_settings(
+        &self,
+        settings: &mut Settings,
+        change: &SettingsChange,
+    ) -> Result<(), String> {
+        let nodes_max = self.capacity().nodes;
         if let Some(managers) = change.managers {
             if ![1, 3, 5, 7].contains(&managers) {
                 return Err(format!("managers is 1, 3, 5 or 7, not {managers}"));
@@ -508,7 +523,7 @@ impl State {
             settings.min_nodes = min;
         }
         settings.nodes = change.nodes.map_or(settings.nodes, |change| change.0);
-        State::check_node_range(&settings)?;
+        State::check_node_range(settings)?;
 
         settings.max_launches_per_hour =
             change.max_launches_per_hour.unwrap_or(settings.max_launches_per_hour);
@@ -516,6 +531,15 @@ impl State {
         if let Some(ms) = change.replace_after_ms {
             settings.replace_after_ms = (ms != 0).then_some(ms);
         }
+        Ok(())
+    }
+
+    /// Validates and applies the part of `change` about certificates, addresses and DNS.
+    fn change_network_settings(
+        &self,
+        settings: &mut Settings,
+        change: &SettingsChange,
+    ) -> Result<(), String> {
         if let Some(authority) = &change.certificates {
             authority.check()?;
             settings.certificates = Some(authority.clone());
@@ -545,7 +569,15 @@ impl State {
             settings.seeds = Some(seeds.clone()).filter(|seeds| !seeds.at.is_empty());
         }
         settings.dns = change.dns.or(settings.dns);
+        Ok(())
+    }
 
+    /// Validates and applies changes to the URLs that the cluster calls: `notify` and `heartbeat`.
+    fn change_notification_urls(
+        &self,
+        settings: &mut Settings,
+        change: &SettingsChange,
+    ) -> Result<(), String> {
         for (option, url, setting) in [
             ("notify", &change.notify, &mut settings.notify),
             ("heartbeat", &change.heartbeat, &mut settings.heartbeat),
@@ -562,8 +594,7 @@ impl State {
             // client.js may be a copy of the original cluster's.
             *setting = if url.is_empty() || self.is_drill() { None } else { Some(url.clone()) };
         }
-
-        Ok(settings)
+        Ok(())
     }
 
     pub(super) fn set_settings(&mut self, new: Settings) {
@@ -627,8 +658,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return CommandOutcome::refused("not_found", format!("no node {id}"));
         };
-        // The command only says that the node is alive. An administrator may have begun or ended a
-        // drain since the proposal, so `node.drained` decides between `Ready` and `Draining`.
+        // An administrator may have begun or ended a drain since this change was proposed. So for a
+        // live node, `node.drained` decides between `Ready` and `Draining`.
         let state = match state {
             NodeState::Ready | NodeState::Draining if node.drained => NodeState::Draining,
             NodeState::Ready | NodeState::Draining => NodeState::Ready,
@@ -643,7 +674,7 @@ impl State {
         // This text is stored for every state, but only matters while the node is lost.
         node.lost_reason = super::events::bounded(reason, 256);
         let name = node.name.clone();
-        // Add the node to the list of lost nodes, or take it off that list.
+        // Record whether the node is now among the lost nodes.
         self.record_absence(id);
         match (previous, state) {
             (NodeState::Joining, NodeState::Ready) => self.event("node.joined", &name, reason),
@@ -652,17 +683,21 @@ impl State {
             (_, NodeState::Draining) => self.event("node.draining", &name, reason),
             (_, NodeState::Joining) => {}
         }
-        // If the node is back, cancel the restores of its volumes on other nodes.
+        self.react_to_changed_availability();
+        CommandOutcome::Done
+    }
+
+    /// Updates what depends on which nodes are available, after a node has changed its state.
+    fn react_to_changed_availability(&mut self) {
+        // If a node is back, cancel the restores of its volumes on other nodes.
         self.cancel_obsolete_loss_recoveries();
         // An update may be waiting for a volume's backup. End the wait if that backup will not
         // come.
         self.check_update_backups();
         // After a cluster restore, services wait until enough nodes are ready. End that wait if
-        // there are enough now. The argument could lower the required number; `u32::MAX` leaves it
-        // as it is.
+        // there are enough now, without lowering the required number.
         self.count_awaited_nodes(u32::MAX);
         self.update_service_health();
-        CommandOutcome::Done
     }
 
     /// Begins or ends the drain of a node, during which its tasks move to other nodes.
@@ -734,6 +769,8 @@ impl State {
                 format!("{alive} nodes live, {min} are the minimum"),
             ),
         };
+        // All managers must store the same event, so `reworded` picks the older releases' text
+        // until the whole cluster is upgraded.
         self.event(name, "", &self.reworded(text, legacy_text));
         CommandOutcome::Done
     }

@@ -1,11 +1,7 @@
 //! Records the events that users see, like `task.exited`, in one list with the oldest first.
 //!
-//! The newest `EVENTS_KEPT` events are kept without gaps in their ids, because scripts and
-//! `disco events -f` read them. Before them in the list is the *history*: up to `OLDER_EVENTS_KEPT`
-//! older events, without routine ones such as the normal start and end of a job.
-//!
-//! All managers must store the same events. So `allows(kinds::X)` keeps a newer rule off until the
-//! whole cluster has been upgraded to a release that has it.
+//! The newest `EVENTS_KEPT` events are kept without gaps, for scripts and `disco events -f`. Before
+//! them comes the *history*: up to `OLDER_EVENTS_KEPT` older events, without the routine ones.
 
 // Read-only certificates also see who has caused an event.
 //
@@ -55,8 +51,8 @@ impl State {
             event::NAMES.split(' ').any(|valid_name| valid_name == name),
             "scripts cannot wait for `{name}`: add it to `event::NAMES`"
         );
-        // Until an upgrade is finished, `stored_sentence` converts the text to the older release's
-        // wording.
+        // All managers must store the same events. So until the whole cluster is upgraded, the text
+        // is converted to the older release's wording, and `allows` keeps newer rules off.
         let text = bounded(&self.stored_sentence(text), EVENT_TEXT_BYTES_MAX);
         let subject = bounded(subject, EVENT_TEXT_BYTES_MAX);
 
@@ -68,11 +64,8 @@ impl State {
             self.events.pop_front();
         }
 
-        // Each `disco run` creates and removes a temporary service, so those events are routine.
-        let is_temporary_service = awaits_program;
-        let is_one_off = name.starts_with("service.") && is_temporary_service(&subject);
         let importance = if self.allows(kinds::OLDER_EVENTS) {
-            importance.or(is_one_off.then_some(Importance::Routine))
+            importance.or(default_importance(name, &subject))
         } else {
             None
         };
@@ -115,6 +108,15 @@ impl State {
             events.remove(index.unwrap_or(0));
         }
     }
+}
+
+/// Returns the importance of an event for which none is given.
+///
+/// Each `disco run` creates and removes a temporary service, whose task waits for the client's
+/// program (`awaits_program`). The events about such a service are routine.
+fn default_importance(name: &str, subject: &str) -> Option<Importance> {
+    let is_about_disco_run = name.starts_with("service.") && awaits_program(subject);
+    is_about_disco_run.then_some(Importance::Routine)
 }
 
 /// Chooses the event to delete when the history is full, and returns its index in `events`.

@@ -283,10 +283,12 @@ impl State {
     }
 
     /// Returns the initial counters and settings of a new cluster, whose log uses the format
-    /// version `log_format`. Field names call such a version a *kind*. Fields that a release
-    /// with this format would not know stay unset.
+    /// version `log_format`. Fields that a release with this format would not know stay unset.
+    ///
+    /// Each version adds new kinds of commands, so "kinds" in a name means a format version.
     fn empty_with_log_format(log_format: u32) -> State {
-        // The oldest releases stored neither a limit for the format nor a list of admins.
+        // The oldest releases, up to the format `KINDS_BEFORE_CEILING`, stored neither an upper
+        // limit for the format nor a list of admins.
         let is_newer_than_oldest_releases = log_format > KINDS_BEFORE_CEILING;
         State {
             // The first node is Raft member 1.
@@ -295,7 +297,7 @@ impl State {
             next_ordinal: 1,
             next_event: 1,
             desired_nodes: 1,
-            // The format that a node must understand to become a Raft member.
+            // The newest format that the log contains so far. Every Raft member must understand it.
             kinds_in_use: log_format,
             // The newest format that may be written to the log. Only an upgrade raises it.
             kinds_allowed: is_newer_than_oldest_releases.then_some(log_format),
