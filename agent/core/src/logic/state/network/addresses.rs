@@ -61,17 +61,19 @@ impl State {
     /// Gives each node an address and each service a block of addresses in `range`, and frees those
     /// of removed nodes and services.
     fn allocate_node_and_service_addresses(&mut self, range: Ipv4Address) {
+        // Older releases forget which blocks a removed service had.
         let remembers_removed = self.allows(kinds::FORMER_ADDRESSES);
         let book = self.addresses.get_or_insert_default();
         book.range = range;
         book.set_nodes(&self.nodes);
 
-        // A removed service keeps its blocks while it has tasks, and gets them back if it is
-        // declared again.
+        // Free the blocks of each removed service, once its last task is gone.
         let is_declared = |name: &str| self.services.contains_key(name);
         let is_still_needed =
             |name: &str| is_declared(name) || self.tasks.of(name).next().is_some();
         book.keep_services(is_still_needed, remembers_removed);
+
+        // A service that is declared again gets its former blocks back. Others get a new block.
         book.restore_former_blocks(is_declared);
         self.services.keys().for_each(|name| book.assign_first_block(name));
 
@@ -146,11 +148,17 @@ impl State {
                 VersionCause::Restart,
             );
         }
-        // The update would stop the old tasks gradually, so stop them all now.
+        // The update would stop the running tasks gradually, so stop them all now.
         tasks.into_iter().for_each(|task| self.mark_task_unwanted(task));
 
-        // Tasks whose process has ended were not stopped above, and may still have an old address.
-        // Move it to the same offset in the new range: 10.77.3.4 becomes 10.177.3.4.
+        self.renumber_remaining_tasks(range);
+        self.update_service_health();
+    }
+
+    /// Moves the address of each task that is not being stopped to the same offset in `range`:
+    /// 10.77.3.4 becomes 10.177.3.4. This is for tasks whose process has ended, which a change of
+    /// the range does not replace.
+    fn renumber_remaining_tasks(&mut self, range: Ipv4Address) {
         for address in self
             .tasks
             .values_mut()
@@ -159,7 +167,6 @@ impl State {
         {
             *address = Ipv4Address(range.0 + u32::from(offset_of(*address)));
         }
-        self.update_service_health();
     }
 
     /// Chooses the address for a new task of the service, which replaces the task `predecessor`, if
@@ -168,15 +175,15 @@ impl State {
         let book = self.addresses.as_ref()?;
 
         // Clients may have cached the address of a stopped task, so reuse it, preferably the
-        // predecessor's. A stopped task that keeps its container's files for its own replacement
-        // (`files_for_successor`) comes last, because that replacement should get its address.
+        // predecessor's.
         let stopped = self
             .tasks_of(service)
             .filter(|task| is_confirmed_stopped(task) && task.address.is_some());
         let best = stopped.min_by_key(|task| {
             let is_predecessor = Some(task.number) == predecessor;
-            let awaits_replacement = task.files_for_successor.is_some();
-            (!is_predecessor, awaits_replacement)
+            // A task that keeps files for a future task should pass its address to that task too.
+            let is_reserved = task.files_for_successor.is_some();
+            (!is_predecessor, is_reserved)
         });
         if let Some(address) = best.and_then(|task| task.address) {
             // The range may have changed since, so keep only the offset.
@@ -262,11 +269,10 @@ impl State {
         let of_predecessor =
             new_task.inherits_files_from.map(|predecessor| self.ordinal_of(predecessor));
 
-        // Second choice: the number in the task's host name, which by default is its cluster-wide
-        // ID, `task.number`. If the host name ends in `-2`, ordinal 2 makes both names agree,
-        // instead of leading to different tasks.
-        let host_number = new_task.hostname_suffix.unwrap_or(new_task.number.0);
-        let of_host_name = (1..=replicas).find(|ordinal| u64::from(*ordinal) == host_number);
+        // Second choice: the number at the end of the task's host name. Otherwise `shop-web-2`
+        // could be the host name of one task, and the Compose name of another.
+        let host_name_suffix = new_task.hostname_suffix.unwrap_or(new_task.number.0);
+        let of_host_name = (1..=replicas).find(|ordinal| u64::from(*ordinal) == host_name_suffix);
 
         // Take the first of these that is free, or else the lowest free ordinal.
         let mut candidates =

@@ -196,9 +196,10 @@ impl State {
             );
         }
 
-        // A problem with a `source` concerns a certificate that the user no longer supplies.
+        // The user supplies no certificate now, so ignore a problem with one supplied earlier.
         let problem = self.certificate(host)?.problem.as_ref()?;
-        if problem.source.is_none() { Some(problem.reason.clone()) } else { None }
+        let is_about_supplied_certificate = problem.source.is_some();
+        if is_about_supplied_certificate { None } else { Some(problem.reason.clone()) }
     }
 
     /// Returns a message for the user if the certificate that they supply for `host` in `secret` is

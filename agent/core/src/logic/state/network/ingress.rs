@@ -139,8 +139,8 @@ impl State {
     }
 
     /// Builds the table with which a node's ingress serves HTTP requests: one route for each public
-    /// name, with the tasks that may answer it, its logins and its options. The table is empty if
-    /// the node serves no public names. `decrypt` returns the value of a secret.
+    /// name, with the tasks that may answer it and options such as authentication. The table is
+    /// empty if the node serves no public names. `decrypt` returns the value of a secret.
     pub fn ingress_table_for(
         &self,
         node: NodeId,
@@ -153,8 +153,8 @@ impl State {
 
         // The services and ports whose requests must wait until a new task listens.
         let mut paused_backends = BTreeSet::new();
-        // A project's revision is a number that changes with each update of its services. Routes
-        // carry it, so that failed requests from before an update can be told from later ones.
+        // The node counts each route's failed requests. It resets that count when the route's
+        // revision changes, which happens when a service of its project is updated.
         let revisions = Revisions::new(self);
         for (service, record) in &self.services {
             // If the service logs its requests, the ingress needs its log settings and their
@@ -181,13 +181,14 @@ impl State {
         }
         table.awaiting_task = paused_backends.into_iter().collect();
 
-        // Tell the ingress which proxies in front of it to trust. It also needs the /16 range of
-        // the cluster's own network, to match addresses against that list and against the routes'
-        // lists of allowed visitors. A node without routes needs neither.
+        // To check a request's sender, the ingress must know which proxies to trust, and which
+        // addresses belong to the cluster's own containers.
         if !table.routes.is_empty() {
             table.trusted_proxies = self.settings.trusted_proxies.clone();
-            table.network =
-                self.addresses.as_ref().map(|book| AddressRange::of(book.range.ip().into(), 16));
+            table.network = self
+                .addresses
+                .as_ref()
+                .map(|overlay| AddressRange::of(overlay.range.ip().into(), 16));
         }
         table
     }

@@ -1,12 +1,8 @@
 //! Computes a node's link table, which lists the connections that the node must forward and accept.
 //!
-//! A link lets a task (one replica of a service) connect to another service on any node. Tasks that
-//! are attached to the cluster's overlay network reach each other through it. Other connections go
-//! through a proxy on each node, as do those of visitors, the clients from outside the cluster. The
-//! ingress is the HTTP reverse proxy that serves the public host names of services.
-//!
-//! A service can also stand for a container that a node's Docker daemon runs outside of Disco. Such
-//! a service has no tasks, but can be called like any other.
+//! A *link* lets a task (one replica of a service) connect to another service on any node. Tasks
+//! that are *attached* to the cluster's overlay network reach each other through it. All other
+//! connections go through a proxy on each node. The ingress is each node's HTTP reverse proxy.
 
 use crate::logic::{kinds, state::State};
 use disco_model::{
@@ -38,6 +34,18 @@ struct LocalServices<'a> {
     /// Those that run there without being attached to the overlay network: in a task without an
     /// attachment, or as a container in the node's Docker.
     unattached: BTreeSet<&'a str>,
+}
+
+impl LocalServices<'_> {
+    fn contains(&self, service: &str) -> bool {
+        self.unattached.contains(service) || self.with_tasks.contains(service)
+    }
+}
+
+/// Lets any node forward visitors, the clients from outside the cluster, to `service`. Unlike other
+/// callers, `VISITORS` needs no list of the nodes from which calls may come.
+fn admit_visitors<'a>(callers: &mut Callers<'a>, service: &'a str) {
+    callers.entry((VISITORS, service)).or_default();
 }
 
 impl State {
@@ -110,7 +118,7 @@ impl State {
     }
 
     /// Whether the service stands for a container that runs in this node's Docker, outside of
-    /// Disco.
+    /// Disco. Such a service has no tasks, but can be called like any other.
     fn is_docker_container_on(&self, spec: &ServiceSpec, node: NodeId) -> bool {
         self.docker_container(spec).is_some_and(|(host, _)| host.id == node)
     }
@@ -128,11 +136,7 @@ impl State {
         table: &mut LinkTable,
         callers: &mut Callers<'a>,
     ) {
-        // Of the services on this node, `with_tasks` are those that have a task here, and
-        // `unattached` those that run here outside the overlay network. A service can be in both
-        // sets.
-        let is_local =
-            |target: &str| local.unattached.contains(target) || local.with_tasks.contains(target);
+        let is_local = |target: &str| local.contains(target);
         // If a target shares another service's network namespace, that other service (the network's
         // owner) gets its connections.
         let calls_local_service = |spec: &ServiceSpec| {
@@ -155,15 +159,15 @@ impl State {
             };
             let is_caller_unattached = task.last_report.attachment.is_none();
 
-            // The network of an ended task is gone, so its node could not open its links.
+            // Links are opened in the task's network namespace, which an ended task no longer has.
             let needs_links_here =
                 is_caller_unattached && task.node == node && !task.last_report.state.ended();
 
             for (index, (name, target)) in links.iter().enumerate() {
                 let target = self.network_owner_or_self(target);
                 // Incoming: the target runs here, and either it or the caller is unattached.
-                let arrives_through_proxy = local.unattached.contains(target)
-                    || (is_caller_unattached && local.with_tasks.contains(target));
+                let arrives_through_proxy =
+                    local.unattached.contains(target) || (is_caller_unattached && is_local(target));
                 if arrives_through_proxy {
                     callers.entry((&task.service, target)).or_default().insert(task.node);
                 }
@@ -184,9 +188,9 @@ impl State {
 
     /// Lets visitors, the clients from outside the cluster, reach public services through `node`.
     ///
-    /// `local` lists the services on this node. The keys of `auth_ports` are the login services,
-    /// which the ingress calls to authenticate visitors. `callers` is the node's access list, with
-    /// an entry for each pair of a caller and a local service that it may call.
+    /// `local` lists the services on this node. `auth_ports` has an entry for each service that the
+    /// ingress calls to authenticate visitors. `callers` is the node's access list, with an entry
+    /// for each pair of a caller and a local service that it may call.
     fn add_visitor_access<'a>(
         &'a self,
         node: NodeId,
@@ -204,17 +208,15 @@ impl State {
                 table.ingress.push(name.clone());
             }
 
-            // If a public service runs here, in Docker or as a task, accept the visitors that other
-            // nodes forward to it.
+            // If a public service runs here, accept the visitors that other nodes forward to it. It
+            // can be a container in the node's own Docker, or a task.
             let is_public_container = self.is_docker_container_on(spec, node)
                 && (is_called_by_ingress || spec.has_public_port());
-            // `has_public_port` above accepts any published port. For a task, only TCP ports count.
+            let has_public_tcp_port = || self.public_ports(spec).any(|port| !port.udp);
             let has_public_task = local.with_tasks.contains(name.as_str())
-                && (is_called_by_ingress || self.public_ports(spec).any(|port| !port.udp));
+                && (is_called_by_ingress || has_public_tcp_port());
             if is_public_container || has_public_task {
-                // An entry normally lists the nodes from which calls may come. For the special
-                // caller `VISITORS` it needs no list, because any node may forward visitors.
-                callers.entry((VISITORS, name)).or_default();
+                admit_visitors(callers, name);
             }
         }
     }
@@ -277,15 +279,15 @@ impl State {
         auth_ports: &BTreeMap<&str, BTreeSet<u16>>,
         table: LinkTable,
     ) -> LinkTable {
-        // Begin with the services to which the node forwards visitors, from a published port or
-        // from the ingress. `network_table_for` covers these, and adds the peers of local tasks on
-        // its own.
+        // The node's view of the network must include the services to which it forwards outside
+        // clients, from a published port or from the ingress.
         let mut names: BTreeSet<&String> =
             table.all_published().map(|port| &port.target).chain(&table.ingress).collect();
         let network = self.network_table_for(node, names.iter().map(|name| name.as_str()));
         let sleepers = self.sleepers_of(node);
 
-        // Collect all other services that are mentioned, and then look up the endpoints of each.
+        // Add the other services that are mentioned: the targets of outgoing and of incoming
+        // connections, the network's services, and the sleepable ones.
         names.extend(table.links.iter().map(|link| &link.target));
         names.extend(table.callers.iter().map(|caller| &caller.target));
         if let Some(network) = &network {
@@ -295,8 +297,7 @@ impl State {
 
         let mut targets: BTreeMap<String, LinkDestination> =
             names.into_iter().map(|name| (name.clone(), self.link_destination(name))).collect();
-        // `public_ports` are the ports that any node may connect to. That includes authentication
-        // ports, because the ingress of any node may call them.
+        // The ingress of any node may call an authentication port, so open it to all nodes.
         for (name, target) in &mut targets {
             if let Some(ports) = auth_ports.get(name.as_str()) {
                 target.public_ports.extend(ports);
@@ -473,27 +474,24 @@ impl State {
     fn endpoint(&self, task: &TaskRecord) -> Option<TaskEndpoint> {
         self.spec_of(task)?;
         let node_address = self.nodes.get(&task.node)?.address.clone();
-        // A task is routed if the kernel can deliver packets to its overlay address without a
-        // proxy.
+        // The overlay address is usable only if the kernel routes packets to it.
         let overlay_address = if task.is_routed() { self.current_task_address(task) } else { None };
 
-        // A node reports listening ports only for a task that has its own network namespace. So
-        // such a report also tells us that the task has one (`own_network` below).
-        let has_port_report = task.last_report.listening.is_some();
-        // Without that report, we only know the ports that were assigned on the node itself. They
-        // are wrong for the overlay address, so list none yet.
-        let are_ports_unknown = overlay_address.is_some() && !has_port_report;
+        // A node reports listening ports only for a task that has its own network namespace.
+        let is_in_own_namespace = task.last_report.listening.is_some();
+        // Until that report arrives, `ports_of` returns the node's ports, not the container's.
+        let are_ports_unknown = overlay_address.is_some() && !is_in_own_namespace;
         let ports = if are_ports_unknown { BTreeMap::new() } else { self.ports_of(task) };
 
         // A task that sleeps when idle must be reached through the proxy, which wakes it.
-        let is_direct = overlay_address.is_some() && !self.may_sleep(task);
+        let direct_address = if self.may_sleep(task) { None } else { overlay_address };
         Some(TaskEndpoint {
             task: task.number,
             node: task.node,
             address: node_address,
             ports,
-            own_network: has_port_report,
-            routed: if is_direct { overlay_address } else { None },
+            own_network: is_in_own_namespace,
+            routed: direct_address,
         })
     }
 

@@ -1,12 +1,9 @@
 //! Public ports: the ports that a service publishes on the nodes, like `docker run -p`.
 //!
-//! Every node opens such a port and forwards it to the service's tasks, so only one service may
-//! have it. A port in host mode is opened only on the nodes that run a task of the service. If
-//! another program on a node already holds the port, the node reports that and leaves the port
-//! alone.
-//!
-//! `state.allows(kinds::PORTS)` is true once the whole cluster is upgraded to a release with these
-//! rules. A task is one replica of a service.
+//! Every node opens such a port and forwards it to the service's tasks (replicas), so only one
+//! service may have it. In host mode, only the nodes that run a task open it. A node reports a port
+//! that another program holds, and leaves it alone. `allows(kinds::PORTS)` is true once the whole
+//! cluster is upgraded to a release with these rules.
 
 use crate::logic::{
     kinds,
@@ -19,7 +16,7 @@ use crate::logic::{
 };
 use disco_model::{
     base::{address_range::is_private_caller, ids::NodeId, limits::EVENT_TEXT_BYTES_MAX},
-    cluster::node::{NodeRecord, NodeState, PORT},
+    cluster::node::{NodeRecord, NodeState, PORT as DAEMON_PORT},
     machines::node_image::is_volunteer,
     network::{
         link::{LinkTable, PortInUse, PublishedPort},
@@ -100,16 +97,17 @@ impl State {
     ) -> Result<(), String> {
         let Some(number) = port.public else { return Ok(()) };
         let short_name = project.short_name(name);
-        if number == PORT && !port.udp && !self.is_port_deployed(name, port) {
+        if number == DAEMON_PORT && !port.udp && !self.is_port_deployed(name, port) {
             return Err(format!(
-                "service `{short_name}` cannot have the public port {PORT}, at which the nodes \
-                 listen: choose another one"
+                "service `{short_name}` cannot have the public port {DAEMON_PORT}, at which the \
+                 nodes listen: choose another one"
             ));
         }
 
+        // Tolerate a conflict that exists already: the port and some host name are both deployed.
         let is_existing_conflict = || {
-            self.services.values().any(|service| service.spec().public.is_some())
-                && self.is_port_deployed(name, port)
+            let serves_host_names = self.services.values().any(|it| it.spec().public.is_some());
+            serves_host_names && self.is_port_deployed(name, port)
         };
         if let Some(http_service) = http_service
             && self.conflicts_with_ingress(port)
@@ -360,47 +358,64 @@ impl State {
         self.nodes.values().any(|node| ip_of(node).is_none_or(|ip| !ip.is_loopback()))
     }
 
-    /// Adds three lists of ports to `table`, from which a node configures its proxy and firewall:
-    /// the public ports to open for IPv6 too, those to check for conflicts with other programs, and
-    /// the unpublished container ports that the firewall must close.
-    ///
-    /// The table must already list the public ports that the node forwards to other nodes.
+    /// Completes the lists of ports in `table`, from which `node` configures its proxy and
+    /// firewall. Call this after adding the public ports that the node forwards, because those are
+    /// opened for IPv6 too.
     pub(super) fn add_ipv6_and_firewall_ports(&self, node: NodeId, table: &mut LinkTable) {
-        // Most containers listen only on IPv4, so the node accepts IPv6 connections for them and
-        // forwards these.
-        let mut over_ipv6: BTreeSet<PublishedPort> = table.all_published().cloned().collect();
-
-        for task in self.tasks.on(node) {
-            let Some(spec) = self.spec_of(task) else { continue };
-            let ports: &[PortSpec] =
-                if self.has_stopped(&task.service) { &[] } else { &spec.ports };
-            let public_ports =
-                || ports.iter().filter_map(|port| PublishedPort::of(&task.service, port));
-
-            // If a task fails to start, and no port conflict is known yet that would explain it,
-            // let the node check whether another program holds its ports.
-            if fails_to_start(task) && self.allows(kinds::PORTS) && self.port_in_use(task).is_none()
-            {
-                table.ports_to_check.extend(public_ports());
-            }
-            // Forward IPv6 to a container with its own network namespace, unless it is being
-            // stopped.
-            if spec.has_own_network() && self.should_keep_serving(task) {
-                over_ipv6.extend(public_ports());
-            }
-            // For example, if an HTTP route admits only some visitors, close the container's port,
-            // so that nobody can bypass that check.
-            self.add_closed_ports(task, spec, table);
-        }
-
         if self.allows(kinds::PORTS) {
-            self.publish_on_ipv6(node, over_ipv6, table);
+            self.add_ports_to_check(node, table);
+            let ports = self.ports_to_forward_from_ipv6(node, table);
+            self.publish_on_ipv6(node, ports, table);
         }
-        // The cluster's other nodes may still call the closed ports, except for machines that
-        // volunteers have contributed.
+
+        // Let the firewall close the containers' unpublished ports, except to the cluster's nodes.
+        for task in self.tasks.on(node) {
+            if let Some(spec) = self.spec_of(task) {
+                self.add_closed_ports(task, spec, table);
+            }
+        }
         if !table.closed_ports.is_empty() {
             self.admit_nodes_to_closed_ports(node, table);
         }
+    }
+
+    /// Asks `node` to check whether another program holds the public ports of each task that fails
+    /// to start, unless such a conflict is known already.
+    fn add_ports_to_check(&self, node: NodeId, table: &mut LinkTable) {
+        for task in self.tasks.on(node) {
+            let Some(spec) = self.spec_of(task) else { continue };
+            if fails_to_start(task) && self.port_in_use(task).is_none() {
+                table.ports_to_check.extend(self.published_ports_of_task(task, spec));
+            }
+        }
+    }
+
+    /// Returns the public ports at which `node` should accept IPv6 connections for containers, most
+    /// of which listen only on IPv4. These are the ports that `table` already forwards, and those
+    /// of the node's own containers that have a network namespace and are not being stopped.
+    fn ports_to_forward_from_ipv6(
+        &self,
+        node: NodeId,
+        table: &LinkTable,
+    ) -> BTreeSet<PublishedPort> {
+        let mut ports: BTreeSet<PublishedPort> = table.all_published().cloned().collect();
+        for task in self.tasks.on(node) {
+            let Some(spec) = self.spec_of(task) else { continue };
+            if spec.has_own_network() && self.should_keep_serving(task) {
+                ports.extend(self.published_ports_of_task(task, spec));
+            }
+        }
+        ports
+    }
+
+    /// Returns the public ports in the `spec` of `task`. A stopped service has none.
+    fn published_ports_of_task(
+        &self,
+        task: &TaskRecord,
+        spec: &ServiceSpec,
+    ) -> impl Iterator<Item = PublishedPort> {
+        let ports: &[PortSpec] = if self.has_stopped(&task.service) { &[] } else { &spec.ports };
+        ports.iter().filter_map(|port| PublishedPort::of(&task.service, port))
     }
 
     /// Lists in `table` the unpublished ports of a task's container that the node's firewall must

@@ -77,7 +77,10 @@ impl State {
         public: &PublicSpec,
         all_services: &BTreeMap<&String, &ServiceSpec>,
     ) -> Result<(), String> {
-        if let Some(port) = public.ports().flatten().find(|port| !self.may_listen(spec, *port)) {
+        // A route without a port (`None`) uses the service's first port, and is not checked here.
+        let mut explicit_ports = public.ports().flatten();
+        if let Some(port) = explicit_ports.find(|port| !self.may_listen(spec, *port)) {
+            // With `external`, the service stands for one outside address, like `10.0.0.9:5432`.
             let reason = if spec.external.is_some() {
                 "`external` has another one"
             } else {
@@ -98,6 +101,7 @@ impl State {
                 ));
             }
 
+            // An omitted `auth.port` is stored as 0, and means the service's first port.
             let port = auth.port;
             let uses_first_port = port == 0;
             if uses_first_port && self.first_port(auth_spec).is_none() {

@@ -1,12 +1,8 @@
 //! Computes the part of the cluster's overlay network that a node must know (`NetworkTable`): the
 //! addresses and DNS names of services and their tasks (replicas), and who may call whom.
 //!
-//! A service may call another if it declares a link to it, or if both join the same named network,
-//! as in Docker Compose. Each service owns blocks of addresses, which the `AddressBook` records.
 //! Most tasks get packets straight from the kernel (`is_routed`). Those without an address in this
 //! network, and those that are stopped while idle ("sleep"), are reached through a proxy.
-//!
-//! This runs whenever a node reports, so it looks at each service once, never at pairs of them.
 
 use crate::logic::state::{AddressBook, State};
 use disco_model::{
@@ -51,6 +47,10 @@ impl State {
     /// Suppose that `proxy` calls `web`, `web` calls `db`, and only `web` runs on this node. Its
     /// table then describes all three services, and the nodes that run them. `forwarded` lists
     /// further services to include, to which the node forwards traffic from outside the cluster.
+    ///
+    /// A service may call another if it declares a link to it, or if both join the same named
+    /// network, as in Docker Compose. This runs whenever a node reports, so it looks at each
+    /// service once, never at pairs of them.
     ///
     /// Returns `None` if the node needs no such table, or if the cluster has no addresses yet.
     pub(super) fn network_table_for<'a>(
@@ -189,57 +189,72 @@ impl State {
 
     /// Builds the entry of the service `name` in the nodes' network tables: its addresses, its DNS
     /// settings, the tasks that take new connections, and whom it may call. Returns `None` if the
-    /// service has no spec, or owns no block of addresses.
+    /// service has no spec, or owns no block of addresses in `book`.
     fn describe_network_service(&self, name: &str, book: &AddressBook) -> Option<NetworkService> {
-        // These are the specs of the tasks that run now, oldest first. They can lag behind
-        // `service.spec()`, the spec that the user has declared last.
-        let specs = self.live_specs(name);
-        let service = self.services.get(name);
-        let newest = *specs.last()?;
-        let options = newest.network_options();
-        // `answering` are the tasks that should get new connections, normally the healthy ones.
-        // `backends` has the addresses of those to which the kernel routes directly.
-        let answering = self.tasks_taking_connections(name);
-        let needs_proxy = |task: &TaskRecord| !task.is_routed() || self.may_sleep(task);
+        // During an update, tasks of several versions run. Their specs are listed oldest first.
+        let running_specs = self.live_specs(name);
+        let spec = *running_specs.last()?;
+        let options = spec.network_options();
+        let ready_tasks = self.tasks_taking_connections(name);
         let mut entry = NetworkService {
             blocks: book.blocks_of(name).collect(),
-            backends: self.routing_targets(name, &answering),
-            // Use the proxy if tasks get no address of their own (as with host networking), or if
-            // any task that has not ended needs it.
-            is_proxied: !newest.has_address() || self.live_tasks(name).any(needs_proxy),
+            backends: self.routing_targets(name, &ready_tasks),
+            is_proxied: self.is_reached_through_proxy(name, spec),
             name_servers: options.map(|options| options.dns.clone()).unwrap_or_default(),
             // As in Docker, an internal service has no route out of the cluster.
             is_internal: options.is_some_and(|options| options.internal),
-            has_one_task: newest.has_one_task()
-                && service.is_none_or(|service| self.desired_replicas(service) <= 1),
+            has_one_task: self.is_single_replica(name, spec),
+            public_ports: self.public_ports_of_all_versions(name, &running_specs),
             ..NetworkService::default()
         };
-
-        // During an update, tasks of several versions run, so merge what their specs allow.
-        self.merge_links_and_aliases(&specs, &mut entry);
-        // Open the public ports of both the running specs and the declared one.
-        let running_and_declared = specs.iter().copied().chain(service.map(ServiceRecord::spec));
-        let public_ports: BTreeSet<ServicePort> =
-            running_and_declared.flat_map(|spec| self.public_ports(spec)).collect();
-        entry.public_ports = public_ports.into_iter().collect();
-
-        // List the address of every task. This also marks a stopping or lost task's address for
-        // redirection, provided that there is another task to take its connections.
-        let has_answering_tasks = !answering.is_empty();
-        entry.task_addresses = self.task_addresses(name, &entry.backends, has_answering_tasks);
+        self.merge_links_and_aliases(&running_specs, &mut entry);
+        entry.task_addresses = self.task_addresses(name, &entry.backends, !ready_tasks.is_empty());
 
         // DNS normally answers with the service's virtual address. For a single task or a Compose
-        // service it answers with the tasks' own addresses, as Docker does. If there is no backend
-        // yet, it lists all tasks that are not being stopped.
-        if !entry.is_proxied && (entry.has_one_task || newest.is_from_compose()) {
-            entry.dns_answers = if entry.backends.is_empty() {
-                let serving = self.tasks_of(name).filter(|task| self.should_keep_serving(task));
-                serving.filter_map(|task| self.current_task_address(task)).collect()
-            } else {
-                entry.backends.clone()
-            };
+        // service it answers with the tasks' own addresses, as Docker does.
+        if !entry.is_proxied && (entry.has_one_task || spec.is_from_compose()) {
+            entry.dns_answers = self.addresses_for_dns(name, &entry.backends);
         }
         if entry.blocks.is_empty() { None } else { Some(entry) }
+    }
+
+    /// Returns whether connections to the service `name` go through a proxy: its tasks get no
+    /// address of their own (as with host networking), or a task that has not ended needs the
+    /// proxy.
+    fn is_reached_through_proxy(&self, name: &str, spec: &ServiceSpec) -> bool {
+        let needs_proxy = |task: &TaskRecord| !task.is_routed() || self.may_sleep(task);
+        !spec.has_address() || self.live_tasks(name).any(needs_proxy)
+    }
+
+    /// Returns whether `spec` declares at most one replica, and the service `name` has not been
+    /// scaled beyond that.
+    fn is_single_replica(&self, name: &str, spec: &ServiceSpec) -> bool {
+        spec.has_one_task()
+            && self.services.get(name).is_none_or(|service| self.desired_replicas(service) <= 1)
+    }
+
+    /// Returns the public ports of the service `name`, both in its `running_specs` and in the spec
+    /// that the user declared last.
+    fn public_ports_of_all_versions(
+        &self,
+        name: &str,
+        running_specs: &[&ServiceSpec],
+    ) -> Vec<ServicePort> {
+        let declared = self.services.get(name).map(ServiceRecord::spec);
+        let specs = running_specs.iter().copied().chain(declared);
+        let ports: BTreeSet<ServicePort> = specs.flat_map(|spec| self.public_ports(spec)).collect();
+        ports.into_iter().collect()
+    }
+
+    /// Returns the task addresses that DNS lists for the service `name`. These are its `backends`,
+    /// which take new connections. If there is none yet, lists all tasks that are not being
+    /// stopped.
+    fn addresses_for_dns(&self, name: &str, backends: &[Ipv4Address]) -> Vec<Ipv4Address> {
+        if !backends.is_empty() {
+            return backends.to_vec();
+        }
+        let staying = self.tasks_of(name).filter(|task| self.should_keep_serving(task));
+        staying.filter_map(|task| self.current_task_address(task)).collect()
     }
 
     /// Adds a service's fixed addresses, links and DNS aliases to its table `entry`. During an
@@ -269,8 +284,8 @@ impl State {
 
     /// Describes each task of the service that has an address, for the nodes' routing and DNS.
     ///
-    /// Suppose that a client has cached the address of a task that is now stopping, or whose node
-    /// is lost. Its connections should then be redirected to the service's other tasks.
+    /// A client may have cached the address of a task that is now stopping, or whose node is lost.
+    /// Clearing that task's `is_direct` redirects such clients to the service's other tasks.
     ///
     /// `routing_targets` are the addresses that get the service's new connections, and
     /// `has_answering_tasks` says whether any task can take them.
@@ -292,20 +307,20 @@ impl State {
             // it.
             let is_redirected =
                 !stays && has_answering_tasks && !routing_targets.contains(&address);
+            // The DNS name `tasks.SERVICE` lists the tasks that have a process, or get one when
+            // they are called.
+            let is_listed_in_dns = stays && self.runs_or_sleeps(task);
             entries.push(TaskAddress {
                 task: task.number,
                 node: task.node,
                 address,
                 // Whether the kernel delivers connections for this address straight to this task.
                 is_direct: task.is_routed() && !self.may_sleep(task) && !is_redirected,
-                // Whether the DNS name `tasks.SERVICE` lists the task. It must have a process, or
-                // get one when it is called.
-                runs: stays && self.runs_or_sleeps(task),
+                runs: is_listed_in_dns,
                 names: self.names_of(task),
             });
         }
-        // A task's DNS names are its container's host name and, for Compose, a name like
-        // `shop-web-2`. If the latter is also some task's host name, the host name wins.
+        // One task's Compose name, like `shop-web-2`, must not hide another task's host name.
         drop_names_that_shadow_host_names(&mut entries);
         entries
     }
