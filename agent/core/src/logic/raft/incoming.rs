@@ -29,10 +29,12 @@ impl RaftNode {
     /// Processes a snapshot message from the member `from`. The snapshot's `data` was sent
     /// separately from the message's `bytes`.
     ///
-    /// Returns a batch to store if the leader is replacing all data of this member, because its
-    /// state has diverged. An ordinary snapshot goes to raft-rs, and the result is `None`.
-    /// `incarnation` changes when this member restarts or gets new data, and serves to ignore
-    /// outdated replacements.
+    /// An ordinary snapshot goes to raft-rs, and the result is `None`. But if this member's state
+    /// is wrong, the leader sends a *replacement* for all its data. The result is then a batch to
+    /// store.
+    ///
+    /// `incarnation` is an id that changes whenever this member restarts or gets new data. A
+    /// replacement that was made for an earlier id is ignored.
     ///
     /// # Errors
     /// The message is invalid, or is not a snapshot.
@@ -47,6 +49,7 @@ impl RaftNode {
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return Err("not a snapshot message".into());
         }
+        // Only a replacement has a `context`, which holds the incarnation that it was made for.
         let is_replacement = !message.context.is_empty();
         if is_replacement {
             return Ok(self.replacing_batch(&message, incarnation, data));

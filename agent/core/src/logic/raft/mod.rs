@@ -127,11 +127,12 @@ pub struct RaftNode {
     node: RawNode<MemoryLog>,
     member: MemberId,
     timings: TickTimings,
+    /// The pseudo-random number that determines the election timeout.
     random: u64,
     /// The term and role for which `random` was drawn.
-    random_for: (u64, StateRole),
+    random_drawn_for: Option<(u64, StateRole)>,
     batch_in_flight: Option<BatchInFlight>,
-    number: u64,
+    last_batch_number: u64,
     /// The size of the proposed entries that have not been sent yet. They go to each follower in
     /// one batch, whereas `RawNode::propose` would send a message for each entry.
     unsent_bytes: usize,
@@ -152,7 +153,8 @@ pub struct RaftNode {
     member_with_lost_entries: Option<MemberId>,
     /// See `set_suspended`. Each member comes with the term of its suspension.
     suspended: Vec<(u64, MemberId)>,
-    abstains: bool,
+    /// See `set_abstaining`.
+    differs_from_majority: bool,
     /// See `set_awaits_keyring`.
     awaits_keyring: bool,
 }
@@ -166,8 +168,9 @@ pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -
     let conf = ConfState::from((vec![member.0], vec![]));
     let hard_state = HardState { term, commit: index, ..HardState::default() };
     StorageBatch {
-        backs_up_store: false,
+        // Store the member id (the "seat"). That deletes any earlier Raft data, without a backup.
         seat: Some(RaftSeat::Take(member)),
+        backs_up_store: false,
         snapshot: Some(SnapshotRecord {
             index,
             meta: encode(&snapshot_meta(index, term, &conf)),
@@ -204,10 +207,9 @@ impl RaftNode {
             timings,
             // Mix in the member's id, so that members with the same seed get different timeouts.
             random: seed ^ member.0.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15,
-            // This term never occurs, so the first timeout gets a new random number.
-            random_for: (u64::MAX, StateRole::Follower),
+            random_drawn_for: None,
             batch_in_flight: None,
-            number: last_batch,
+            last_batch_number: last_batch,
             unsent_bytes: 0,
             unsaved_snapshot: None,
             incoming_snapshot: None,
@@ -219,7 +221,7 @@ impl RaftNode {
             supported: SupportedCandidates::NONE,
             member_with_lost_entries: None,
             suspended: Vec::new(),
-            abstains: false,
+            differs_from_majority: false,
             awaits_keyring: false,
         };
         raft_node.set_seeded_election_timeout();
@@ -444,17 +446,17 @@ impl RaftNode {
         };
 
         // Number the batch, and remember what to do when it is durable.
-        self.number += 1;
+        self.last_batch_number += 1;
         if commits_membership {
-            self.unsaved_membership_batch = Some(self.number);
+            self.unsaved_membership_batch = Some(self.last_batch_number);
         }
         self.batch_in_flight = Some(BatchInFlight {
-            number: self.number,
+            number: self.last_batch_number,
             ready: Some(ready_number),
             after_persist,
             snapshot: output.restore.as_ref().map(|(index, _)| *index),
         });
-        output.persist = Some((self.number, batch));
+        output.persist = Some((self.last_batch_number, batch));
         Ok(output)
     }
 
@@ -524,9 +526,9 @@ impl RaftNode {
     /// Returns an output that only stores a locally made snapshot, together with the current term,
     /// vote and commit index. Further batches wait until it is durable.
     fn save_compaction(&mut self, snapshot: SnapshotRecord) -> RaftOutput {
-        self.number += 1;
+        self.last_batch_number += 1;
         self.batch_in_flight = Some(BatchInFlight {
-            number: self.number,
+            number: self.last_batch_number,
             ready: None,
             after_persist: Vec::new(),
             snapshot: None,
@@ -535,7 +537,7 @@ impl RaftNode {
         let hard_state = Some(encode(&self.node.store().hard_state));
         let batch =
             StorageBatch { snapshot: Some(snapshot), hard_state, ..StorageBatch::default() };
-        RaftOutput { persist: Some((self.number, batch)), ..RaftOutput::default() }
+        RaftOutput { persist: Some((self.last_batch_number, batch)), ..RaftOutput::default() }
     }
 
     /// Adds the newly committed `entries` to `output` for the caller to apply, and tells raft-rs
@@ -644,9 +646,9 @@ impl RaftNode {
     /// Sets the election timeout from the seed, with one value for each term and role. raft-rs
     /// would use the thread's random numbers, which cannot be replayed.
     fn set_seeded_election_timeout(&mut self) {
-        let key = (self.node.raft.term, self.node.raft.state);
-        if self.random_for != key {
-            self.random_for = key;
+        let term_and_role = Some((self.node.raft.term, self.node.raft.state));
+        if self.random_drawn_for != term_and_role {
+            self.random_drawn_for = term_and_role;
             // This is one step of a linear congruential generator, whose high bits are used below.
             self.random =
                 self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
@@ -701,8 +703,9 @@ fn raft_config(member: MemberId, timings: TickTimings, applied: u64) -> Config {
         check_quorum: true,
         max_size_per_msg: MESSAGE_BYTES_MAX as u64,
         max_inflight_msgs: 16,
-        // `propose` enforces the real limit, because it must not stop between the entries of one
-        // large command. But raft-rs counts uncommitted bytes only if some limit is set.
+        // This limit is never reached. It is set only because raft-rs does not count uncommitted
+        // bytes otherwise. `RaftNode::propose` enforces the real limit for whole commands, whereas
+        // raft-rs could refuse some entries in the middle of a large command.
         max_uncommitted_size: raft::NO_LIMIT / 2,
         max_committed_size_per_ready: 64 * 1024,
         ..Config::default()

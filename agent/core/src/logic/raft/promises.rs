@@ -15,8 +15,8 @@ use raft::{
 };
 
 /// Values for the `context` field of a rejection. Both values ask the leader to probe for the end
-/// of this member's log again. `ENTRIES_LOST` also says that entries are certainly missing. An older
-/// build ignores such a rejection.
+/// of this member's log again. `ENTRIES_LOST` also says that entries are certainly missing. An
+/// older build ignores such a rejection.
 const ENTRIES_LOST: &[u8] = b"forgotten";
 const ENTRIES_MAY_DIFFER: &[u8] = b"unsure";
 
@@ -65,10 +65,6 @@ impl RaftNode {
     /// `epoch` counts how often an administrator has rebuilt the Raft group with `disco recover`,
     /// after the loss of a majority. It is copied into the result.
     pub fn log_facts(&self, epoch: u32) -> LogFacts {
-        // Members compare hashes of their replicated state machines. If a leader finds that its own
-        // differs from that of most voters, it steps down and `abstains` from standing for election
-        // for a while. `is_outvoted` tells the others not to rely on its log.
-        let is_outvoted = self.abstains;
         let index = self.commit_index();
         let committed =
             LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or(0), index };
@@ -78,10 +74,11 @@ impl RaftNode {
             last: self.last_position(),
             committed,
             is_leader: self.is_leader(),
-            // The caller fills this in if the recipient has left the Raft group, and its log has
-            // entries that the cluster's log lacks. That tells the recipient to set its data aside.
+            // This field is about another member, so the caller sets it if needed.
             diverged_member: None,
-            is_outvoted,
+            // Warn the others not to rely on this log if this member's copy of the state differs
+            // from the majority's ("is outvoted").
+            is_outvoted: self.differs_from_majority,
         }
     }
 
@@ -97,7 +94,7 @@ impl RaftNode {
     }
 
     pub(super) fn may_lead(&self) -> bool {
-        !self.abstains && self.last_position() >= self.supported.log
+        !self.differs_from_majority && self.last_position() >= self.supported.log
     }
 
     /// Whether this member is the only voter but is not allowed to lead. A sole voter elects itself
@@ -118,12 +115,11 @@ impl RaftNode {
         }
     }
 
-    /// Returns whether an incoming `message` may be passed on to raft-rs, and may change or answer
-    /// it.
+    /// Returns whether to pass an incoming `message` on to raft-rs. This function may also modify
+    /// the message, or send a rejection to its sender.
     ///
-    /// If this member's disk may have lost data, this keeps it from voting twice, from electing a
-    /// candidate with too short a log, and from leading. On the leader, it handles the reports of
-    /// members that have lost entries.
+    /// A member whose disk may have lost data must not vote twice, elect a candidate with too short
+    /// a log, or lead. A leader must resend the entries that another member has lost.
     pub(super) fn filter_incoming(&mut self, message: &mut Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
@@ -136,12 +132,12 @@ impl RaftNode {
             // This message offers the leadership to this member.
             MessageType::MsgTimeoutNow => self.may_lead(),
             MessageType::MsgHeartbeat => {
-                self.check_heartbeat_commit(message);
+                self.clear_commit_if_log_may_differ(message);
                 true
             }
             MessageType::MsgAppendResponse => {
-                // While the leader is replacing the sender's data, its acknowledgements do not
-                // count.
+                // The leader suspends a member whose state is wrong, until a snapshot has replaced
+                // that state. A suspended member's acknowledgements do not count.
                 if message.term == self.term() && self.is_suspended(message.from) {
                     return false;
                 }
@@ -168,20 +164,16 @@ impl RaftNode {
         let has_log = self.last_index() > 0;
         let candidate_log = LogPosition { term: request.log_term, index: request.index };
 
-        // `self.supported` makes up for what may be forgotten. The candidate's log must reach
-        // `log`, which covers the lost entries. Its term must be above `after_term`, the last term
-        // in which this member may have voted.
-        if has_log
-            && candidate_log >= self.supported.log
-            && request.term > self.supported.after_term
-        {
+        // Other members have told this one how far its log may have reached, and in which term it
+        // may have voted last.
+        let SupportedCandidates { log: required_log, after_term: last_voted_term } = self.supported;
+        if has_log && candidate_log >= required_log && request.term > last_voted_term {
             return true;
         }
 
-        // The candidate gets no vote. If it is a pre-vote for the current term, say so explicitly.
-        // Otherwise the candidate would ask for this term for ever, instead of the next.
+        // The candidate gets no vote. Tell it the current term, so that it asks for the next one.
         if request.term == self.term() {
-            self.reject_pre_vote(request);
+            self.reject_if_pre_vote(request);
         }
         // A request with an outdated term is safe to pass on. raft-rs rejects it, which tells the
         // candidate the current term.
@@ -193,7 +185,7 @@ impl RaftNode {
     ///
     /// Without an answer, the candidate would ask for the same term for ever. If it has the longest
     /// log, the group would then never elect a leader.
-    fn reject_pre_vote(&mut self, request: &Message) {
+    fn reject_if_pre_vote(&mut self, request: &Message) {
         if request.get_msg_type() == MessageType::MsgRequestPreVote
             && self.supported != SupportedCandidates::NONE
         {
@@ -221,7 +213,7 @@ impl RaftNode {
     /// Normally a member commits up to that index without comparing entries, because it has
     /// acknowledged these entries before. But a disk that was restored from an old copy may lack
     /// the entries, or have entries of an earlier leader in their place.
-    fn check_heartbeat_commit(&mut self, heartbeat: &mut Message) {
+    fn clear_commit_if_log_may_differ(&mut self, heartbeat: &mut Message) {
         if heartbeat.commit <= self.commit_index() {
             return;
         }

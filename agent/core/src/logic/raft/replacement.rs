@@ -1,9 +1,8 @@
 //! Replaces all data of a Raft member whose state has diverged from that of the others. Raft alone
 //! cannot do that, because it never takes back a committed entry.
 //!
-//! The leader first suspends the member: it forgets what the member has acknowledged, and exchanges
-//! only heartbeats with it. The group then relies on the member for nothing but committed entries,
-//! so a snapshot of those can safely replace its data. The member keeps its id, term and vote.
+//! The leader first *suspends* the member: it sends only heartbeats, and ignores the member's
+//! acknowledgements. Then it sends a snapshot of all committed entries, which replaces the data.
 
 use super::{OutgoingMessage, RaftNode, codec::encode, snapshot_meta};
 use disco_model::{
@@ -30,10 +29,10 @@ impl RaftNode {
         self.node.raft.raft_log.term(index).ok().filter(|term| *term > 0)
     }
 
-    /// Sets whether this member abstains. An abstaining member votes for others, but cannot be
-    /// elected.
+    /// Sets whether this member abstains, because its state differs from that of most voters. An
+    /// abstaining member votes for others, but cannot be elected.
     pub(crate) fn set_abstaining(&mut self, abstains: bool) {
-        self.abstains = abstains;
+        self.differs_from_majority = abstains;
     }
 
     /// Suspends or resumes replication to `member` (leader only). A member whose state has diverged
@@ -89,19 +88,18 @@ impl RaftNode {
         Some(OutgoingMessage::Snapshot { to, message: encode(&message), data: Arc::new(state) })
     }
 
-    /// Returns the storage batch that sets this member's data aside and replaces it with `data`,
-    /// the snapshot that the leader sent with `message`. The member keeps its id, term and vote.
+    /// Returns the storage batch that backs up this member's data and replaces it with `data`, the
+    /// snapshot that the leader sent with `message`. The member keeps its id, term and vote.
     ///
-    /// Returns `None` if the message is for another `incarnation`, or is not from the current
-    /// leader and term. Such a message is late, and this member may have acknowledged newer entries
-    /// since.
+    /// `incarnation` is an id that changes whenever this member restarts or gets new data. Returns
+    /// `None` if the message has another id, or is not from the current leader and term. Such a
+    /// message is late, and this member may have acknowledged newer entries since.
     pub(super) fn replacing_batch(
         &self,
         message: &Message,
         incarnation: u64,
         data: Vec<u8>,
     ) -> Option<StorageBatch> {
-        // A member's incarnation changes when it restarts or gets new data.
         let is_for_this_incarnation = message.context == incarnation.to_be_bytes();
         let is_from_current_leader =
             message.term == self.term() && self.leader() == Some(MemberId(message.from));
@@ -111,6 +109,7 @@ impl RaftNode {
         let meta = message.get_snapshot().get_metadata();
         Some(StorageBatch {
             backs_up_store: true,
+            // Storing the member id (the "seat") again deletes all earlier Raft data.
             seat: Some(RaftSeat::Take(self.member)),
             snapshot: Some(SnapshotRecord {
                 index: meta.index,

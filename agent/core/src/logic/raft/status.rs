@@ -14,7 +14,7 @@ pub(crate) struct LoggedCommand {
 impl RaftNode {
     /// The number of the newest batch.
     pub fn number(&self) -> u64 {
-        self.number
+        self.last_batch_number
     }
 
     pub fn member(&self) -> MemberId {
