@@ -2,42 +2,8 @@
 //! and the simulator drive. The caller passes events to `handle`, takes the resulting actions from
 //! `poll_effect`, and calls again at the time that `poll_deadline` returns.
 //!
-//! It combines three modules: `raft` replicates a log of commands, `state` applies them to the
-//! cluster's state, and `plan` makes the leader's decisions. Managers are members of the Raft
-//! group; workers are not, and have no copy of the state.
-//!
-//! Each component below is given the state, the time and the outbox (the queue of actions).
-//!
-//! - `outbox.rs`, `applied_log.rs`: the effects that wait for the drivers; how far the log is
-//!   applied, and its compaction
-//! - `cluster/seat.rs`: joining and leaving the Raft group
-//! - `requests/`: client requests, writes
-//! - `proposals.rs`: commands become log entries
-//! - `cluster/join.rs`: joins by token
-//! - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
-//! - `leader/`, `machines/launch.rs`: the leader's work; its requests to launch machines
-//! - `reports.rs`: reports from other nodes
-//! - `cluster/contact.rs`: reports that this node sends when it does not hear from a leader
-//! - `cluster/manager_addresses.rs`: new addresses of managers while no node leads
-//! - `cluster/stale_members.rs`, `cluster/old_data.rs`, `cluster/duplicate_nodes.rs`: data folders
-//!   that are old copies, or are in use on two machines
-//! - `cluster/state_comparison.rs`, `cluster/digests.rs`, `cluster/state_mismatches.rs`: managers
-//!   whose states differ
-//! - `cluster/stranded_nodes.rs`: nodes that know none of the present managers
-//! - `services/tasks.rs`, `network/hidden_nodes.rs`: this node's own tasks; links for nodes that
-//!   the leader cannot connect to
-//! - `volumes/leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
-//! - `scripting/`: which script hook runs when
-//! - `notices.rs`: posts problems to an address outside the cluster
-//! - `cluster/recovery.rs`, `cluster/backup.rs`, `cluster/shutdown.rs`: continuing after the loss
-//!   of the majority; the cluster's own backup; SIGTERM
-//! - `cluster/ca_rotation.rs`: replacing the CA
-//! - `cluster/access.rs`: which certificates the drivers accept
-//! - `cluster/time.rs`, `cluster/slow_storage.rs`: the cluster's time and wrong clocks; slow disks
-//! - `cluster/conditions.rs`: what the nodes find when they test themselves
-//! - `projects/secrets.rs`: encrypts secrets, and decrypts those that a node needs
-//! - `services/images.rs`, `network/certificates.rs`, `network/dns.rs`: images that nodes get from
-//!   each other; certificates and DNS records for public names
+//! Managers are members of a Raft group, which replicates the cluster's state. Workers are not
+//! members, and have no copy of the state.
 
 mod applied_log;
 mod batches;
@@ -85,10 +51,10 @@ pub use config::{BuildFeatures, Config, Genesis, Timings};
 use disco_model::{
     base::{
         codec::DecodeError,
-        ids::{MemberId, Now},
+        ids::{MemberId, NodeId, Now},
     },
     command::JoiningNode,
-    io::{Effect, Input, LogLevel, SavedFile, StoredState},
+    io::{ClockReadings, Effect, Input, LogLevel, SavedFile, StoredState},
     query::Request,
 };
 use leader::LeaderState;
@@ -115,6 +81,41 @@ pub enum StartError {
     NoKeyring,
 }
 
+/// Combines three modules: `raft` replicates a log of commands, `state` applies them to the
+/// cluster's state, and `plan` makes the leader's decisions.
+///
+/// Each of these components is given the state, the time and the outbox (the queue of actions):
+///
+/// - `outbox.rs`, `applied_log.rs`: the effects that wait for the drivers; how far the log is
+///   applied, and its compaction
+/// - `cluster/seat.rs`: joining and leaving the Raft group
+/// - `requests/`: client requests, writes
+/// - `proposals.rs`: commands become log entries
+/// - `cluster/join.rs`: joins by token
+/// - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
+/// - `leader/`, `machines/launch.rs`: the leader's work; its requests to launch machines
+/// - `reports.rs`: reports from other nodes
+/// - `cluster/contact.rs`: reports that this node sends when it does not hear from a leader
+/// - `cluster/manager_addresses.rs`: new addresses of managers while no node leads
+/// - `cluster/stale_members.rs`, `cluster/old_data.rs`, `cluster/duplicate_nodes.rs`: data folders
+///   that are old copies, or are in use on two machines
+/// - `cluster/state_comparison.rs`, `cluster/digests.rs`, `cluster/state_mismatches.rs`: managers
+///   whose states differ
+/// - `cluster/stranded_nodes.rs`: nodes that know none of the present managers
+/// - `services/tasks.rs`, `network/hidden_nodes.rs`: this node's own tasks; links for nodes that
+///   the leader cannot connect to
+/// - `volumes/leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
+/// - `scripting/`: which script hook runs when
+/// - `notices.rs`: posts problems to an address outside the cluster
+/// - `cluster/recovery.rs`, `cluster/backup.rs`, `cluster/shutdown.rs`: continuing after the loss
+///   of the majority; the cluster's own backup; SIGTERM
+/// - `cluster/ca_rotation.rs`: replacing the CA
+/// - `cluster/access.rs`: which certificates the drivers accept
+/// - `cluster/time.rs`, `cluster/slow_storage.rs`: the cluster's time and wrong clocks; slow disks
+/// - `cluster/conditions.rs`: what the nodes find when they test themselves
+/// - `projects/secrets.rs`: encrypts secrets, and decrypts those that a node needs
+/// - `services/images.rs`, `network/certificates.rs`, `network/dns.rs`: images that nodes get from
+///   each other; certificates and DNS records for public names
 pub struct Replica {
     config: Config,
     now: Now,
@@ -156,6 +157,7 @@ struct Monitors {
     stale_data_check: StaleMemberCheck,
     outage: LeaderOutage,
     state_comparison: StateComparison,
+    /// Finds the managers again for nodes that know none of the present ones.
     manager_search: StrandedNodes,
 }
 
@@ -171,6 +173,11 @@ impl Replica {
         seed: u64,
         now: Now,
     ) -> Result<Replica, StartError> {
+        // The tasks that this node was last told to run. It runs them again if no manager has
+        // answered by the deadline.
+        let saved_orders = config.assignment.take();
+        let manager_deadline = now.mono + config.timings.alone_after_ms;
+
         let mut replica = Replica {
             now,
             state: State::default(),
@@ -190,10 +197,7 @@ impl Replica {
                 outage: LeaderOutage::new(config.timings.notice_after_ms),
             },
             trust: CertificateTrust::default(),
-            tasks: NodeTasks::new(
-                config.assignment.take(),
-                now.mono + config.timings.alone_after_ms,
-            ),
+            tasks: NodeTasks::new(saved_orders, manager_deadline),
             script: HookScheduler::default(),
             stopping: None,
             outbox: Outbox::default(),
@@ -269,7 +273,12 @@ impl Replica {
         if !matches!(input, Input::Request { request: Request::Report(_), .. }) {
             self.trust.holds_at = None;
         }
+        self.dispatch(input);
+        self.run_pending_work();
+    }
 
+    /// Passes `input` to its handler.
+    fn dispatch(&mut self, input: Input) {
         match input {
             Input::Tick => {}
             Input::Persisted { number } => {
@@ -297,22 +306,7 @@ impl Replica {
                 self.outbox.stop(true, format!("the store failed: {why}"))
             }
             Input::Raft { from, to, messages, clocks } => {
-                self.time.hear_clocks(
-                    from,
-                    clocks,
-                    &self.state,
-                    self.leading.is_some(),
-                    self.now.mono,
-                );
-                self.monitors.disks.hear(from, clocks.disk_slowest_ms, &self.state, self.now.mono);
-                self.monitors.duplicate_processes.hear(
-                    from,
-                    clocks.boot,
-                    None,
-                    &self.state,
-                    self.now.mono,
-                );
-                self.hear_departure(from, clocks.is_departing);
+                self.record_peer_readings(from, clocks);
                 if self.hear_state(from, clocks.state) {
                     self.handle_raft(from, to, &messages);
                 }
@@ -442,8 +436,16 @@ impl Replica {
             Input::Restart => self.stop_within(0),
             Input::Confirmed => self.handle_confirmed(),
         }
+    }
 
-        self.run_pending_work();
+    /// Records the facts that the member `from` sends along with its Raft messages: its clocks, its
+    /// disk's latency, the id of its process, and whether it is about to leave.
+    fn record_peer_readings(&mut self, from: NodeId, readings: ClockReadings) {
+        let now = self.now.mono;
+        self.time.hear_clocks(from, readings, &self.state, self.leading.is_some(), now);
+        self.monitors.disks.hear(from, readings.disk_slowest_ms, &self.state, now);
+        self.monitors.duplicate_processes.hear(from, readings.boot, None, &self.state, now);
+        self.hear_departure(from, readings.is_departing);
     }
 
     /// Returns the next action for the drivers to carry out. If it writes to the disk, starts
@@ -556,8 +558,8 @@ impl Replica {
     /// Acts on the newest state: updates this node's tasks and, on the leader, reconciles the whole
     /// cluster. Returns whether that gave Raft new work.
     fn act_on_state(&mut self) -> bool {
-        // This comes first, because it makes the leader reconcile if the cluster's record of this
-        // node's tasks is out of date.
+        // Start and stop this node's tasks. On the leader, this also requests a run of `lead` if a
+        // task's status has changed, so it must come first.
         self.update_tasks();
 
         // Call the due callbacks of the user's cluster.js. Their progress is saved in the Raft log.

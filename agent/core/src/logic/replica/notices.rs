@@ -1,11 +1,8 @@
 //! Posts a notice to the user's webhook (the cluster's option `notify`) when a problem begins or
-//! ends. `logic/notices.rs` compares the current problems with those that were already posted.
+//! ends. Normally the leader posts the notices. If there is no leader, each manager posts a notice
+//! about that outage.
 //!
-//! Normally the leader posts the notices. If there is no leader, each manager posts a notice about
-//! that outage.
-//!
-//! Each post has a 64-bit id, with which its result comes back. The lower 32 bits are a counter.
-//! The upper 32 bits are the leader's Raft term, or 0 for a notice about an outage.
+//! Each post has a 64-bit id: the leader's Raft term (0 for an outage), and then a 32-bit counter.
 
 use super::Replica;
 use crate::logic::{notices::Notices, plan};
@@ -30,6 +27,13 @@ impl LeaderOutage {
     pub(super) fn new(after_ms: u64) -> LeaderOutage {
         LeaderOutage { notices: Notices::new(after_ms), posted: PostedProblems::new() }
     }
+
+    /// If a post has succeeded since the last call, remembers which problems the webhook now knows.
+    fn remember_last_post(&mut self) {
+        if let Some(problems) = self.notices.unrecorded() {
+            self.posted = problems.clone();
+        }
+    }
 }
 
 impl Replica {
@@ -53,22 +57,12 @@ impl Replica {
             )
         });
 
-        // `notices` decides when to post and retry. It must be given the problems that the webhook
-        // already knows about. A leader keeps those in the Raft log, which is impossible during an
-        // outage, so here they are kept in memory, in `posted`.
-        let LeaderOutage { notices, posted } = &mut self.monitors.outage;
-
-        // `notices` offers the content of its last successful post for saving. Copy it to `posted`.
-        let last_successful_post = notices.unrecorded();
-        if let Some(newly_posted) = last_successful_post {
-            *posted = newly_posted.clone();
-        }
-
         // A notice is due if the current problems have differed from the posted ones for a while.
+        self.monitors.outage.remember_last_post();
+        let LeaderOutage { notices: scheduler, posted } = &mut self.monitors.outage;
         let current_problems = problem.into_iter().collect();
-        notices.record_current_problems(current_problems, Some(posted), now);
-        let due_notice = notices.next(url, &self.state.name, Some(posted), now);
-        if let Some((number, notice)) = due_notice {
+        scheduler.record_current_problems(current_problems, Some(posted), now);
+        if let Some((number, notice)) = scheduler.next(url, &self.state.name, Some(posted), now) {
             // The id's upper 32 bits stay 0, which marks the post as a notice about an outage.
             self.outbox.push(Effect::Notify { id: number.into(), notice });
         }

@@ -192,11 +192,13 @@ impl Replica {
                     let answer = Answer::Read { index: applied, view: self.view(&query) };
                     self.outbox.reply(ticket, answer);
                 }
-                // Another node asks for a lease. `leave_seat` is passed on in the answer: it is a
-                // Raft member id that was removed, and that the node must stop using.
-                ReadPurpose::Lease { ticket, node, leave_seat, wall_ms } => {
-                    self.grant_lease(ticket, node, leave_seat, wall_ms)
-                }
+                // Another node has asked for a lease in its status report. Answer that report now.
+                ReadPurpose::Lease {
+                    ticket,
+                    node,
+                    leave_seat: removed_member,
+                    wall_ms: reported_at_ms,
+                } => self.grant_lease(ticket, node, removed_member, reported_at_ms),
                 // The leader needs a lease for its own tasks too.
                 ReadPurpose::OwnLease(requested_at) => self.grant_own_lease(requested_at),
             }

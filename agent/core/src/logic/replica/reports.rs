@@ -1,9 +1,5 @@
-//! Handles the status reports of other nodes, and limits how many log entries these reports cause.
-//!
-//! A faulty or malicious node may send reports at any rate, with different content each time. The
-//! leader updates the node's record only for changes that matter. It also limits the rate of log
-//! entries for each node. The limit is high enough for an honest node with many busy tasks. A
-//! change that the leader skips is not lost, because the node's next report contains it again.
+//! Handles the status reports that other nodes send to the leader, and records what has changed
+//! in the Raft log.
 
 use super::{
     Replica,
@@ -37,7 +33,11 @@ const UPDATE_EVERY_MS: u64 = 10_000;
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
 
-/// How many entries each node's reports have recently added to the log.
+/// Limits how many log entries each node's reports may cause.
+///
+/// A faulty or malicious node may send reports at any rate, with different content each time. The
+/// limit is high enough for an honest node with many busy tasks. A change that the leader skips is
+/// not lost, because the node's next report contains it again.
 #[derive(Debug, Default)]
 pub(super) struct ReportRateLimits {
     /// For each node, the time from which it may add the full `ENTRIES_AT_ONCE` again.
@@ -95,16 +95,72 @@ impl ReportRateLimits {
     }
 }
 
+/// How a node's report differs from the node's record in the state, and from the Raft group.
+struct ReportComparison {
+    /// The node's address, CPUs, memory or supported log version have changed enough to matter.
+    is_record_outdated: bool,
+    has_recorded_address: bool,
+    /// The node claims this member id, but the state does not assign it to the node.
+    unassigned_member: Option<MemberId>,
+    /// The node still uses this member id, which was removed from the group.
+    removed_member: Option<MemberId>,
+    /// The node has dropped this member id after its removal from the group.
+    departed_member: Option<MemberId>,
+}
+
 impl Replica {
     /// Handles the status report of another node. The leader records that the node is alive,
     /// proposes log entries for what has changed, and answers with the node's orders. Any other
     /// node answers with what it knows about the leader.
-    ///
-    /// A report is refused if it comes from a second process that runs as the same node, or from a
-    /// node that is not in the cluster.
     pub(super) fn handle_report(&mut self, ticket: RequestTicket, report: NodeReport) {
+        if let Err((code, reason)) = self.check_reporting_process(&report) {
+            return self.outbox.refuse(ticket, code, reason);
+        }
+        // The sender is itself a leader, and only asks where this node's log ends.
+        if report.is_leader {
+            let log = self.raft.log_facts(&self.state);
+            return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
+        }
+        if self.leading.is_none() {
+            return self.handle_report_as_non_leader(ticket, &report);
+        }
+        let comparison = match self.compare_with_record(&report) {
+            Ok(comparison) => comparison,
+            Err((code, reason)) => return self.outbox.refuse(ticket, code, reason),
+        };
+
+        // A former member whose log has forked must move its data away. It does not count as alive
+        // yet, because the leader would then let it delete that data.
+        let removed_member = comparison.removed_member;
+        if removed_member.is_some() && self.check_former_member(&report) {
+            let log =
+                LogFacts { diverged_member: removed_member, ..self.raft.log_facts(&self.state) };
+            return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
+        }
+
+        let NodeReport { node: reporter, wall_ms, tables_edition, .. } = report;
+        self.check_report_against_state(&report, &comparison);
+        self.record_report(report, &comparison);
+
+        if !self.is_caught_up_leader() {
+            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete
+            // orders would stop tasks, so send no orders. But the node must learn who leads.
+            return self.ask_again(ticket);
+        }
+        if let Some(member) = comparison.unassigned_member {
+            self.remove_stray_member(reporter, member);
+        }
+        self.answer_report(ticket, reporter, removed_member, wall_ms, tables_edition);
+    }
+
+    /// Checks that `report` comes neither from a second process that runs as the same node, nor
+    /// from this node. Otherwise returns the code and text of the refusal.
+    fn check_reporting_process(
+        &mut self,
+        report: &NodeReport,
+    ) -> Result<(), (&'static str, String)> {
         if self.monitors.duplicate_processes.is_doubled(
-            &report,
+            report,
             &self.state,
             &self.config,
             self.leading.as_ref(),
@@ -113,121 +169,91 @@ impl Replica {
             // The node may simply have moved, in which case it is waiting for the leader to accept
             // its new address. So it must not be marked as lost.
             self.heard(report.node);
-            return self.outbox.refuse(
-                ticket,
-                DOUBLED,
-                format!("another process is running as node {}", report.node),
-            );
+            return Err((DOUBLED, format!("another process is running as node {}", report.node)));
         }
         if report.node == self.config.node {
-            return self.outbox.refuse(
-                ticket,
-                "invalid",
-                "a node does not report to itself".into(),
-            );
+            return Err(("invalid", "a node does not report to itself".into()));
         }
+        Ok(())
+    }
 
-        // The sender is itself a leader, and only asks where this node's log ends.
-        if report.is_leader {
-            return self.outbox.reply(
-                ticket,
-                Answer::Leaderless { members: Vec::new(), log: self.raft.log_facts(&self.state) },
-            );
-        }
-
-        // Only the leader processes reports. Other nodes answer with what they know about the
-        // leader.
-        if self.leading.is_none() {
-            return self.handle_report_as_non_leader(ticket, &report);
-        }
-
+    /// Compares a node's `report` with its record in the state, and with the Raft group. Returns
+    /// the code and text of a refusal if the node is not in the cluster or its address is invalid.
+    fn compare_with_record(
+        &self,
+        report: &NodeReport,
+    ) -> Result<ReportComparison, (&'static str, String)> {
         let Some(node) = self.state.nodes.get(&report.node) else {
             let removed = self.state.removed.contains(&report.node);
             let code = if removed { "removed" } else { "not_found" };
-            return self.outbox.refuse(
-                ticket,
-                code,
-                format!("node {} is not in this cluster", report.node),
-            );
+            return Err((code, format!("node {} is not in this cluster", report.node)));
         };
         // Refuse an invalid address now. Otherwise each report would cause the same proposal again.
         if !is_address(&report.address) {
-            return self.outbox.refuse(
-                ticket,
+            return Err((
                 "invalid",
                 "a node's address must be host:port, in ASCII characters".into(),
-            );
+            ));
         }
 
-        // Compare the report with the node's record and with the Raft group. The node may claim a
-        // member id that the state does not assign to it (`unassigned_member`), still use one that
-        // was removed from the group (`removed_member`), or have dropped such an id
-        // (`departed_member`).
-        let outdated = is_outdated(
-            node,
-            &report.address,
-            report.cpus,
-            report.memory,
-            report.newest_known_kind,
-        );
-        let is_recorded = report.address == node.address;
-        let unassigned_member = report.member.filter(|claimed| node.member != Some(*claimed));
-        let removed_member = report.member.filter(|member_id| {
-            has_left_group(*member_id, &self.state, &self.raft, self.is_caught_up_leader())
-        });
-        let departed_member = node.member.filter(|member| {
-            report.member.is_none()
-                && node.has_joined_raft
-                && has_left_group(*member, &self.state, &self.raft, self.is_caught_up_leader())
-        });
+        let has_left = |member: &MemberId| {
+            has_left_group(*member, &self.state, &self.raft, self.is_caught_up_leader())
+        };
+        let has_dropped_member_id = node.has_joined_raft && report.member.is_none();
+        Ok(ReportComparison {
+            is_record_outdated: is_outdated(
+                node,
+                &report.address,
+                report.cpus,
+                report.memory,
+                report.newest_known_kind,
+            ),
+            has_recorded_address: report.address == node.address,
+            unassigned_member: report.member.filter(|claimed| node.member != Some(*claimed)),
+            removed_member: report.member.filter(has_left),
+            departed_member: if has_dropped_member_id {
+                node.member.filter(has_left)
+            } else {
+                None
+            },
+        })
+    }
 
-        let reporter = report.node;
-        let round_trip_ms = report.round_trip_ms;
-        let wall_ms = report.wall_ms;
-        let tables = report.tables_edition;
-        let task_users = report.task_users;
+    /// Passes a node's `report` to the parts of the leader that watch for trouble: a departing
+    /// manager, outdated data, missing tasks, a changed address and a wrong clock.
+    fn check_report_against_state(&mut self, report: &NodeReport, comparison: &ReportComparison) {
+        let (reporter, now) = (report.node, self.now.mono);
+        self.hear_departure(reporter, report.is_departing);
+        self.check_reported_data(report);
+        if let Some(leading) = &mut self.leading {
+            leading.observed.unconfirmed.record_reports(&self.state, reporter, &report.tasks, now);
+        }
+        if comparison.has_recorded_address {
+            self.monitors.moved_managers.confirm_address(reporter);
+        }
+        let clocks = ClockReadings { wall_ms: report.wall_ms, ..ClockReadings::default() };
+        self.time.hear_clocks(reporter, clocks, &self.state, self.leading.is_some(), now);
+    }
+
+    /// Records the content of a node's `report`. Some facts go into the Raft log, at a limited rate
+    /// for each node. The leader keeps the others only in memory.
+    fn record_report(&mut self, report: NodeReport, comparison: &ReportComparison) {
+        // Copy the facts for the leader's memory first, because `record_news` consumes the report.
+        let NodeReport {
+            node: reporter, round_trip_ms, task_users, lacks_memory_controller, ..
+        } = report;
         let old_processes = report.old_processes.clone();
-        let lacks_memory_controller = report.lacks_memory_controller;
         let network_limits = report.network_limits.clone();
         let conditions = report.conditions.clone();
         let memory = report.memory_use.clone();
         let reaches_leader = !report.unreachable_managers.contains(&self.config.address);
 
-        // A former member whose log has forked must set its data aside. It does not count as heard
-        // yet, because the plan would then let it delete that data.
-        if removed_member.is_some() && self.check_former_member(&report) {
-            let log =
-                LogFacts { diverged_member: removed_member, ..self.raft.log_facts(&self.state) };
-            return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
-        }
-
-        // Record the report. Changes that need a log entry are rate-limited for each node.
-        self.hear_departure(reporter, report.is_departing);
-        self.check_reported_data(&report);
-        if let Some(leading) = &mut self.leading {
-            leading.observed.unconfirmed.record_reports(
-                &self.state,
-                reporter,
-                &report.tasks,
-                self.now.mono,
-            );
-        }
-        if is_recorded {
-            self.monitors.moved_managers.confirm_address(reporter);
-        }
-        self.time.hear_clocks(
-            reporter,
-            ClockReadings { wall_ms, ..ClockReadings::default() },
-            &self.state,
-            self.leading.is_some(),
-            self.now.mono,
-        );
-        if !self
+        let is_rate_limited = self
             .leading
             .as_ref()
-            .is_some_and(|leading| leading.rate_limits.is_used_up(reporter, self.now.mono))
-        {
-            self.record_news(report, outdated);
+            .is_some_and(|leading| leading.rate_limits.is_used_up(reporter, self.now.mono));
+        if !is_rate_limited {
+            self.record_news(report, comparison.is_record_outdated);
         }
 
         self.heard(reporter);
@@ -236,36 +262,20 @@ impl Replica {
         if let Some(memory) = memory {
             self.record_memory(reporter, *memory);
         }
-        if let Some(leading) = &mut self.leading {
-            leading.record_report(reporter, round_trip_ms, task_users);
-            leading.old_processes.insert(reporter, old_processes);
-            leading
-                .old_processes
-                .retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
-            leading
-                .without_memory_limits
-                .retain(|node| *node != reporter && self.state.nodes.contains_key(node));
-            leading.without_memory_limits.extend(lacks_memory_controller.then_some(reporter));
-            leading.record_way_back(reporter, reaches_leader, self.now.mono);
-            if let Some(member) = departed_member {
-                leading.record_member_left(member);
-            }
-        }
 
-        if !self.is_caught_up_leader() {
-            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete
-            // orders would stop tasks, so send no orders. But the node must learn who leads.
-            let answer = Answer::AskLeader {
-                leader: self.config.node,
-                address: self.config.address.clone(),
-            };
-            return self.outbox.reply(ticket, answer);
+        let Some(leading) = &mut self.leading else { return };
+        let is_in_cluster = |node: &NodeId| self.state.nodes.contains_key(node);
+        leading.record_report(reporter, round_trip_ms, task_users);
+        leading.old_processes.insert(reporter, old_processes);
+        leading.old_processes.retain(|node, list| !list.is_empty() && is_in_cluster(node));
+        leading.without_memory_limits.retain(|node| *node != reporter && is_in_cluster(node));
+        if lacks_memory_controller {
+            leading.without_memory_limits.push(reporter);
         }
-
-        if let Some(member) = unassigned_member {
-            self.remove_stray_member(reporter, member);
+        leading.record_way_back(reporter, reaches_leader, self.now.mono);
+        if let Some(member) = comparison.departed_member {
+            leading.record_member_left(member);
         }
-        self.answer_report(ticket, reporter, removed_member, wall_ms, tables);
     }
 
     /// Handles a report on a node that does not lead, by redirecting the sender to the leader. A
@@ -308,18 +318,19 @@ impl Replica {
     /// Builds the leader's answer to a node's report: what the node must run, the current managers,
     /// the removed nodes and the trusted CAs.
     ///
-    /// `lease` is set if the leader grants the node a lease, which lets it run tasks with failover
-    /// volumes for a limited time. The value is the timestamp of the report.
+    /// - `removed_member`: a Raft member id that the node still uses, and must give up.
+    /// - `lease_start_ms`: if set, the node may run tasks with failover volumes for a limited time,
+    ///   counted from this timestamp of its report.
+    /// - `cached_tables_version`: the version of the routing tables that the node has. The tables
+    ///   are large, so they are left out if that version is current.
     pub(super) fn answer_to_report(
         &self,
         reporter: NodeId,
         removed_member: Option<MemberId>,
-        lease: Option<u64>,
-        cached_edition: Option<u64>,
+        lease_start_ms: Option<u64>,
+        cached_tables_version: Option<u64>,
     ) -> Answer {
-        // The node's routing tables are large, so they are left out if the version that it already
-        // has (`cached_edition`) is current.
-        let orders = self.desired_state_for(reporter, lease, cached_edition);
+        let orders = self.desired_state_for(reporter, lease_start_ms, cached_tables_version);
         let group = self.raft.group();
         Answer::Reported {
             leader: self.config.node,
@@ -328,10 +339,9 @@ impl Replica {
             removed: self.state.removed.iter().copied().collect(),
             orders,
             authorities: self.state.authorities(),
-            // Tells the node to stop using this Raft member id, which was removed from the group.
             leave_seat: removed_member,
-            // If the leader cannot connect to the node, for example because of NAT, the node must
-            // open connections for the managers to use.
+            // A node is "hidden" if the leader cannot connect to it, as behind NAT. Such a node
+            // must "call back": it opens connections for the managers to use.
             calls_back: self.is_hidden(reporter),
             // Where the leader's Raft log ends, so that a restarted member can tell if it is
             // behind.
@@ -427,14 +437,14 @@ impl Replica {
         if let Some(command) = self.state.docker_change(report.node, report.docker.as_deref()) {
             self.propose_soon(command);
         }
-        if let Some(command) = self.state.zone_change(report.node, &report.time_zone) {
-            self.propose_soon(command);
+        if let Some(time_zone_update) = self.state.zone_change(report.node, &report.time_zone) {
+            self.propose_soon(time_zone_update);
         }
         // The offer says how much of the machine's resources its owner lets the cluster use.
         if let Some(command) = self.state.offer_change(report.node, &report.offer) {
             self.propose_soon(command);
         }
-        // This id changes with each start of the daemon, even without a reboot.
+        // `boot` identifies one run of the daemon, whereas `machine_boot` is one of the machine.
         let daemon_run_id = report.boot;
         if let Some(command) =
             self.state.shutdown_change(report.node, daemon_run_id, report.is_shutting_down)
@@ -442,10 +452,15 @@ impl Replica {
             self.propose_soon(command);
         }
         if is_record_outdated {
-            let NodeReport {
-                node, address, cpus, memory, newest_known_kind: commands_known, ..
-            } = report;
-            self.propose_soon(Command::NodeUpdate { node, address, cpus, memory, commands_known });
+            let NodeReport { node, address, cpus, memory, newest_known_kind: log_version, .. } =
+                report;
+            self.propose_soon(Command::NodeUpdate {
+                node,
+                address,
+                cpus,
+                memory,
+                commands_known: log_version,
+            });
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node
-//! sends reports about itself, and the answers list the managers.
+//! Sends this node's status *reports* to the leader. The answers list the managers, and the tasks
+//! that this node must run.
 //!
-//! Raft members get messages from the leader, so they normally send no reports. All other nodes,
-//! and members without contact to a leader, send a report about once a second. They send it to the
-//! leader or, if they do not know the leader, to the first manager that answers.
+//! Workers send a report about once a second. Raft members normally send none, because Raft's
+//! messages already keep them in contact with the leader.
 
 use super::{
     manager_addresses::MovedManagers,
@@ -11,7 +10,7 @@ use super::{
     stale_members::{StaleMemberCheck, possible_managers},
 };
 use crate::logic::{
-    raft::Membership,
+    raft::{Membership, RaftNode},
     replica::{
         Config, Replica, machines::provider_checks::ProviderChecks,
         network::peer_probes::PeerProbes, reported_list::ReportedList,
@@ -211,9 +210,13 @@ impl LeaderContact {
         self.heard_at.insert(member, now);
     }
 
-    /// Returns the addresses to try for a report, in order: the last known leader, the managers
-    /// from the last answer, the Raft members in the state, and the configured seeds. Omits this
-    /// node's own address, duplicates and removed nodes.
+    /// Returns the addresses to try for a report, in order, until a manager answers:
+    /// 1. Only after a restart: this node's former address, to detect whether this node is a clone.
+    /// 2. The last known leader, and the managers from the last answer.
+    /// 3. The Raft members in the state, at their newest addresses, which `moved` knows.
+    /// 4. The configured seed addresses.
+    ///
+    /// Omits this node's current address, duplicates and removed nodes.
     pub(super) fn report_addresses(
         &self,
         state: &State,
@@ -221,10 +224,10 @@ impl LeaderContact {
         moved: &MovedManagers,
         stale_check: &StaleMemberCheck,
     ) -> Vec<ManagerAddress> {
-        // This node may be a clone that runs from a copied data folder. Then the original node
-        // still answers at the address in the state. Try that address first, because the clone must
-        // be detected before the other members learn its address.
-        let record = if stale_check.is_asking() { state.nodes.get(&config.node) } else { None };
+        // If this node runs from a copied data folder, the original node still answers at the
+        // address in the state. Find that out first, or the managers would switch to the clone.
+        let is_checking_after_restart = stale_check.is_asking();
+        let record = if is_checking_after_restart { state.nodes.get(&config.node) } else { None };
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader =
             self.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
@@ -409,75 +412,79 @@ impl Replica {
     }
 
     /// Returns whether this node needs to send regular reports about itself.
-    ///
-    /// For a worker, reports are the only sign of life. A Raft member shows that it is alive
-    /// through Raft messages, so it reports only in the special cases below.
     fn wants_to_report(&self) -> bool {
-        // A node that waits for its disk sends no Raft messages, so only reports show that it is
-        // alive.
-        let is_stalled = self.monitors.disks.is_stalled(self.now.mono);
-        match self.raft.consensus() {
-            // Raft is stopped while its data is replaced, so a report would wrongly say that this
-            // node is no member.
-            _ if self.raft.is_replacing_data() => false,
-            _ if self.raft.is_membership_changing() && !is_stalled => false,
-            // This node is a worker. It reports if it knows any address to send to.
-            None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
-            // This node leads, but may have been cut off and replaced without noticing. So it keeps
-            // trying to send reports to possible managers that it considers lost. If one answers,
-            // that reveals whether the cluster has continued without this leader.
-            Some(_) if self.leading.is_some() => {
-                possible_managers(&self.state, &self.config, self.leading.is_some())
-                    .next()
-                    .is_some()
-            }
-            // After a restart, a member uses reports to ask the other nodes where their logs end.
-            // It first applies its stored log, because only then does the state list those nodes.
-            Some(consensus) if self.monitors.stale_data_check.is_asking() => {
-                self.applied.index() >= consensus.commit_index()
-            }
-            // Another member has committed entries that this one lacks.
-            Some(_) if self.monitors.stale_data_check.is_behind(&self.raft) => true,
-            Some(consensus) => {
-                let alone = self.state.nodes.len() == 1;
-
-                // A member whose elections fail again and again may have been removed from the
-                // cluster. It can learn this only from the answer to a report.
-                let leaderless = self
-                    .contact
-                    .leaderless_since
-                    .is_some_and(|since| since + LEADER_SILENT_MS < self.now.mono);
-                // The connection may work in one direction only: the leader's messages arrive, but
-                // this node has recently failed to reach the leader (`is_silent`). Then only a
-                // report can inform the leader.
-                let unanswered = consensus.leader().is_some_and(|leader| {
-                    self.contact.is_silent(leader, &self.state, self.now.mono)
-                });
-                let silent =
-                    leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
-
-                // Raft messages cannot say that this node is shutting down, has rebooted, or has
-                // failed a self-test, for example.
-                let has_news = self.has_news_for_leader(consensus.term());
-                !consensus.is_leader() && !alone && (has_news || silent || is_stalled)
-            }
+        // Raft is stopped while its data is replaced, so a report would wrongly say that this node
+        // is no member.
+        if self.raft.is_replacing_data() {
+            return false;
         }
+        // The same holds while this node saves a change of its membership. But if the disk hangs,
+        // only reports can show that this node is alive.
+        if self.raft.is_membership_changing() && !self.monitors.disks.is_stalled(self.now.mono) {
+            return false;
+        }
+
+        let Some(consensus) = self.raft.consensus() else {
+            // This node is a worker. It reports if it knows any address to send to.
+            return !self.config.seeds.is_empty() || !self.contact.managers.is_empty();
+        };
+        let is_leader = self.leading.is_some();
+        if is_leader {
+            // A leader reports to unreachable nodes that might be managers. An answer would reveal
+            // if they have elected another leader.
+            return possible_managers(&self.state, &self.config, is_leader).next().is_some();
+        }
+        self.follower_wants_to_report(consensus)
     }
 
-    /// Whether this Raft member has something to tell the leader of `term` that Raft messages do
-    /// not carry, so that it must send a report.
-    fn has_news_for_leader(&self, term: u64) -> bool {
-        // A new member without a state gets messages from the leader, but might not know where to
-        // send its answers.
-        let has_no_state = self.applied.index() == 0;
+    /// Returns whether a Raft member that does not lead needs to send reports. Normally it does
+    /// not, because its Raft messages show that it is alive.
+    fn follower_wants_to_report(&self, consensus: &RaftNode) -> bool {
+        // After a restart, a member uses reports to ask the other nodes where their logs end. It
+        // first applies its stored log, because only then does the state list those nodes.
+        let restart_check = &self.monitors.stale_data_check;
+        if restart_check.is_asking() {
+            return self.applied.index() >= consensus.commit_index();
+        }
+        // Another member has committed entries that this one lacks.
+        if restart_check.is_behind(&self.raft) {
+            return true;
+        }
 
-        // Tasks may still run as the daemon's own Unix user, as in early releases. Each new leader
-        // must be told, so that the status can warn about it.
-        let tasks_run_as_daemon = self.config.task_users == TaskUsers::Former;
-        let must_warn = tasks_run_as_daemon
-            && self
-                .leader_address()
-                .is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
+        let is_only_node = self.state.nodes.len() == 1;
+        if consensus.is_leader() || is_only_node {
+            return false;
+        }
+        // A node that waits for its disk sends no Raft messages.
+        let waits_for_disk = self.monitors.disks.is_stalled(self.now.mono);
+        self.has_news_for_leader(consensus.term())
+            || self.has_lost_leader(consensus)
+            || waits_for_disk
+    }
+
+    /// Whether this Raft member is out of contact with a leader, in at least one direction.
+    fn has_lost_leader(&self, consensus: &RaftNode) -> bool {
+        let now = self.now.mono;
+        let receives_nothing = consensus.leader_silent_ms() > LEADER_SILENT_MS;
+
+        // `is_silent` means that a recent attempt to reach that member has failed.
+        let cannot_send = consensus
+            .leader()
+            .is_some_and(|leader| self.contact.is_silent(leader, &self.state, now));
+
+        // A member whose elections keep failing may have been removed from the cluster. It can
+        // learn this only from the answer to a report.
+        let elections_keep_failing =
+            self.contact.leaderless_since.is_some_and(|since| since + LEADER_SILENT_MS < now);
+        receives_nothing || cannot_send || elections_keep_failing
+    }
+
+    /// Whether this Raft member needs a report to exchange something with the leader of `term`
+    /// that Raft messages do not carry.
+    fn has_news_for_leader(&self, term: u64) -> bool {
+        // A new member has no copy of the state yet, and so may lack the leader's address. The
+        // answer to a report has that address.
+        let has_no_state = self.applied.index() == 0;
 
         let has_unrecorded_shutdown = || self.own_shutdown_change().is_some();
         let has_unrecorded_reboot =
@@ -485,11 +492,22 @@ impl Replica {
 
         // Findings are local problems that are not replicated, such as a failed self-test.
         has_no_state
-            || must_warn
+            || self.must_report_task_user()
             || has_unrecorded_shutdown()
             || has_unrecorded_reboot()
             || self.has_unreported_findings(term)
             || self.is_own_record_outdated()
+    }
+
+    /// Whether the leader has yet to learn that this node's tasks run as the daemon's own Unix
+    /// user, as they did in former releases. The leader warns about that in the status.
+    fn must_report_task_user(&self) -> bool {
+        if self.config.task_users != TaskUsers::Former {
+            return false;
+        }
+        let Some((leader, _address)) = self.leader_address() else { return false };
+        // Every report has this fact, so a leader that has answered any report knows it.
+        self.contact.answered_by != Some(leader)
     }
 
     /// Whether this node has observed something that the leader of `term` does not know
@@ -617,8 +635,8 @@ impl Replica {
         }
         let routine_due = self.wants_to_report().then_some(self.contact.next_report);
 
-        // While a change of its Raft membership is being saved, this node has no copy of the state
-        // and Raft is stopped. A report would misstate its membership, so send no extra ones.
+        // While this node is joining or leaving the Raft group, a report would misstate its
+        // membership. So it reports only if its disk hangs, which `routine_due` covers.
         if self.raft.is_membership_changing() {
             return routine_due;
         }
@@ -630,6 +648,7 @@ impl Replica {
         } else {
             None
         };
+        // When to report that one of this node's tasks has changed its state.
         let task_change_due = self.tasks.news_due(&self.state, &self.config, &self.raft);
         [routine_due, task_change_due, lease_due].into_iter().flatten().min()
     }

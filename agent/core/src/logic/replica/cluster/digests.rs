@@ -1,8 +1,7 @@
-//! Decides at which log entries a member computes the digest of its state.
+//! Decides when a Raft member computes a digest (hash) of its copy of the cluster's state.
 //!
-//! Digests can only be compared at the same entry, and members choose such entries without any
-//! message: the first entry of each period, by the entries' time stamps, and the last entry before
-//! a pause. A state that does not change costs nothing.
+//! Members compare digests to detect copies that differ. Two digests are comparable only if they
+//! were computed after the same log entry, so all members choose these entries by the same rules.
 
 use crate::logic::{raft::RaftNode, state::State};
 
@@ -17,8 +16,9 @@ pub(in crate::logic::replica) struct StateDigests {
     recent: [Option<(u64, u64)>; 4],
     /// The time stamp of the previous entry.
     stamp_ms: u64,
-    next_in_period: u64,
-    next_in_pause: u64,
+    /// The earliest monotonic times at which `handle_entry` and `handle_pause` may compute again.
+    rate_limited_until: u64,
+    idle_rate_limited_until: u64,
 }
 
 impl StateDigests {
@@ -44,9 +44,12 @@ impl StateDigests {
         let previous_ms = std::mem::replace(&mut self.stamp_ms, stamp_ms);
         let period = period_ms(consensus);
 
-        // A member that catches up passes through many periods in a moment, so limit the rate.
-        if previous_ms / period != stamp_ms / period && now >= self.next_in_period {
-            self.next_in_period = now + period / 4;
+        let begins_period = previous_ms / period != stamp_ms / period;
+
+        // A member that catches up passes through many periods in a moment. It skips most of their
+        // digests, which only means that fewer digests can be compared.
+        if begins_period && now >= self.rate_limited_until {
+            self.rate_limited_until = now + period / 4;
             self.compute(index, state);
         }
     }
@@ -61,8 +64,8 @@ impl StateDigests {
         consensus: &RaftNode,
         now: u64,
     ) {
-        if now >= self.next_in_pause.max(since + PAUSE_MS) && self.at(index).is_none() {
-            self.next_in_pause = now + period_ms(consensus);
+        if now >= self.idle_rate_limited_until.max(since + PAUSE_MS) && self.at(index).is_none() {
+            self.idle_rate_limited_until = now + period_ms(consensus);
             self.compute(index, state);
         }
     }

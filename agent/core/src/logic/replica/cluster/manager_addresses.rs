@@ -1,11 +1,8 @@
 //! Finds the other managers again if their addresses have changed and there is no leader.
 //!
-//! Normally a node reports its new address to the leader, which records the address in the state.
-//! If most managers have moved, for example into another network, no node can lead, so the state
-//! keeps their old addresses. But each member then sends its reports to all addresses that it
-//! knows, and to its seeds. A member that gets such a report remembers the sender's address, and
-//! answers with all addresses that it knows. Raft messages go to these addresses until the state
-//! has newer ones.
+//! Normally the leader records a node's new address in the replicated state. But if most managers
+//! have moved, they cannot reach each other to elect a leader. So each one remembers in memory the
+//! new addresses that it hears of, and sends its Raft messages there.
 
 use super::own_seat::LocalRaft;
 use crate::logic::{
@@ -21,18 +18,23 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 /// The new addresses of members, as far as this node knows.
+///
+/// A member without a leader sends reports to all addresses that it knows, including the configured
+/// seeds. The recipient remembers the sender's address, and answers with all that it knows itself.
 #[derive(Debug, Default)]
-pub(in crate::logic::replica) struct MovedManagers(BTreeMap<NodeId, NewAddress>);
+pub(in crate::logic::replica) struct MovedManagers {
+    new_addresses: BTreeMap<NodeId, NewAddress>,
+}
 
 #[derive(Debug)]
 struct NewAddress {
     /// The address that was recorded in the state when this node learned the new address. If the
-    /// recorded address has changed since then, it takes precedence over `now`.
-    before: String,
-    now: String,
+    /// recorded address has changed since then, it takes precedence over `address`.
+    replaces: String,
+    address: String,
     /// True if the node itself reported this address. Such an address is never replaced by
     /// second-hand information from another node.
-    is_reported: bool,
+    is_first_hand: bool,
 }
 
 impl MovedManagers {
@@ -92,21 +94,28 @@ impl MovedManagers {
             return;
         }
 
-        // Second-hand information never replaces what the node itself has reported. And if it only
-        // repeats the state's address, it may just be out of date.
-        let learned = self.0.get(&node).filter(|learned| learned.before == record.address);
-        if !is_first_hand
-            && (learned.is_some_and(|learned| learned.is_reported) || address == record.address)
-        {
-            return;
+        if !is_first_hand {
+            // Hearsay never replaces what the node itself has reported.
+            if self.new_address_of(record).is_some_and(|known| known.is_first_hand) {
+                return;
+            }
+            // The informant may just be repeating the old address from its own state.
+            if address == record.address {
+                return;
+            }
         }
-        self.0.retain(|node, _| state.nodes.contains_key(node));
+        self.new_addresses.retain(|node, _| state.nodes.contains_key(node));
         let new = NewAddress {
-            before: record.address.clone(),
-            now: address.to_owned(),
-            is_reported: is_first_hand,
+            replaces: record.address.clone(),
+            address: address.to_owned(),
+            is_first_hand,
         };
-        self.0.insert(node, new);
+        self.new_addresses.insert(node, new);
+    }
+
+    /// Returns the remembered address of `node`, unless the state has got another one since.
+    fn new_address_of(&self, node: &NodeRecord) -> Option<&NewAddress> {
+        self.new_addresses.get(&node.id).filter(|new| new.replaces == node.address)
     }
 
     /// Remembers the address at which the leader has answered a report. Otherwise a member whose
@@ -124,14 +133,14 @@ impl MovedManagers {
         }
         let Some(record) = state.nodes.get(&leader) else { return };
         if record.address == address {
-            self.0.remove(&leader);
+            self.new_addresses.remove(&leader);
         } else {
             let new = NewAddress {
-                before: record.address.clone(),
-                now: address.to_owned(),
-                is_reported: true,
+                replaces: record.address.clone(),
+                address: address.to_owned(),
+                is_first_hand: true,
             };
-            self.0.insert(leader, new);
+            self.new_addresses.insert(leader, new);
         }
     }
 
@@ -139,13 +148,12 @@ impl MovedManagers {
     /// remembered address of that node is then outdated. It may have come from a member whose log
     /// was behind.
     pub(in crate::logic::replica) fn confirm_address(&mut self, node: NodeId) {
-        self.0.remove(&node);
+        self.new_addresses.remove(&node);
     }
 
     /// The node's newest known address, even if the state does not contain it yet.
     pub(super) fn newest_address(&self, node: &NodeRecord) -> String {
-        let moved = self.0.get(&node.id).filter(|moved| moved.before == node.address);
-        moved.map_or(&node.address, |moved| &moved.now).clone()
+        self.new_address_of(node).map_or(&node.address, |new| &new.address).clone()
     }
 }
 

@@ -38,6 +38,14 @@ pub(in crate::logic::replica) struct MembershipChange {
     pub ticket: Option<RequestTicket>,
 }
 
+/// What happens to a member's Raft data when it leaves the group.
+#[derive(Clone, Copy)]
+pub(super) enum OldRaftData {
+    Discard,
+    /// A copy of the store is saved before the data is deleted.
+    BackUp,
+}
+
 pub(in crate::logic::replica) enum ChangeKind {
     /// Once the batch is durable, start from its data as this member.
     StartNewGroup(Box<StorageBatch>, MemberId),

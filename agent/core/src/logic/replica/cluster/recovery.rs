@@ -1,13 +1,8 @@
-//! Lets one manager continue alone after most managers were lost permanently. Only in this case can
-//! acknowledged writes be lost.
+//! Lets one manager continue alone, as a new Raft group, after most managers were lost permanently.
+//! Only in this case can acknowledged writes be lost.
 //!
 //! A silent manager may still be alive, so a node never starts a recovery by itself. An
 //! administrator (or the provider) names the managers that are gone, and asks one node to continue.
-//! That node applies its whole log, acknowledged or not, and removes the lost nodes permanently. It
-//! starts a Raft group of one under a new member id, so that messages to its old id are ignored. It
-//! raises the epoch (the number of recoveries), so that operations from before and after the
-//! recovery never share an id. Log indexes jump ahead, so that every new index is higher than any
-//! index that a node remembers from the old log.
 
 use super::{contact::LeaderContact, own_seat::LocalRaft};
 use crate::logic::{
@@ -37,6 +32,12 @@ const ELECTS_WITHIN_MS: u64 = 10_000;
 impl Replica {
     /// Handles `disco recover`. `lost` lists the managers that the client declares permanently
     /// lost. If it is empty, the answer only lists the managers that do not respond.
+    ///
+    /// This node applies its whole log, acknowledged or not, and removes the lost nodes for good.
+    /// It starts a Raft group of one under a new member id, so that messages to its old id are
+    /// ignored. It raises the epoch (the number of recoveries), so that operations from before and
+    /// after the recovery never share an id. Log indexes jump ahead, so that every new index is
+    /// higher than any index that a node remembers from the old log.
     pub(in crate::logic::replica) fn handle_recover(
         &mut self,
         ticket: RequestTicket,
@@ -196,16 +197,16 @@ fn check_lost(
         return Ok(());
     }
 
-    // A majority seems to be left. But this node's log may be behind: some of those managers may
-    // have been demoted to workers, and then no election can succeed. So still allow a recovery if
-    // elections keep failing, and the client has accounted for every unreachable manager.
+    // The remaining managers, including this node, should be able to elect a leader. But this
+    // node's list of managers may be outdated. So still allow a recovery if `lost` names every
+    // unreachable manager, and elections keep failing anyway.
     let names_all_unreachable = view.missing.iter().all(|node| lost.contains(&node.id));
     let elections_keep_failing = || contact.leaderless_for_ms(now) >= ELECTS_WITHIN_MS;
 
-    // That is safe only if the others cannot form a second cluster without this node.
-    let others_have_majority =
+    // That is unsafe if the other remaining managers could form a second cluster.
+    let has_majority_without_this_node =
         group.is_majority(|member| !is_lost(member) && Some(*member) != raft.member());
-    if names_all_unreachable && !others_have_majority && elections_keep_failing() {
+    if names_all_unreachable && !has_majority_without_this_node && elections_keep_failing() {
         return Ok(());
     }
 

@@ -5,7 +5,7 @@
 
 use super::{
     contact::{LeaderContact, peers_in},
-    own_seat::{ChangeKind, MembershipChange},
+    own_seat::{ChangeKind, MembershipChange, OldRaftData},
     stale_members::StaleMemberCheck,
 };
 use crate::logic::{
@@ -158,8 +158,7 @@ impl Replica {
                 .outbox
                 .reply(ticket, Answer::Written { index: 0, result: WriteResult::Done });
         }
-        let saves_copy_of_store = false;
-        self.leave_group(Some(ticket), saves_copy_of_store);
+        self.leave_group(Some(ticket), OldRaftData::Discard);
     }
 
     /// Leaves the Raft group if the leader's answer to a report names this node's member id as
@@ -168,29 +167,25 @@ impl Replica {
     pub(in crate::logic::replica) fn leave_group_if_removed(&mut self, removed: Option<MemberId>) {
         if !self.raft.is_membership_changing() && removed.is_some() && self.raft.member() == removed
         {
-            self.leave_group(None, false);
+            self.leave_group(None, OldRaftData::Discard);
         }
     }
 
     /// Leaves the Raft group and drops the cluster's private keys. `ticket` is the request to
-    /// answer once that is durable. With `sets_aside`, a copy of the store is saved before its Raft
-    /// data is deleted.
-    pub(super) fn leave_group(&mut self, ticket: Option<RequestTicket>, sets_aside: bool) {
+    /// answer once that is durable. `old_data` says whether to back up the Raft data before it is
+    /// deleted.
+    pub(super) fn leave_group(&mut self, ticket: Option<RequestTicket>, old_data: OldRaftData) {
         self.stop_raft();
-        if sets_aside {
+        let backs_up_store = matches!(old_data, OldRaftData::BackUp);
+        if backs_up_store {
             self.warn_of_discarded_state();
         }
         self.config.keyring = None;
-        self.raft.change(
-            ChangeKind::Leave,
-            StorageBatch {
-                backs_up_store: sets_aside,
-                seat: Some(RaftSeat::Leave),
-                ..StorageBatch::default()
-            },
-            ticket,
-            &mut self.outbox,
-        );
+
+        // Remove this node's member id (its "seat") and its Raft data from the disk.
+        let batch =
+            StorageBatch { backs_up_store, seat: Some(RaftSeat::Leave), ..StorageBatch::default() };
+        self.raft.change(ChangeKind::Leave, batch, ticket, &mut self.outbox);
     }
 
     /// Stops Raft, forgets this node's copy of the state, and fails the pending requests. The node

@@ -1,18 +1,10 @@
 //! Protects the cluster from a Raft member that restarts with outdated data, for example because
-//! its disk was restored from an old copy.
+//! its disk was restored from an old copy (`docs/decisions/0012`).
 //!
-//! A restarted member first asks the nodes that it knows where their logs end, and takes no part in
-//! elections until they have answered. From then on, it supports only candidates whose logs contain
-//! those entries. The question travels in a *report*, the status message that nodes send to the
-//! managers.
-//!
-//! The wait is limited, because a majority must be able to start without the rest. So an outdated
-//! member may still be elected.
-//!
-//! To detect this later, a leader keeps sending reports to the nodes that are marked as lost
-//! (unreachable). `docs/decisions/0012` explains the limits of this protection.
+//! A restarted member first asks its peers about their logs, and does not vote until they have
+//! answered. From then on, it votes only for candidates whose logs are as long as the peers said.
 
-use super::own_seat::LocalRaft;
+use super::own_seat::{LocalRaft, OldRaftData};
 use crate::logic::{
     raft::{RaftNode, SupportedCandidates},
     replica::{Config, Replica},
@@ -35,23 +27,29 @@ const TOTAL_TIMEOUT_MS: u64 = 10_000;
 /// voter's last entries may not be committed, and the voter may fail.
 const PREFER_LONGEST_LOG_MS: u64 = 8_000;
 
+/// What a restarted member has learned about its peers' logs. It asks them in *reports*, the status
+/// messages that nodes send to the managers.
+///
+/// The wait for answers is limited, because a majority must be able to start without the rest. So
+/// an outdated member may still be elected. To detect this later, a leader keeps sending reports
+/// to the nodes that are marked as lost (unreachable).
 #[derive(Debug, Default)]
 pub(in crate::logic::replica) struct StaleMemberCheck {
     asking: Option<PendingStaleCheck>,
     /// The newest entry that another member has reported as committed. Every legitimate leader has
     /// this entry.
-    committed: LogPosition,
-    /// The end of the newest log among the other voters, and a time. Until that time, this member
+    required_log: LogPosition,
+    /// The end of the newest log among the other voters. Until `preferred_until`, this member
     /// supports only candidates whose logs reach that position.
-    longest_voter_log: (LogPosition, u64),
-    /// The highest term that another voter has reported.
-    term: u64,
+    preferred_log: LogPosition,
+    preferred_until: u64,
+    /// The highest term that another voter has reported. This member may have voted in it.
+    highest_peer_term: u64,
 }
 
 #[derive(Debug)]
 struct PendingStaleCheck {
-    /// The time from which `SILENT_MEMBER_TIMEOUT_MS` and `TOTAL_TIMEOUT_MS` are measured. This time may be in the
-    /// future.
+    /// The time from which the two timeouts are measured. This time may be in the future.
     since: u64,
     answered: BTreeSet<NodeId>,
     /// When the last report began. Set only if all addresses were tried and no leader was found.
@@ -84,7 +82,7 @@ impl StaleMemberCheck {
         leaderless_ms: u64,
     ) -> Option<String> {
         let name = &config.name;
-        let needed = self.committed.index;
+        let needed = self.required_log.index;
         // Report this only after some time without a leader, because a leader would send the
         // missing entries at once.
         (self.is_behind(raft) && leaderless_ms >= SILENT_MEMBER_TIMEOUT_MS).then(|| {
@@ -97,19 +95,22 @@ impl StaleMemberCheck {
 
     /// Whether another member has committed entries that this member lacks.
     pub(super) fn is_behind(&self, raft: &LocalRaft) -> bool {
-        raft.consensus().is_some_and(|consensus| consensus.last_position() < self.committed)
+        raft.consensus().is_some_and(|consensus| consensus.last_position() < self.required_log)
     }
 
     /// Returns which candidates this member may vote for: none while it is still asking the other
     /// nodes where their logs end, and afterwards only those whose logs reach what the others have
     /// reported.
     fn supported(&self, now: u64) -> SupportedCandidates {
-        let (preferred, until) = self.longest_voter_log;
-        let log = if now < until { self.committed.max(preferred) } else { self.committed };
+        let log = if now < self.preferred_until {
+            self.required_log.max(self.preferred_log)
+        } else {
+            self.required_log
+        };
         if self.is_asking() {
             SupportedCandidates::NONE
         } else {
-            SupportedCandidates { log, after_term: self.term }
+            SupportedCandidates { log, after_term: self.highest_peer_term }
         }
     }
 
@@ -149,11 +150,10 @@ impl StaleMemberCheck {
         self.asking = None;
     }
 
-    /// Records what `node` says about its `log`, in answer to this member's report.
+    /// Records what `node` says about its `log`, in answer to this member's question.
     ///
     /// Suppose that this member restarts from an old disk with 100 entries, and `node` answers that
     /// 150 are committed. From now on, this member votes only for candidates that have those 150.
-    /// If `node` is the leader, there is no need to wait for other answers.
     fn record_peer_log(
         &mut self,
         node: NodeId,
@@ -162,52 +162,41 @@ impl StaleMemberCheck {
         consensus: &mut RaftNode,
         now: u64,
     ) {
-        // `node` has found that its copy of the cluster's state differs from that of most managers.
-        // So its log may be wrong, and must not decide whom this member votes for.
-        let differs_from_majority = log.is_outvoted;
-        if differs_from_majority {
+        // An "outvoted" node has found that its state differs from that of most managers.
+        if log.is_outvoted {
             return self.disregard_log(node, log, consensus, now);
         }
 
-        // After the loss of a majority, an administrator can rebuild the Raft group with `disco
-        // recover`, which increments the epoch. So a higher epoch means that the cluster has
-        // continued without this member.
-        let was_recovered = log.epoch > state.epoch;
-        // `self.committed` is the position that a candidate's log must reach. Normally, only the
-        // answers right after a restart raise it. But an answer from a rebuilt group always does:
-        // this member was left behind in the old group, and must not help that group to elect a
-        // second leader.
-        if was_recovered || self.is_asking() {
-            self.committed = self.committed.max(log.committed);
+        // Normally only the answers right after a restart count. But if the cluster was rebuilt
+        // without this member, this member must never help the old group to elect a second leader.
+        if self.is_asking() || is_from_rebuilt_group(log, state) {
+            self.required_log = self.required_log.max(log.committed);
         }
 
         let Some(asking) = &mut self.asking else { return };
         asking.answered.insert(node);
+        if log.is_leader || is_voter(node, state, consensus) {
+            self.record_term(log, state, consensus);
+            self.prefer_uncommitted_entries(log, now);
+        }
 
-        // Also take note of the node's term, and of its uncommitted entries.
-        self.record_voter_log(node, log, state, consensus, now);
-
-        // A leader has every entry that this member can have acknowledged, so its answer ends the
-        // asking. That is not true of a leader with a lower epoch, which belongs to the group from
-        // before a `disco recover`.
-        let is_current_epoch = log.epoch >= state.epoch;
-        // An older release sends neither term nor epoch, so its answer is accepted.
-        let is_older_release = log.term == 0;
-        if log.is_leader && (is_current_epoch || is_older_release) {
-            self.asking = None;
+        // A leader has every entry that this member can have lost, so no other answer is needed.
+        if is_from_current_leader(log, state) {
+            self.stop_asking();
         }
     }
 
     /// Handles the answer of a `node` whose state differs from that of most managers. Its log may
     /// be wrong, so candidates must not be required to have its entries.
     fn disregard_log(&mut self, node: NodeId, log: &LogFacts, consensus: &RaftNode, now: u64) {
-        // `self.committed` is the entry that candidates must have, according to earlier answers. If
-        // this member lacks it and `node` has committed that far, the requirement may have come
-        // from `node`. Drop it, and ask the others again.
-        let lacks_required_entry = consensus.last_position() < self.committed;
-        let may_be_its_source = self.committed <= log.committed;
+        // If this member lacks the entry that it requires of candidates, and `node` has committed
+        // that far, the requirement may have come from `node`. Drop it, and ask the others again.
+        let lacks_required_entry = consensus.last_position() < self.required_log;
+        let may_be_its_source = self.required_log <= log.committed;
         if lacks_required_entry && may_be_its_source {
-            (self.committed, self.longest_voter_log) = Default::default();
+            self.required_log = LogPosition::default();
+            self.preferred_log = LogPosition::default();
+            self.preferred_until = 0;
             self.start_asking_peers(now);
         }
         if let Some(asking) = &mut self.asking {
@@ -215,46 +204,47 @@ impl StaleMemberCheck {
         }
     }
 
-    /// Takes note of the term and the last entry in the `log` of `node`, which has answered this
-    /// restarted member. Ignores a node that is neither a leader nor a voter, because it does not
-    /// matter for elections.
-    fn record_voter_log(
-        &mut self,
-        node: NodeId,
-        log: &LogFacts,
-        state: &State,
-        consensus: &mut RaftNode,
-        now: u64,
-    ) {
-        let group = consensus.membership();
-        let member = state.nodes.get(&node).and_then(|node| node.member);
-        let is_voter = member.is_some_and(|member| {
-            group.voters.contains(&member) || group.outgoing.contains(&member)
-        });
-        if !log.is_leader && !is_voter {
-            return;
-        }
+    /// Keeps this restarted member from voting in the term of a peer's `log`, or in earlier terms.
+    /// This member may already have voted there, and have lost the record of that vote.
+    fn record_term(&mut self, log: &LogFacts, state: &State, consensus: &mut RaftNode) {
+        self.highest_peer_term = self.highest_peer_term.max(log.term);
 
-        // `self.term` is the highest term that others have reported. This member may have voted in
-        // it and forgotten that, so it will vote only in later terms.
-        self.term = self.term.max(log.term);
-
-        // Also move Raft's own term up, as a follower. But not if `node` is in another Raft group,
-        // which an administrator has built with `disco recover`. That increments the `epoch`.
-        let was_recovered = log.epoch > state.epoch;
-        if log.term > consensus.term() && !was_recovered {
+        // Become a follower in the peer's term, unless that term belongs to another Raft group.
+        if log.term > consensus.term() && !is_from_rebuilt_group(log, state) {
             consensus.follow_in(log.term);
         }
+    }
 
-        // Candidates must always have the committed entries; the caller sees to that. In addition,
-        // prefer those that also have this voter's uncommitted entries. This preference expires,
-        // because the only voter with these entries may fail. It is not needed if `node` is already
-        // the leader.
+    /// For a while, votes only for candidates that have all entries of another voter's `log`, even
+    /// the uncommitted ones. The rule expires, because the only voter with these entries may fail.
+    fn prefer_uncommitted_entries(&mut self, log: &LogFacts, now: u64) {
+        // If that voter already leads, no election is needed.
         if !log.is_leader {
-            let (longest_log, _expires_at) = self.longest_voter_log;
-            self.longest_voter_log = (longest_log.max(log.last), now + PREFER_LONGEST_LOG_MS);
+            self.preferred_log = self.preferred_log.max(log.last);
+            self.preferred_until = now + PREFER_LONGEST_LOG_MS;
         }
     }
+}
+
+/// Whether `node` is a voter, or is one that a membership change in progress is removing.
+fn is_voter(node: NodeId, state: &State, consensus: &RaftNode) -> bool {
+    let group = consensus.membership();
+    let Some(member) = state.nodes.get(&node).and_then(|node| node.member) else { return false };
+    group.voters.contains(&member) || group.outgoing.contains(&member)
+}
+
+/// Whether a peer's `log` belongs to a Raft group that was built without this member. After the
+/// loss of a majority, `disco recover` builds a new group and increments the epoch.
+fn is_from_rebuilt_group(log: &LogFacts, state: &State) -> bool {
+    log.epoch > state.epoch
+}
+
+/// Whether `log` is that of a leader, other than one from before a `disco recover`. That command
+/// builds a new Raft group and increments the epoch.
+fn is_from_current_leader(log: &LogFacts, state: &State) -> bool {
+    // An older release sends neither term nor epoch, so its answer is accepted.
+    let is_older_release = log.term == 0;
+    log.is_leader && (log.epoch >= state.epoch || is_older_release)
 }
 
 impl Replica {
@@ -266,8 +256,7 @@ impl Replica {
         // The answer may say that this member was removed from the Raft group, and that its log has
         // entries which the cluster lacks. Then leave, but save a copy of that data.
         if log.diverged_member == Some(consensus.member()) {
-            let saves_copy_of_store = true;
-            return self.leave_group(None, saves_copy_of_store);
+            return self.leave_group(None, OldRaftData::BackUp);
         }
 
         // The epoch counts the runs of `disco recover`.

@@ -6,7 +6,10 @@
 use super::LeaderState;
 use crate::logic::{
     plan::{self, CallKey, PlannedCall, RecordedInstance},
-    replica::{Config, Replica, machines::launch::launch_request, outbox::Outbox},
+    replica::{
+        Config, Replica, machines::launch::launch_request, outbox::Outbox,
+        projects::secret_encryption::open_provider,
+    },
     state::State,
 };
 use disco_model::{
@@ -25,13 +28,21 @@ use std::collections::BTreeMap;
 /// instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
 
+/// A failed call to the cloud provider.
+struct ProviderFailure {
+    reason: String,
+    /// If false, the call may have had its effect anyway.
+    is_final: bool,
+}
+
 impl LeaderState {
     /// Updates the leader's observations with the provider's answer to a call about machines, and
     /// delays the next attempt if the call failed. `key` identifies the call, and `began` is when
     /// it was made. A list of machines is compared with `recorded_instances`, those in the state.
     fn record_provider_answer(
         &mut self,
-        (key, began): (CallKey, u64),
+        key: CallKey,
+        began: u64,
         outcome: ProviderResult,
         recorded_instances: &[RecordedInstance],
         now: u64,
@@ -44,8 +55,8 @@ impl LeaderState {
                 if let CallKey::Launch(operation) = key {
                     observed.record_failure_in_all_zones(operation);
                 }
-                let outcome = ProviderResult::Failed { reason, final_: true };
-                self.record_provider_answer((key, began), outcome, recorded_instances, now, outbox);
+                let failure = ProviderFailure { reason, is_final: true };
+                self.record_provider_failure(key, began, failure, now, outbox);
             }
             (_, ProviderResult::Launched { operation, id, address }) => {
                 observed.succeeded(key);
@@ -77,40 +88,55 @@ impl LeaderState {
             }
             (_, ProviderResult::Done) => observed.succeeded(key),
             (key, ProviderResult::Failed { reason, final_: is_final }) => {
-                observed.back_off(key, now);
-                if key == CallKey::AttachAddress {
-                    observed.attachment.failed(reason.clone());
-                }
-
-                if let CallKey::Launch(operation)
-                | CallKey::Start(operation)
-                | CallKey::Stop(operation)
-                | CallKey::Terminate(operation) = key
-                {
-                    let is_last_call =
-                        observed.launches.is_last_call(operation, began, observed.since);
-                    let instance = observed.find(operation);
-                    instance.problem = reason.clone();
-                    match key {
-                        // The failure is not final, so the machine may have been created.
-                        CallKey::Launch(_) if !is_final => {
-                            observed.launches.unanswered(operation, now)
-                        }
-                        CallKey::Launch(_) if is_last_call => {
-                            instance.state = Some(InstanceState::Failed);
-                            observed.launch_refused(reason.clone(), began, now);
-                        }
-                        // The machine no longer exists, which is the desired result.
-                        CallKey::Terminate(_) if is_final => {
-                            instance.state = Some(InstanceState::Terminated)
-                        }
-                        _ => {}
-                    }
-                }
-
-                outbox.log(LogLevel::Warn, format!("the provider's call {key:?} failed: {reason}"));
+                let failure = ProviderFailure { reason, is_final };
+                self.record_provider_failure(key, began, failure, now, outbox);
             }
         }
+    }
+
+    /// Records and logs the `failure` of the provider call `key`, which was made at the time
+    /// `began`. Delays the next attempt.
+    fn record_provider_failure(
+        &mut self,
+        key: CallKey,
+        began: u64,
+        failure: ProviderFailure,
+        now: u64,
+        outbox: &mut Outbox,
+    ) {
+        let ProviderFailure { reason, is_final } = failure;
+        let observed = &mut self.observed;
+        observed.back_off(key, now);
+        if key == CallKey::AttachAddress {
+            observed.attachment.failed(reason.clone());
+        }
+
+        // If the call was about one machine, note the failure for that machine. `operation` is the
+        // id of the decision to launch the machine.
+        if let CallKey::Launch(operation)
+        | CallKey::Start(operation)
+        | CallKey::Stop(operation)
+        | CallKey::Terminate(operation) = key
+        {
+            let is_last_call = observed.launches.is_last_call(operation, began, observed.since);
+            let instance = observed.find(operation);
+            instance.problem = reason.clone();
+            match key {
+                // The failure is not final, so the machine may have been created.
+                CallKey::Launch(_) if !is_final => observed.launches.unanswered(operation, now),
+                CallKey::Launch(_) if is_last_call => {
+                    instance.state = Some(InstanceState::Failed);
+                    observed.launch_refused(reason.clone(), began, now);
+                }
+                // The machine no longer exists, which is the desired result.
+                CallKey::Terminate(_) if is_final => {
+                    instance.state = Some(InstanceState::Terminated)
+                }
+                _ => {}
+            }
+        }
+
+        outbox.log(LogLevel::Warn, format!("the provider's call {key:?} failed: {reason}"));
     }
 }
 
@@ -120,135 +146,108 @@ impl Replica {
     /// as an input. Does nothing if this node does not lead, or if the node to call no longer
     /// exists.
     pub(in crate::logic::replica) fn call(&mut self, call: PlannedCall) {
-        let silent_machines = if call == PlannedCall::ListMachines {
-            self.with_plan_input(plan::silent_machines)
-        } else {
-            None
-        };
         let Some(leading) = &mut self.leading else { return };
-        let address = |state: &crate::logic::state::State, node: NodeId| {
-            state.nodes.get(&node).map(|n| n.address.clone())
-        };
-
-        // Only calls to the provider continue after this match.
-        let provider_call = match &call {
-            PlannedCall::AddMember { node, member } => {
-                let (Some(address), Some(keyring)) =
-                    (address(&self.state, *node), self.config.keyring.clone())
-                else {
-                    return;
-                };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::AddMember {
-                    node: *node,
+        let key = call.key();
+        match &call {
+            &PlannedCall::AddMember { node, member } => {
+                let Some(keyring) = self.config.keyring.clone() else { return };
+                self.call_node(key, node, |address| Effect::AddMember {
+                    node,
                     address,
-                    member: *member,
+                    member,
                     keyring,
-                });
+                })
             }
-            PlannedCall::RemoveMember { node, member } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::RemoveMember {
-                    node: *node,
-                    address,
-                    member: *member,
-                });
+            &PlannedCall::RemoveMember { node, member } => {
+                self.call_node(key, node, |address| Effect::RemoveMember { node, address, member })
             }
-            PlannedCall::Measure(nodes) => {
-                let id = leading.observed.begin(call.key(), self.now.mono);
-                return self
-                    .outbox
-                    .push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() });
+            &PlannedCall::TestConnection { node } => {
+                self.call_node(key, node, |address| Effect::TestReachability { node, address })
             }
-            PlannedCall::TestConnection { node } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::TestReachability { node: *node, address });
+            PlannedCall::InspectPaths { node, paths } => {
+                let inspect =
+                    |address| Effect::InspectPaths { node: *node, address, paths: paths.clone() };
+                self.call_node(key, *node, inspect)
             }
             PlannedCall::DeleteVolume { node, name, number } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::DeleteVolume {
+                let repository = self.state.repository(*number);
+                let folder = repository.and_then(|backups| backups.path(self.state.cluster));
+                self.call_node(key, *node, |address| Effect::DeleteVolume {
                     node: *node,
                     address,
                     name: name.clone(),
                     number: *number,
-                    folder: self
-                        .state
-                        .repository(*number)
-                        .and_then(|backups| backups.path(self.state.cluster)),
-                });
+                    folder,
+                })
             }
-            PlannedCall::CopyVolume { repository, volume } => {
-                return self.copy_volume(*repository, *volume).unwrap_or_default();
-            }
-            PlannedCall::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
-            PlannedCall::StopPruning(_) => {
-                leading.observed.end_call(call.key());
-                self.outbox.push(Effect::StopPruning);
-                return self.plan_soon();
-            }
-            PlannedCall::InspectPaths { node, paths } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.outbox.push(Effect::InspectPaths {
-                    node: *node,
-                    address,
-                    paths: paths.clone(),
-                });
+            PlannedCall::Measure(nodes) => {
+                let id = leading.observed.begin(key, self.now.mono);
+                self.outbox.push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() })
             }
             PlannedCall::MeasureFolder { path, nodes } => {
-                let nodes = nodes
-                    .iter()
-                    .filter_map(|node| Some((*node, address(&self.state, *node)?)))
-                    .collect();
-                leading.observed.begin(call.key(), self.now.mono);
+                let with_address =
+                    |node: &NodeId| Some((*node, self.state.nodes.get(node)?.address.clone()));
+                let nodes = nodes.iter().filter_map(with_address).collect();
+                leading.observed.begin(key, self.now.mono);
                 leading.observed.host_paths.sizes.begin(&self.state, path, self.now.mono);
-                return self.outbox.push(Effect::MeasureFolder { path: path.clone(), nodes });
+                self.outbox.push(Effect::MeasureFolder { path: path.clone(), nodes })
             }
-            PlannedCall::DeleteFromBucket(repository) => {
-                return self.delete_from_bucket(*repository);
+            PlannedCall::CopyVolume { repository, volume } => {
+                self.copy_volume(*repository, *volume).unwrap_or_default()
             }
-            PlannedCall::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
-            PlannedCall::OrderMirror(node, order) => {
-                return self.order_mirror(*node, order.clone());
+            PlannedCall::Prune(repository) => self.prune(*repository).unwrap_or_default(),
+            PlannedCall::StopPruning(_) => {
+                leading.observed.end_call(key);
+                self.outbox.push(Effect::StopPruning);
+                self.plan_soon()
             }
-            PlannedCall::Disk(_, call) => ProviderCall::Disk(call.clone()),
-            PlannedCall::Certificate(step) => return self.start_certificate_step(step),
-            PlannedCall::Dns { name, addresses } => {
-                return self.set_dns(name.clone(), addresses.clone());
-            }
+            PlannedCall::DeleteFromBucket(repository) => self.delete_from_bucket(*repository),
+            PlannedCall::OrderDisk(node, order) => self.order_disk(*node, order.clone()),
+            PlannedCall::OrderMirror(node, order) => self.order_mirror(*node, order.clone()),
+            PlannedCall::Certificate(step) => self.start_certificate_step(step),
+            PlannedCall::Dns { name, addresses } => self.set_dns(name.clone(), addresses.clone()),
+
+            PlannedCall::Disk(_, call) => self.call_provider(key, ProviderCall::Disk(call.clone())),
             PlannedCall::Launch(operation) => {
-                match launch_request(*operation, &self.state, &self.config) {
-                    Some(request) => ProviderCall::Launch(request),
-                    None => return,
+                if let Some(request) = launch_request(*operation, &self.state, &self.config) {
+                    self.call_provider(key, ProviderCall::Launch(request))
                 }
             }
             PlannedCall::ListMachines => {
-                ProviderCall::Describe { silent: silent_machines.unwrap_or_default() }
+                let silent = self.with_plan_input(plan::silent_machines).unwrap_or_default();
+                self.call_provider(key, ProviderCall::Describe { silent })
             }
-            PlannedCall::Start { id, .. } => ProviderCall::Start { id: id.clone() },
-            PlannedCall::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
+            PlannedCall::Start { id, .. } => {
+                self.call_provider(key, ProviderCall::Start { id: id.clone() })
+            }
+            PlannedCall::Stop { id, .. } => {
+                self.call_provider(key, ProviderCall::Stop { id: id.clone() })
+            }
             PlannedCall::Terminate { id, .. } | PlannedCall::TerminateDuplicate { id, .. } => {
-                ProviderCall::Terminate { id: id.clone() }
+                self.call_provider(key, ProviderCall::Terminate { id: id.clone() })
             }
             PlannedCall::AttachAddress { ids, address } => {
-                ProviderCall::Attach { ids: ids.clone(), address: address.clone() }
+                let attach = ProviderCall::Attach { ids: ids.clone(), address: address.clone() };
+                self.call_provider(key, attach)
             }
-        };
+        }
+    }
 
+    /// Starts the call that `build_call` builds from the address of `node`, and records it as in
+    /// progress under `key`. Does nothing if the node no longer exists.
+    fn call_node(&mut self, key: CallKey, node: NodeId, build_call: impl FnOnce(String) -> Effect) {
         let Some(leading) = &mut self.leading else { return };
-        let id = leading.observed.begin(call.key(), self.now.mono);
-        let script = crate::logic::replica::projects::secret_encryption::open_provider(
-            &self.state,
-            &self.config,
-        );
-        self.outbox.push(Effect::CallProvider {
-            id: leading.call_id(id),
-            call: provider_call,
-            script,
-        });
+        let Some(record) = self.state.nodes.get(&node) else { return };
+        leading.observed.begin(key, self.now.mono);
+        self.outbox.push(build_call(record.address.clone()));
+    }
+
+    /// Starts a `call` to the cloud provider, and records it as in progress under `key`.
+    fn call_provider(&mut self, key: CallKey, call: ProviderCall) {
+        let Some(leading) = &mut self.leading else { return };
+        let id = leading.observed.begin(key, self.now.mono);
+        let script = open_provider(&self.state, &self.config);
+        self.outbox.push(Effect::CallProvider { id: leading.call_id(id), call, script });
     }
 
     /// Handles the provider's answer to the call `id`, and requests a new plan. Ignores answers to
@@ -269,21 +268,27 @@ impl Replica {
         // when. The upper 32 bits of the id are the term, and the lower ones are the call's number.
         let Some((key, began)) = leading.observed.end(id & 0xffff_ffff) else { return };
         leading.plan_soon = true;
-        // A failed listing may mean that this node has lost its access to the cloud. So bring
-        // forward the periodic test of whether it could still replace a machine.
+
+        // The leader tests its cloud permissions periodically. A failed listing may mean that it
+        // has lost them, so run the next test early.
         if key == CallKey::ListMachines && matches!(outcome, ProviderResult::Failed { .. }) {
             self.contact.provider_checks.check_soon(now);
         }
-        match (key, outcome) {
-            (CallKey::Disk(..) | CallKey::Disks, outcome)
-            | (_, outcome @ ProviderResult::Disk(_)) => self.handle_disk_answer(key, outcome),
-            (key, outcome) => leading.record_provider_answer(
-                (key, began),
+
+        // The provider manages both cloud disks and machines.
+        let is_about_disks = matches!(key, CallKey::Disk(..) | CallKey::Disks)
+            || matches!(outcome, ProviderResult::Disk(_));
+        if is_about_disks {
+            self.handle_disk_answer(key, outcome);
+        } else {
+            leading.record_provider_answer(
+                key,
+                began,
                 outcome,
                 &recorded_instances,
                 now,
                 &mut self.outbox,
-            ),
+            );
         }
     }
 

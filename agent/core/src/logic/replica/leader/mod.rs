@@ -1,9 +1,6 @@
 //! Runs the leader's reconciliation loop. Each round is called a *plan*: the leader compares the
 //! desired state with what it has observed, proposes commands for the Raft log, and makes calls to
 //! other nodes and to the cloud provider.
-//!
-//! A term begins with `Command::Leading`. Until that entry is applied, the state may lack
-//! decisions of earlier leaders, so the leader does not plan yet.
 
 mod calls;
 
@@ -59,7 +56,8 @@ pub(super) struct LeaderState {
     pub(super) old_data: OutdatedNodes,
     pub(super) state_comparisons: StateMismatches,
     pub(super) observed: LeaderObservations,
-    /// Log index of this term's `LeaderState` entry: planning begins once it is applied.
+    /// Log index of this term's first entry, `Command::Leading`. Until that entry is applied, the
+    /// state may lack decisions of earlier leaders, so the leader does not plan yet.
     begins_at: Option<u64>,
     /// Log index of this leader's newest proposal: the next plan waits until it is applied.
     proposed_to: u64,
@@ -68,7 +66,7 @@ pub(super) struct LeaderState {
     pause_ms: u64,
     /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that
     /// entry is applied.
-    set_back_at: u64,
+    clock_correction_index: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) rate_limits: ReportRateLimits,
     /// Nodes that are configured with labels that their token does not allow, each with the reason
@@ -92,14 +90,14 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    /// Creates the in-memory state of a node that has just become the leader of `term`.
+    /// Creates the in-memory state of a node that has just become the leader of `term`. The new
+    /// leader has proposed nothing and has heard from no node yet, so most fields start empty.
     ///
-    /// `set_back_at` is normally 0. If the log has an unapplied entry that corrects the cluster's
-    /// shared clock backwards, it is that entry's index. The leader proposes nothing else until
-    /// that entry is applied.
-    fn new(term: u64, set_back_at: u64, config: &Config, now: u64) -> LeaderState {
+    /// `clock_correction` is the index of a log entry that sets the cluster's clock back, if such
+    /// an entry is waiting to be applied. Other proposals must wait for that entry.
+    fn new(term: u64, clock_correction: Option<u64>, config: &Config, now: u64) -> LeaderState {
         let mut observed = LeaderObservations::new(now);
-        // How often the cloud provider may be asked for its list of machines.
+        // `pace` limits how often the cloud provider is asked for its list of machines.
         observed.polling = config.pace;
         // Other nodes report which Unix users run their tasks. The leader records its own directly.
         observed.runs_tasks_as(config.node, config.task_users);
@@ -116,7 +114,7 @@ impl LeaderState {
             plan_soon: true,
             planned_at: 0,
             pause_ms: 0,
-            set_back_at,
+            clock_correction_index: clock_correction.unwrap_or(0),
             rate_limits: ReportRateLimits::default(),
             refused_labels: BTreeMap::new(),
             old_processes: BTreeMap::new(),
@@ -188,11 +186,12 @@ impl LeaderState {
 
         self.observed.watch(state, now);
         if let Some(consensus) = raft.consensus() {
-            // Track since when the voters and the log format that all nodes support are unchanged.
-            // Replacing a voter and finishing an upgrade both wait for a stable period.
             let group = consensus.membership();
+            // An upgrade finishes only after all nodes have supported the new log version for a
+            // while, so note when that version (the "kinds" of commands) changes.
             let supported_log_version = plan::common_log_version(state, &group);
             self.observed.watch_kinds(supported_log_version, now);
+            // Likewise, a voter is replaced only after the voters have been the same for a while.
             self.observed.watch_voters(group.voters, now);
         }
         self.queued.drain(..).filter(|command| self.rate_limits.take(command, now)).collect()
@@ -276,17 +275,17 @@ impl Replica {
     /// Creates the leader's state after this node has won the election for `term`.
     fn start_leading(&mut self, term: u64) {
         self.outbox.log(LogLevel::Info, format!("this node is the leader in term {term}"));
+        // A leader measures how long the voters' clocks lag behind the cluster's time. Start at 0.
         self.time.restart_measurement();
 
-        // Log entries are stamped with the cluster's shared clock. If that clock ran ahead, an
-        // earlier leader may have logged a correction that is not applied yet. Proposals must wait
-        // for it.
+        // The timestamps in the log define the cluster's time. An earlier leader may have logged
+        // a command that sets this time back. New proposals must wait until that one is applied.
         let is_clock_correction = |command: &Command| matches!(command, Command::ClockSetBack(_));
-        let correction_index =
-            self.raft.find_unapplied(is_clock_correction, self.applied.index()).unwrap_or(0);
+        let correction_index = self.raft.find_unapplied(is_clock_correction, self.applied.index());
         let mut leading = LeaderState::new(term, correction_index, &self.config, self.now.mono);
 
-        // Start with the tasks' memory needs as the previous leader knew them.
+        // The scheduler needs an estimate of each task's memory use. Start with the estimates that
+        // this node has kept from the previous leader.
         let needs = std::mem::take(&mut self.contact.memory_needs);
         leading.observed.memory = plan::MemoryObservations::inheriting(needs);
 
@@ -369,36 +368,41 @@ impl Replica {
         proposed
     }
 
-    /// Records for the next plan what the leader knows about its own node: ports in use, a pending
-    /// shutdown, clocks, self-checks and tasks. Other nodes send such facts in their reports, but
-    /// the leader sends no report to itself.
+    /// Records for the next plan what the leader knows about its own node. Other nodes send such
+    /// facts in their reports, but the leader sends no report to itself.
     fn record_own_observations(&mut self) {
         self.record_ports_in_use();
-        // Whether this node is shutting down and wants to hand its Raft vote to another node.
-        let departs = self.departs();
+        self.record_own_departure();
+        self.record_wrong_dates();
         let Some(leading) = &mut self.leading else { return };
-        leading.observed.hear_departure(self.config.node, departs, self.now.mono);
-        // A machine may boot with a date in the past until NTP corrects it. Note whether this node
-        // is in that state, and on which nodes backups must wait because they would get a wrong
-        // date.
+        let (node, now) = (self.config.node, self.now.mono);
+
+        let failed_self_tests = self.contact.conditions.list().to_vec();
+        leading.observed.conditions.set(node, failed_self_tests, now);
+
+        // Find the tasks that the state records as running here, but that this node does not have.
+        let actual_tasks = self.tasks.seen();
+        leading.observed.unconfirmed.record_reports(&self.state, node, &actual_tasks, now);
+    }
+
+    /// Records whether the leader is shutting down and wants to hand its Raft vote to another node.
+    fn record_own_departure(&mut self) {
+        let is_departing = self.departs();
+        if let Some(leading) = &mut self.leading {
+            leading.observed.hear_departure(self.config.node, is_departing, self.now.mono);
+        }
+    }
+
+    /// Records which machines may have a wrong date. A machine without a hardware clock boots with
+    /// a date in the past, until NTP corrects it.
+    fn record_wrong_dates(&mut self) {
+        let Some(leading) = &mut self.leading else { return };
+        // The leader itself may still be waiting for NTP.
         leading.observed.is_time_in_doubt =
             self.time.awaits_time_server(&self.state, &self.config, &self.raft, self.now);
+        // Backups on these nodes must wait, because they would get a wrong date.
         leading.observed.old_dates =
             self.time.nodes_with_old_date(&self.state, &self.config, &self.raft, self.now);
-        // The problems that this node's periodic self-test has found.
-        leading.observed.conditions.set(
-            self.config.node,
-            self.contact.conditions.list().to_vec(),
-            self.now.mono,
-        );
-        // Compare the tasks that this node really has with the state, to find those that are
-        // recorded as running but are not.
-        leading.observed.unconfirmed.record_reports(
-            &self.state,
-            self.config.node,
-            &self.tasks.seen(),
-            self.now.mono,
-        );
     }
 
     /// Appends to a plan's `decisions` the `queued` commands, and the leader's housekeeping. Each
@@ -444,7 +448,7 @@ impl Replica {
     fn set_clock_back(&mut self, correction: Command) -> bool {
         let proposed = self.execute(Decision::Propose(correction));
         if proposed && let Some(leading) = self.leading.as_mut() {
-            leading.set_back_at = leading.proposed_to;
+            leading.clock_correction_index = leading.proposed_to;
         }
         proposed
     }
@@ -453,7 +457,9 @@ impl Replica {
     /// wait would get a timestamp from before the correction, and would move the cluster's time
     /// ahead again.
     pub(super) fn is_setting_clock_back(&self) -> bool {
-        self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied.index())
+        self.leading
+            .as_ref()
+            .is_some_and(|leading| leading.clock_correction_index > self.applied.index())
     }
 
     /// Carries out one decision of the plan. Returns true if Raft was given new work: a command, a
@@ -603,8 +609,10 @@ impl Replica {
             lost_after_ms: self.config.timings.lost_after_ms,
             swap_after_ms: self.config.timings.swap_after_ms,
             join_expires_ms: self.config.timings.join_expires_ms,
+            // An upgrade finishes once nodes may no longer return to the older program.
             upgrade_finishes_after_ms: self.config.timings.older_programs_ms,
             has_provider: self.config.has_provider,
+            // Where TLS certificates are ordered, and how long to wait after each failed order.
             authority: authority(&self.state, &self.config),
             order_waits_ms: self.config.timings.order_waits_ms,
             caught_up: &caught_up,

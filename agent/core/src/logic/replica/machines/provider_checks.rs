@@ -1,9 +1,9 @@
 //! Finds out whether the cluster could replace a machine, before one is lost.
 //!
-//! Permissions change, images are deleted, and routes disappear, but a cluster that launches nothing
-//! would not notice. So the leader asks its cloud for a dry run of a launch, and each other manager
-//! lists the machines, to test that it could take over. Only repeated failures are a problem,
-//! because a cloud needs some seconds to apply a new permission.
+//! Permissions change, images are deleted, and routes disappear, but a cluster that launches
+//! nothing would not notice. So the leader asks its cloud for a dry run of a launch, and each other
+//! manager lists the machines, to test that it could take over. Only repeated failures are a
+//! problem, because a cloud needs some seconds to apply a new permission.
 
 use crate::logic::{
     plan::ProviderPolling,
@@ -126,15 +126,18 @@ impl ProviderChecks {
     /// rewrites the nodes' cloud permissions). `new_inputs` is `None` if this node makes no more
     /// checks.
     fn handle_changed_inputs(&mut self, new_inputs: Option<CheckInputs>, now: u64) {
-        let only_script_changed = matches!(
-            (&self.inputs, &new_inputs),
-            (Some(old), Some(new)) if old.is_leader == new.is_leader && old.launch_parameters == new.launch_parameters
-        );
+        let only_script_changed = match (&self.inputs, &new_inputs) {
+            (Some(old), Some(new)) => {
+                old.is_leader == new.is_leader && old.launch_parameters == new.launch_parameters
+            }
+            _ => false,
+        };
         if only_script_changed {
             // Never move the check to a later time, or frequent deploys could postpone it for ever.
             self.due_at = self.due_at.min(now + SOON_MS);
         } else {
-            // A refusal applied to the old inputs only, whereas an unreachable cloud still counts.
+            // If the cloud refused the old launch, it may accept the new one, so forget that
+            // failure. But keep a failure to reach the cloud, unless the checks are ending.
             let was_refused = matches!(self.failures, Some((_, CheckFailure::Refused(_))));
             if new_inputs.is_none() || was_refused {
                 self.failures = None;

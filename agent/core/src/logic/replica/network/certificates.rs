@@ -244,23 +244,11 @@ impl Replica {
                 return None;
             }
             CertificateResult::RetryLater { reason, .. } => {
-                let reason = bounded(&reason, EVENT_TEXT_BYTES_MAX);
-
-                // Record a new reason only after several failed checks, because in a new cluster
-                // the first checks come too early to succeed.
-                let is_recorded = record
-                    .and_then(|record| record.problem.as_ref())
-                    .is_some_and(|problem| problem.reason == reason);
-                let failed_checks =
-                    self.leading.as_ref().map_or(0, |leading| leading.observed.order_tries(name));
-                if is_recorded || failed_checks < CHECKS_BEFORE_REPORT {
-                    return None;
-                }
-                CertificateChange::Failed { name: name.into(), reason, wait_ms: None }
+                self.change_for_failed_check(name, &reason)?
             }
 
             // This order was placed although its name failed the check. Store only the shortest
-            // wait, so that the checks continue; `may_order_despite_failed_check` adds the growing one.
+            // wait, so that the checks continue. `may_order_despite_failed_check` adds the rest.
             CertificateResult::Refused { reason, wait_ms: None }
                 if self.leading.as_ref()?.unchecked_orders.contains(name) =>
             {
@@ -275,6 +263,21 @@ impl Replica {
             }
         };
         Some(Command::Certificate(change))
+    }
+
+    /// Returns the change that shows in the status why the certificate for `name` must be retried.
+    /// Returns `None` if the status has this `reason` already, or if only a few checks have failed.
+    /// In a new cluster, the first checks come too early to succeed.
+    fn change_for_failed_check(&self, name: &str, reason: &str) -> Option<CertificateChange> {
+        let reason = bounded(reason, EVENT_TEXT_BYTES_MAX);
+        let problem = self.state.certificate(name).and_then(|record| record.problem.as_ref());
+        let is_recorded = problem.is_some_and(|problem| problem.reason == reason);
+        let failed_checks =
+            self.leading.as_ref().map_or(0, |leading| leading.observed.order_tries(name));
+        if is_recorded || failed_checks < CHECKS_BEFORE_REPORT {
+            return None;
+        }
+        Some(CertificateChange::Failed { name: name.into(), reason, wait_ms: None })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Authorizes the requests of a client with a deploy certificate: a login, as for a CI job, that is
 //! limited to one project. The certificate's `Permissions` allow risky options, such as access to
-//! the host. Without them (`None`), it may deploy only ordinary containers.
+//! the host. `None` in their place means that no options are restricted.
 //!
 //! Such a client may plan and apply that project, and read its status. It may also *operate* the
 //! project's services: pull their images, restart them, and run programs in them. This is limited
@@ -183,7 +183,8 @@ fn is_one_off_service(name: &str) -> bool {
 }
 
 /// Checks that a write from a deploy certificate affects only services of `allowed_project` whose
-/// options the `permissions` allow. The error is the message for the client.
+/// options the `permissions` allow. If `permissions` is `None`, the options are not checked. The
+/// error is the message for the client.
 fn check_operation(
     state: &State,
     op: &WriteOp,
@@ -209,9 +210,8 @@ fn check_operation(
             if project == allowed_project && run.spec.secrets().all(is_secret_name) =>
         {
             if let Some(permissions) = permissions {
-                // A one-off task has no deployed external address that it could keep.
-                let old_address = None;
-                permissions.check_service(&run.service, &run.spec, old_address)?;
+                // The last argument would exempt an outside address that is already deployed.
+                permissions.check_service(&run.service, &run.spec, None)?;
             }
             // If the task joins another service's network namespace, check that service too.
             let mut names = [run.service.as_str()].into_iter().chain(run.spec.network_owner());

@@ -82,16 +82,16 @@ impl Composer<'_> {
     ) -> Result<(Vec<u8>, Composition), String> {
         let mut result = Vec::new();
 
-        // The frame is the text with a marker in place of each variable, such as
-        // `postgres://app:<marker>@db`. It is built only to be hashed.
-        let mut frame = Vec::new();
+        // The text with a marker in place of each variable, such as `postgres://app:<marker>@db`.
+        // Its hash shows whether anything but the variables has changed.
+        let mut template = Vec::new();
         let mut uses = Vec::new();
         for piece in split(value.as_bytes(), &sent.uses).ok_or("its variables overlap")? {
             // If the variable stands between single quotes in a shell command, its value must be
             // escaped so that it cannot end the quotes.
             let is_quoted =
                 piece.variable.as_ref().is_some_and(|variable_use| variable_use.is_quoted);
-            // A stored value can itself contain variables, so one piece may resolve to several.
+            // A missing variable may be filled from a stored secret, which can have several pieces.
             for Piece { bytes, variable } in self.resolve(secret, piece)? {
                 let start = result.len();
                 result.extend(shell_escape_if(bytes.clone(), is_quoted));
@@ -106,13 +106,13 @@ impl Composer<'_> {
 
                 let Some(variable_use) = variable else {
                     // This piece is plain text.
-                    frame.extend(&result[start..]);
+                    template.extend(&result[start..]);
                     continue;
                 };
 
-                // This piece is a variable. Its marker in the frame is the byte 0xff, which never
-                // occurs in UTF-8, followed by whether it is quoted.
-                frame.extend([0xff, u8::from(is_quoted)]);
+                // This piece is a variable. Its marker is the byte 0xff, which never occurs in
+                // UTF-8, followed by whether it is quoted.
+                template.extend([0xff, u8::from(is_quoted)]);
                 let fingerprint = self.variable_fingerprint(&variable_use, &bytes);
                 uses.push(VariableUse {
                     bytes: start..result.len(),
@@ -123,9 +123,9 @@ impl Composer<'_> {
             }
         }
 
-        // Hash the encrypted frame, so that nobody without the key can test guesses of its text.
-        let frame_fingerprint = codec::fingerprint(&self.seal(secret, &frame));
-        Ok((result, Composition { uses, frame: frame_fingerprint }))
+        // Encrypt before hashing, so that nobody without the key can test guesses of the text.
+        let template_hash = codec::fingerprint(&self.seal(secret, &template));
+        Ok((result, Composition { uses, frame: template_hash }))
     }
 
     /// Returns a hash of a variable's `value`, encrypted as if it were the secret that can
@@ -149,45 +149,47 @@ impl Composer<'_> {
     /// Decides what to store for one `piece` of a `secret` that the client has sent.
     ///
     /// Plain text stays as it is, and a variable such as `PASSWORD` normally gets the value that
-    /// was sent. If the client lacks `PASSWORD`, the value from an earlier apply is used. That
-    /// value may contain variables itself, so the result can have several pieces.
+    /// was sent.
     ///
     /// # Errors
-    /// The client has asked for an earlier value, but the cluster has none.
+    /// The client lacks the variable's value, and so does the cluster.
     fn resolve(&self, secret: &str, piece: Piece) -> Result<Vec<Piece>, String> {
         let Some(mut variable) = piece.variable else { return Ok(vec![piece]) };
+        let sent_value = piece.bytes;
 
-        // If the client lacks the value, it says in `kept` where to find it: that is the name of
-        // the secret in which an earlier apply has stored the variable.
-        let requested_source = variable.kept.take();
-        // Find the secret that overrides this variable, if any. Normally that is one from
-        // `disco secret set PASSWORD`. But if the cluster deploys this project from Git by itself,
-        // the configuration of that deploy can name a secret for the variable (`deploy_secret`).
-        variable.deploy_secret = self.matching_deploy_secret(&variable.name, &piece.bytes);
-        let overriding_secret = self.state.override_of(self.project, &variable).map(|(key, _)| key);
-        // The value that the variable has in the stored version of this same secret.
-        let previous_value = || Some(self.previous_value(secret, &variable.name)?.bytes);
+        // An automatic deploy from Git can take the variable from a secret. Record that secret's
+        // name, so that it overrides the variable from now on.
+        variable.deploy_secret = self.matching_deploy_secret(&variable.name, &sent_value);
 
-        let bytes = match (requested_source, overriding_secret) {
-            // The usual case: the client has sent a value, and nothing overrides it.
-            (None, None) => Some(piece.bytes),
-            // The client has sent a value, but tasks get the override anyway. Leave the stored
-            // value as it is, so that the secret does not change just because another user applies
-            // it with a different local value.
-            (None, Some(_)) => Some(previous_value().unwrap_or(piece.bytes)),
-            (Some(source), overriding_secret) => {
-                // The client lacks the value. Look for it where the client has said.
-                if let Some(pieces) = self.find_requested_value(&source, &variable) {
-                    return Ok(pieces);
-                }
-                // The value was not found there. That is acceptable only if it is overridden.
-                match overriding_secret {
-                    Some(key) => previous_value().or_else(|| self.decrypt(&key)),
-                    None => None,
-                }
-            }
-        };
-        let Some(bytes) = bytes else {
+        // A client that lacks the value sends a hint about where the cluster has kept it.
+        if let Some(hint) = variable.kept.take() {
+            return self.resolve_missing(secret, variable, &hint);
+        }
+
+        // Tasks do not see the value of an overridden variable. So keep its stored value, or the
+        // secret would change whenever a user applies it with another local value.
+        let is_overridden = self.state.override_of(self.project, &variable).is_some();
+        let stored = if is_overridden { self.previous_value(secret, &variable.name) } else { None };
+        let bytes = stored.map_or(sent_value, |stored| stored.bytes);
+        Ok(vec![Piece { bytes, variable: Some(variable) }])
+    }
+
+    /// Finds the value for a `variable` in `secret` that the client lacks. `hint` says in which
+    /// secret an earlier apply has stored the value. That secret may contain further variables, so
+    /// the result can have several pieces.
+    ///
+    /// # Errors
+    /// The cluster has no value either.
+    fn resolve_missing(
+        &self,
+        secret: &str,
+        variable: VariableUse,
+        hint: &KeptValue,
+    ) -> Result<Vec<Piece>, String> {
+        if let Some(pieces) = self.find_requested_value(hint, &variable) {
+            return Ok(pieces);
+        }
+        let Some(bytes) = self.value_if_overridden(secret, &variable) else {
             let name = bounded(&variable.name, NAME_BYTES_MAX);
             return Err(format!(
                 "the variable {name} is not set here, and the cluster has not stored its value: \
@@ -195,6 +197,16 @@ impl Composer<'_> {
             ));
         };
         Ok(vec![Piece { bytes, variable: Some(variable) }])
+    }
+
+    /// If another secret overrides `variable`, returns a value to store for it in `secret`: the one
+    /// that is stored there already, or else the override's value.
+    fn value_if_overridden(&self, secret: &str, variable: &VariableUse) -> Option<Vec<u8>> {
+        let (overriding_secret, _) = self.state.override_of(self.project, variable)?;
+        match self.previous_value(secret, &variable.name) {
+            Some(stored) => Some(stored.bytes),
+            None => self.decrypt(&overriding_secret),
+        }
     }
 
     /// Returns the name of the secret from which automatic deploys from Git (`cluster.deploy`) take
@@ -213,13 +225,9 @@ impl Composer<'_> {
     }
 
     /// Returns the value that an earlier apply has stored for a `variable` that the client lacks,
-    /// or `None` if it is not found. `source` is the client's hint about which secret to look in.
-    fn find_requested_value(
-        &self,
-        source: &KeptValue,
-        variable: &VariableUse,
-    ) -> Option<Vec<Piece>> {
-        let secret = source.secret.as_ref()?;
+    /// or `None` if it is not found. The client's `hint` says which secret to look in.
+    fn find_requested_value(&self, hint: &KeptValue, variable: &VariableUse) -> Option<Vec<Piece>> {
+        let secret = hint.secret.as_ref()?;
         // Normally the stored secret marks which of its bytes are this variable.
         if let Some(piece) = self.previous_value(secret, &variable.name) {
             return Some(vec![piece]);
@@ -227,11 +235,10 @@ impl Composer<'_> {
 
         // It has no such mark, for example because a user has set the secret by hand. If the client
         // says that the variable makes up the whole secret, the secret's whole text is the value.
-        if !source.is_whole {
+        if !hint.is_whole {
             return None;
         }
-        // Do not fall back to the whole text if another secret overrides the variable. Tasks get
-        // that secret's value anyway.
+        // An overridden variable needs no such fallback, because the caller can use the override.
         if self.state.override_of(self.project, variable).is_some() {
             return None;
         }

@@ -286,8 +286,9 @@ impl Replica {
         command: Command,
         token: Option<String>,
     ) {
-        let can_remember_answer = request.is_none_or(|id| self.can_remember_client(id.client));
-        if self.pending.writes.len() >= REQUESTS_PENDING_MAX || !can_remember_answer {
+        // To recognize retries, the state remembers its answers to a limited number of clients.
+        let has_too_many_clients = request.is_some_and(|id| !self.can_remember_client(id.client));
+        if self.pending.writes.len() >= REQUESTS_PENDING_MAX || has_too_many_clients {
             return self.outbox.reply(ticket, Answer::Busy);
         }
 
@@ -309,6 +310,7 @@ impl Replica {
                      it first"
                 ),
             ),
+            // Until the current upgrade is finished, older releases must be able to read the log.
             Err(ProposeError::NotYet) => self.outbox.refuse(ticket, "too_old", NOT_YET.into()),
             Err(ProposeError::Raft(NotProposed::Full)) => self.outbox.reply(ticket, Answer::Busy),
             Err(ProposeError::Raft(NotProposed::NotLeader)) => {

@@ -10,7 +10,7 @@ use crate::logic::{
     token,
 };
 use disco_model::{
-    base::ids::{RequestId, RequestTicket},
+    base::ids::{NodeId, RequestId, RequestTicket},
     cluster::{admin::PublicKey, node::Role},
     command::{Command, ProjectChange},
     projects::{
@@ -23,6 +23,35 @@ use disco_model::{
 
 const ONLY_MANAGER: &str = "it is the only manager, and no other node can become one; to delete \
                             the whole cluster, run `disco destroy`";
+
+/// Why a write request cannot become a command.
+enum WriteError {
+    /// The client should retry later.
+    Busy,
+    /// The client should repeat its request to this node.
+    AskAgain,
+    /// No node has this name or id.
+    NoNode(String),
+    Refused {
+        code: &'static str,
+        reason: String,
+    },
+    /// A write in a batch was refused with this answer.
+    InBatch(Box<Answer>),
+}
+
+impl WriteError {
+    fn invalid(reason: String) -> WriteError {
+        WriteError::Refused { code: "invalid", reason }
+    }
+}
+
+/// The command for a write request.
+struct PreparedWrite {
+    command: Command,
+    /// The text of a new join token, which belongs in the answer but must not enter the log.
+    token: Option<String>,
+}
 
 impl Replica {
     /// Turns an already authorized write request into a log command, and proposes it. The client
@@ -44,151 +73,21 @@ impl Replica {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
-
         // A new leader must apply all earlier entries before it may rely on its state.
         if Self::depends_on_state(&op) && !self.is_caught_up_leader() {
             return self.ask_again(ticket);
         }
 
-        // Build the command. Node names are resolved and secrets are encrypted here.
-        let mut token = None;
-        let mut command = match op {
-            // Until the whole cluster is upgraded, fall back to the command that older builds know.
-            WriteOp::Command(Command::Project {
-                project,
-                change: ProjectChange::ServiceReject(name),
-            }) if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) => {
-                Command::ServiceRollback(name)
-            }
-            // Older builds have separate commands for changes to the first project, so convert such
-            // a change to the matching command.
-            WriteOp::Command(Command::Project { project, change }) => {
-                Command::within(project, change)
-            }
-            WriteOp::Command(Command::ImageSet { name, digest, bytes, .. })
-                if !self.state.allows(kinds::BUILDS) =>
-            {
-                Command::ImageSet { name, digest, bytes, architectures: None }
-            }
-            WriteOp::Command(Command::Volume(change)) => {
-                match self.with_plan_input(|input| plan::mirrors::check_request(input, &change)) {
-                    Some(Err(reason)) => return self.outbox.refuse(ticket, "invalid", reason),
-                    _ => Command::Volume(change),
-                }
-            }
-            WriteOp::Command(command) => command,
-            WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
-                let Some(keyring) = &self.config.keyring else {
-                    return self.outbox.reply(ticket, Answer::Busy);
-                };
-                let new_token = token::person_token(keyring, &self.state.ca, id);
-                token = Some(new_token.text);
-                let (hash, key) =
-                    compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
-                // Older builds cannot restrict a token's labels. So until the upgrade is finished,
-                // an empty list of labels means no restriction.
-                let labels = labels
-                    .filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
-                Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
-            }
-            WriteOp::NodeRemove(text) => {
-                let Some(node) = self.state.find_node(&text).map(|record| record.id) else {
-                    return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
-                };
-                Command::NodeRemove(node)
-            }
-            WriteOp::Batch(writes) => match batch_of(&self.state, writes) {
-                Ok(commands) => Command::Batch(commands),
-                Err(refused) => return self.outbox.reply(ticket, *refused),
-            },
+        let prepared = match op {
             WriteOp::DryRun(writes) => return self.handle_dry_run(ticket, writes),
-            WriteOp::NodeDrain { node, drain } => {
-                let Some(node) = self.state.find_node(&node).map(|record| record.id) else {
-                    return self.outbox.reply(ticket, RefusalReason::NoNode { node }.into());
-                };
-                Command::NodeDrain { node, drain }
-            }
             WriteOp::CaRotate(keys) => return self.handle_ca_rotate(ticket, id, sender, *keys),
-            WriteOp::SecretSet { project, name, value } => {
-                let Some(keyring) = &self.config.keyring else {
-                    return self.outbox.reply(ticket, Answer::Busy);
-                };
-                match seal_secret(keyring, SecretName { project, name }, &value) {
-                    Ok(command) => command,
-                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
-                }
-            }
-            WriteOp::SecretsSet { project, values } => {
-                let Some(keyring) = &self.config.keyring else {
-                    return self.outbox.reply(ticket, Answer::Busy);
-                };
-                match seal_secrets(keyring, project, values) {
-                    Ok(command) => command,
-                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
-                }
-            }
-            WriteOp::Apply { project, draft } => {
-                let Some(keyring) = &self.config.keyring else {
-                    return self.outbox.reply(ticket, Answer::Busy);
-                };
-                match seal_version(keyring, &self.state, &project, *draft) {
-                    Ok(version) => Command::Project {
-                        project,
-                        change: ProjectChange::Apply(Box::new(version)),
-                    },
-                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
-                }
-            }
-            WriteOp::Run { project, mut run, secrets, compositions } => {
-                let Some(keyring) = &self.config.keyring else {
-                    return self.outbox.reply(ticket, Answer::Busy);
-                };
-                match seal_run(keyring, &self.state, &project, secrets, &compositions) {
-                    Ok(sealed) => run.secrets = sealed,
-                    Err(reason) => return self.outbox.refuse(ticket, "invalid", reason),
-                }
-                Command::Project { project, change: ProjectChange::Run(run) }
-            }
-            WriteOp::UpgradeFinish => match self.with_plan_input(plan::log_version_to_allow) {
-                // The state still records an older build for some node, or this build is still on
-                // trial. Allowing only the older commands would not finish the upgrade.
-                Some(Ok(kinds)) if kinds < self.config.build.newest_log_version => {
-                    return self.outbox.refuse(
-                        ticket,
-                        "too_old",
-                        "the cluster has not yet recorded that its nodes run the new release; try \
-                         again in a moment"
-                            .to_owned(),
-                    );
-                }
-                Some(Ok(kinds)) => Command::KindsAllow(kinds),
-                Some(Err(reason)) => return self.outbox.refuse(ticket, "too_old", reason),
-                None => return self.ask_again(ticket),
-            },
-            WriteOp::NodePrefer { node: text, role } => {
-                let Some(node) = self.state.find_node(&text).map(|record| record.id) else {
-                    return self.outbox.reply(ticket, RefusalReason::NoNode { node: text }.into());
-                };
-                if let Some(Err(reason)) =
-                    self.with_plan_input(|input| plan::can_change_role(input, node, role))
-                {
-                    return self.outbox.refuse(ticket, "no_partner", reason);
-                }
-                Command::NodePrefer { node, role }
-            }
+            op => self.prepare_write(id, op),
         };
-
-        if let Command::ServiceSet { name, spec }
-        | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } =
-            &mut command
-        {
-            self.state.clear_options_newer_than_version(
-                self.state
-                    .script_of(&ProjectName::from_full_name(name))
-                    .and_then(|script| script.current()),
-                spec,
-            );
-        }
+        let PreparedWrite { mut command, token } = match prepared {
+            Ok(prepared) => prepared,
+            Err(error) => return self.reject_write(ticket, error),
+        };
+        self.clear_newer_service_options(&mut command);
 
         // The user may have moved a service's host folder while the service was stopped. Have the
         // nodes check their folders again while the client retries.
@@ -200,20 +99,13 @@ impl Replica {
             return self.outbox.reply(ticket, Answer::Busy);
         }
 
-        // Restrict the command to the permissions of the deploy certificate.
-        let command = match permissions {
-            Some(permissions) => match restrict_to_permissions(command, permissions) {
-                Some(command) => command,
-                None => {
-                    return self.outbox.refuse(
-                        ticket,
-                        "denied",
-                        "only administrators may do this".into(),
-                    );
-                }
-            },
-            None => command,
-        };
+        if let Some(permissions) = permissions {
+            let Some(restricted) = restrict_to_permissions(command, permissions) else {
+                let reason = "only administrators may do this".into();
+                return self.outbox.refuse(ticket, "denied", reason);
+            };
+            command = restricted;
+        }
 
         // The leader must hand over leadership before its own node is removed.
         let leader_removal = Command::NodeRemove(self.config.node);
@@ -225,6 +117,147 @@ impl Replica {
                 self.hand_over_before_removal(ticket, vec![single])
             }
             _ => self.propose_for(ticket, Some(id), sender, fence, command, token),
+        }
+    }
+
+    /// Tells the client why its write request has not become a command.
+    fn reject_write(&mut self, ticket: RequestTicket, error: WriteError) {
+        match error {
+            WriteError::Busy => self.outbox.reply(ticket, Answer::Busy),
+            WriteError::AskAgain => self.ask_again(ticket),
+            WriteError::NoNode(node) => {
+                self.outbox.reply(ticket, RefusalReason::NoNode { node }.into())
+            }
+            WriteError::Refused { code, reason } => self.outbox.refuse(ticket, code, reason),
+            WriteError::InBatch(answer) => self.outbox.reply(ticket, *answer),
+        }
+    }
+
+    /// Builds the log command for the write request `id`. Resolves node names, and encrypts
+    /// ("seals") secrets with the cluster's keyring.
+    fn prepare_write(&self, id: RequestId, op: WriteOp) -> Result<PreparedWrite, WriteError> {
+        let keyring = || self.config.keyring.as_ref().ok_or(WriteError::Busy);
+        let mut token = None;
+        let command = match op {
+            WriteOp::Command(command) => self.prepare_client_command(command)?,
+            WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
+                let new_token = token::person_token(keyring()?, &self.state.ca, id);
+                token = Some(new_token.text);
+                let (hash, key) =
+                    compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
+                // Older builds cannot restrict a token's labels. So until the upgrade is finished,
+                // an empty list of labels means no restriction.
+                let labels = labels
+                    .filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
+                Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
+            }
+            WriteOp::Batch(writes) => {
+                Command::Batch(batch_of(&self.state, writes).map_err(WriteError::InBatch)?)
+            }
+            WriteOp::NodeRemove(node) => Command::NodeRemove(self.resolve_node_name(node)?),
+            WriteOp::NodeDrain { node, drain } => {
+                Command::NodeDrain { node: self.resolve_node_name(node)?, drain }
+            }
+            WriteOp::NodePrefer { node, role } => {
+                let node = self.resolve_node_name(node)?;
+                let checked =
+                    self.with_plan_input(|input| plan::can_change_role(input, node, role));
+                if let Some(Err(reason)) = checked {
+                    return Err(WriteError::Refused { code: "no_partner", reason });
+                }
+                Command::NodePrefer { node, role }
+            }
+            WriteOp::SecretSet { project, name, value } => {
+                seal_secret(keyring()?, SecretName { project, name }, &value)
+                    .map_err(WriteError::invalid)?
+            }
+            WriteOp::SecretsSet { project, values } => {
+                seal_secrets(keyring()?, project, values).map_err(WriteError::invalid)?
+            }
+            WriteOp::Apply { project, draft } => {
+                let version = seal_version(keyring()?, &self.state, &project, *draft)
+                    .map_err(WriteError::invalid)?;
+                Command::Project { project, change: ProjectChange::Apply(Box::new(version)) }
+            }
+            WriteOp::Run { project, mut run, secrets, compositions } => {
+                run.secrets = seal_run(keyring()?, &self.state, &project, secrets, &compositions)
+                    .map_err(WriteError::invalid)?;
+                Command::Project { project, change: ProjectChange::Run(run) }
+            }
+            WriteOp::UpgradeFinish => self.finish_upgrade_command()?,
+            WriteOp::DryRun(_) | WriteOp::CaRotate(_) => {
+                unreachable!("`handle_write` passes these requests to their own handlers")
+            }
+        };
+        Ok(PreparedWrite { command, token })
+    }
+
+    /// Returns the id of the node that a user has named.
+    fn resolve_node_name(&self, name: String) -> Result<NodeId, WriteError> {
+        match self.state.find_node(&name) {
+            Some(record) => Ok(record.id),
+            None => Err(WriteError::NoNode(name)),
+        }
+    }
+
+    /// Checks a complete command from a client. If nodes with an older build could not read the
+    /// command, converts it to a form that they know.
+    fn prepare_client_command(&self, command: Command) -> Result<Command, WriteError> {
+        Ok(match command {
+            // Until the whole cluster is upgraded, fall back to the command that older builds know.
+            Command::Project { project, change: ProjectChange::ServiceReject(name) }
+                if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) =>
+            {
+                Command::ServiceRollback(name)
+            }
+            // Older builds have separate commands for changes to the default project.
+            Command::Project { project, change } => Command::within(project, change),
+            // Older builds do not know an image's CPU architectures.
+            Command::ImageSet { name, digest, bytes, .. } if !self.state.allows(kinds::BUILDS) => {
+                Command::ImageSet { name, digest, bytes, architectures: None }
+            }
+            Command::Volume(change) => {
+                let checked =
+                    self.with_plan_input(|input| plan::mirrors::check_request(input, &change));
+                if let Some(Err(reason)) = checked {
+                    return Err(WriteError::invalid(reason));
+                }
+                Command::Volume(change)
+            }
+            command => command,
+        })
+    }
+
+    /// Returns the command for `disco upgrade --finish`, which allows the new release's commands
+    /// in the Raft log. Fails unless the state records that all nodes can read those commands.
+    fn finish_upgrade_command(&self) -> Result<Command, WriteError> {
+        let too_old = |reason| WriteError::Refused { code: "too_old", reason };
+        let Some(supported) = self.with_plan_input(plan::log_version_to_allow) else {
+            return Err(WriteError::AskAgain);
+        };
+        let log_version = supported.map_err(too_old)?;
+
+        // The state still records an older build for some node, or this build is still on trial.
+        // Allowing only the older commands would not finish the upgrade.
+        if log_version < self.config.build.newest_log_version {
+            return Err(too_old(
+                "the cluster has not yet recorded that its nodes run the new release; try again in \
+                 a moment"
+                    .to_owned(),
+            ));
+        }
+        Ok(Command::KindsAllow(log_version))
+    }
+
+    /// If `command` sets a service, clears the options that were introduced after the last deploy
+    /// of the service's project.
+    fn clear_newer_service_options(&self, command: &mut Command) {
+        if let Command::ServiceSet { name, spec }
+        | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } = command
+        {
+            let script = self.state.script_of(&ProjectName::from_full_name(name));
+            let version = script.and_then(|script| script.current());
+            self.state.clear_options_newer_than_version(version, spec);
         }
     }
 

@@ -3,10 +3,6 @@
 //!
 //! One write is in progress at a time. Of the orders that arrive meanwhile, only the newest are
 //! written next. A failed write is repeated until it succeeds.
-//!
-//! While the file may contain older orders, the tasks that differ count as unsaved, and the node
-//! waits for the file to be corrected. If writes still fail ten seconds later, it reports its disk
-//! as failed and stops waiting, because its tasks could otherwise never move elsewhere.
 
 use crate::logic::replica::outbox::Outbox;
 use disco_model::{
@@ -16,6 +12,13 @@ use disco_model::{
     services::task::{NodeOrders, TaskNumber},
 };
 use std::collections::BTreeSet;
+
+/// The pause before a failed write is repeated.
+const RETRY_AFTER_MS: u64 = SELF_TEST_EVERY_MS;
+/// While the file may contain older orders, the tasks that differ count as unsaved. If writes fail
+/// for this long, the node reports its disk as failed and stops waiting for the file, because its
+/// tasks could otherwise never move elsewhere.
+const OUTDATED_MS_MAX: u64 = SELF_TEST_EVERY_MS;
 
 #[derive(Default)]
 pub(super) struct SavedOrders {
@@ -45,7 +48,7 @@ enum FileAfterFailure {
     /// The file may contradict the failed orders about `tasks`. `since` is the time of the first
     /// of the consecutive failures.
     Outdated { tasks: BTreeSet<TaskNumber>, since: u64 },
-    /// The file could be neither replaced nor deleted for `SELF_TEST_EVERY_MS`.
+    /// The file could be neither replaced nor deleted for `OUTDATED_MS_MAX`.
     Unwritable,
 }
 
@@ -110,20 +113,16 @@ impl SavedOrders {
             None | Some(FileAfterFailure::Deleted) => {
                 FileAfterFailure::Outdated { tasks: changed, since: now }
             }
-            // It has been outdated for less than ten seconds (`SELF_TEST_EVERY_MS`). Add this
-            // write's tasks to those about which it may be wrong.
-            Some(FileAfterFailure::Outdated { tasks, since })
-                if now < since + SELF_TEST_EVERY_MS =>
-            {
+            // It was outdated already. Add this write's tasks to those about which it may be wrong.
+            Some(FileAfterFailure::Outdated { tasks, since }) if now < since + OUTDATED_MS_MAX => {
                 FileAfterFailure::Outdated { tasks: &tasks | &changed, since }
             }
-            // It has been outdated for longer, so the disk counts as failed.
+            // It has been outdated for too long, so the disk counts as failed.
             Some(_) => FileAfterFailure::Unwritable,
         };
         self.last_attempted = attempted_tasks;
 
-        // Retry in ten seconds.
-        self.failure = Some(Failure { why, retry_at: Some(now + SELF_TEST_EVERY_MS), file });
+        self.failure = Some(Failure { why, retry_at: Some(now + RETRY_AFTER_MS), file });
         self.write_next(outbox);
     }
 

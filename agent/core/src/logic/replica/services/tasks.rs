@@ -55,8 +55,8 @@ pub(in crate::logic::replica) struct NodeTasks {
     /// How often the orders of any node may have changed.
     changes: u64,
     saved: SavedOrders,
-    /// The orders that were on disk at the start. They are kept until a leader answers, or until the
-    /// node stops waiting for an answer.
+    /// The orders that were on disk at the start. They are kept until a leader answers, or until
+    /// the node stops waiting for an answer.
     orders_from_disk: Option<NodeOrders>,
     stored_orders_at: u64,
     /// True while `answered` contains the orders from disk. The first orders from a leader then
@@ -252,7 +252,7 @@ impl NodeTasks {
         }
     }
 
-    fn set_drains(&mut self, orders: &NodeOrders, config: &Config, outbox: &mut Outbox) {
+    fn update_log_forwarding(&mut self, orders: &NodeOrders, config: &Config, outbox: &mut Outbox) {
         let drains = orders.drains(&self.drains);
         if drains != self.drains {
             self.drains = drains.clone();
@@ -498,8 +498,8 @@ impl Replica {
     /// them from its own state, once that lists this node and is as new as the leader's last
     /// answer. Otherwise the orders in that answer apply.
     fn refresh_orders(&mut self) {
-        // A leader gets no answer from anyone. Once it has applied all earlier decisions, its own
-        // state is current, so only the index is needed here.
+        // The leader sends no report, so it gets no answer. Store an empty answer with the current
+        // log index, which makes the code below use the leader's own state.
         if self.is_caught_up_leader() && self.tasks.leader_orders.is_none() {
             self.tasks.leader_orders =
                 Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });
@@ -517,7 +517,7 @@ impl Replica {
             answered.clone()
         };
         // Update which tasks have their logs sent to an external collector.
-        self.tasks.set_drains(&orders, &self.config, &mut self.outbox);
+        self.tasks.update_log_forwarding(&orders, &self.config, &mut self.outbox);
         // Tell the tasks that deploy from Git if they should poll their repository now.
         self.tasks.set_polls(&orders, &mut self.outbox);
         // Have the supervisor start and stop tasks to match the orders.

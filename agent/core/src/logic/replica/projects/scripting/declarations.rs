@@ -20,10 +20,7 @@ use disco_model::{
 impl Replica {
     /// Handles the services that `configure` has declared when this `version` of the script ran.
     /// Deploys them if the version is new or is being reloaded, and otherwise only checks them for
-    /// drift.
-    ///
-    /// `timetable` is the leader's in-memory record of this script. An `evaluation` is the saved
-    /// output of one run of the script: its declaration, and the responses to its outside requests.
+    /// drift. `timetable` is the leader's in-memory record of this script.
     pub(super) fn declare(
         &mut self,
         timetable: &mut HookTimetable,
@@ -32,7 +29,6 @@ impl Replica {
     ) {
         let project = &timetable.project;
         let Some(script) = self.state.script_of(project) else { return };
-        // Look up the stored version, which may have the saved output of an earlier run.
         let Some(stored) = script.versions.iter().find(|stored| stored.version == version) else {
             return;
         };
@@ -42,51 +38,45 @@ impl Replica {
         let mut declaration = report.declared.unwrap_or_default().with_full_names(project);
         let permissions = self.state.permissions_of(project);
         self.state.complete_version(project, stored, permissions, &mut declaration);
+        // The state has a digest (hash) of the deployed declaration.
+        let digest_differs = script.digest != digest(&declaration);
 
         let is_new = script.applied != version;
-        let should_deploy = is_new || timetable.is_reloading;
-        let digest_differs = script.digest != digest(&declaration);
-        if !should_deploy {
-            // The state has a digest (hash) of the deployed declaration, unless the cluster was
-            // restored from a backup and has lost it.
-            let has_lost_digest = self.state.is_declaration_digest_unknown(script);
-
-            // If the deployed version has a saved output, the script's process has already compared
-            // this run with it. Otherwise compare the digests.
-            let has_saved_output = stored.evaluation.is_some();
-            timetable.has_drifted = if has_saved_output {
-                report.has_drifted
-            } else {
-                digest_differs && !has_lost_digest
-            };
-
-            // Normally that is all, because drift is only reported.
-            if !has_lost_digest {
-                return;
-            }
-            // But a lost digest must be recorded again, which takes a proposal like the one for a
-            // deploy. So continue below.
+        if is_new || timetable.is_reloading {
+            // Deploy. Also save this run's output (its "evaluation"), encrypted, so that a rollback
+            // can declare exactly the same.
+            let evaluation = report
+                .evaluation
+                .and_then(|output| self.seal_evaluation(project, &stored.files, &output));
+            let has_new_evaluation = evaluation.is_some() && evaluation != stored.evaluation;
+            let has_changed = is_new || digest_differs || has_new_evaluation;
+            return self.propose_declaration(
+                timetable,
+                version,
+                declaration,
+                evaluation,
+                has_changed,
+            );
         }
 
-        // When deploying, save this run's output, encrypted, so that a rollback can declare exactly
-        // the same.
-        let saved_output = match report.evaluation {
-            Some(output) if should_deploy => self.seal_evaluation(project, &stored.files, &output),
-            _ => None,
+        // Only check for drift. A cluster that was restored from a backup may lack the digest.
+        let has_lost_digest = self.state.is_declaration_digest_unknown(script);
+        timetable.has_drifted = match stored.evaluation {
+            // The script's process has already compared this run with the saved output.
+            Some(_) => report.has_drifted,
+            None => digest_differs && !has_lost_digest,
         };
-
-        // A log entry is needed only if the version, the declaration or the saved output is new.
-        let has_new_output = saved_output.is_some() && saved_output != stored.evaluation;
-        let has_changed = is_new || digest_differs || has_new_output;
-        self.propose_declaration(timetable, version, declaration, saved_output, has_changed);
+        // Proposing the declaration records its digest again.
+        if has_lost_digest {
+            self.propose_declaration(timetable, version, declaration, None, digest_differs);
+        }
     }
 
-    /// Proposes a script's `declaration` for the Raft log if it `has_changed`, and ends any reload.
+    /// Proposes a script's `declaration` for the Raft log if it `has_changed`. That completes a
+    /// pending reload, unless the proposal fails and the script must run again.
     ///
-    /// `encrypted_evaluation` holds what this run of the script declared, and the responses to its
-    /// outside requests. It is stored so that a rollback can reproduce the run. `timetable` is the
-    /// leader's in-memory state for this script: which version has run, and whether a reload is in
-    /// progress.
+    /// `encrypted_evaluation` is the output of this run of the script, which lets a rollback
+    /// reproduce the run. `timetable` is the leader's in-memory record of this script.
     fn propose_declaration(
         &mut self,
         timetable: &mut HookTimetable,
@@ -110,9 +100,8 @@ impl Replica {
             self.propose_for_script(timetable, ProjectChange::Declare { version, declaration });
         }
 
-        // `configured_version` is the version for which `configure` has run. A failed proposal
-        // resets it to `None`, which makes the leader run `configure` again. The reload must stay
-        // pending for that next run.
+        // If `propose_for_script` has failed, it has scheduled another run of `configure` by
+        // clearing `configured_version`. The reload must stay pending for that run.
         let will_run_again = timetable.configured_version.is_none();
         if !will_run_again {
             timetable.is_reloading = false;
@@ -120,7 +109,8 @@ impl Replica {
     }
 
     /// Records whether the script now declares something other than what is deployed. Called after
-    /// a callback, for which `configure` may have run again.
+    /// a callback. The script's process exits when it is idle, and a new one runs `configure` again
+    /// to get the callbacks.
     pub(super) fn note_drift(&self, timetable: &mut HookTimetable, has_drifted: bool) {
         let version = self.state.script_of(&timetable.project).and_then(|script| script.current());
         let has_saved_output = version.is_some_and(|version| version.evaluation.is_some());

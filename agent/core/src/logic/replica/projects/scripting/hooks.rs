@@ -339,7 +339,7 @@ impl Hooks {
 
     /// Returns the current hook's name for the script's log, and whether a user waits for its
     /// result.
-    pub(super) fn describe_call(&self) -> Option<(String, bool)> {
+    pub(super) fn describe_current_call(&self) -> Option<(String, bool)> {
         let call = self.current_call.as_ref()?;
         let function = &self.find(&call.hook)?.registration.function;
         let name = if function.is_empty() { &call.hook } else { function };
@@ -384,7 +384,7 @@ impl Hooks {
     }
 
     /// Resets the back-off of the hook whose call is running.
-    pub(super) fn forget_failures(&mut self) {
+    pub(super) fn reset_backoff_of_current_call(&mut self) {
         let Some(call) = &self.current_call else { return };
         if let Some(hook) = find_hook_mut(&mut self.registered, &call.hook) {
             hook.failures = 0;
@@ -410,7 +410,7 @@ impl Hooks {
     /// Returns the changes that bring the hook records in the replicated state up to date; `None`
     /// in the map deletes a record. Returns nothing if there are no changes, or if the same ones
     /// were returned a moment ago and may still be on their way.
-    pub(super) fn record_changes_to_propose(
+    pub(super) fn poll_unsaved_records(
         &mut self,
         project: &ProjectName,
         state: &State,
@@ -589,37 +589,45 @@ impl Hook {
     /// Returns whether this timer is due, and if so, schedules its next run. Several missed runs
     /// count as one.
     ///
-    /// Most timers follow the wall clock (`due_wall_ms`). Frequent interval timers have only a
-    /// monotonic deadline (`due_monotonic_ms`).
+    /// Most timers follow the wall clock. Frequent interval timers have only a monotonic deadline.
     fn fire_timer_if_due(&mut self, now: Now) -> bool {
-        let interval = match self.registration.kind {
+        let interval_ms = match self.registration.kind {
             RegistrationKind::Every { interval_ms } => Some(interval_ms),
             _ => None,
         };
-        match (self.due_wall_ms, self.due_monotonic_ms, interval) {
-            (Some(due_at), ..) if due_at <= now.wall => {
-                // A run that is a little late does not shift the later ones.
-                let is_on_time = interval.is_some_and(|ms| now.wall - due_at < ms / 2);
-                let run_time = if is_on_time { due_at } else { now.wall };
-
-                // Remember the time of this run, from which the next one is calculated.
-                self.last_trigger = run_time;
-                self.schedule_next_run(now);
-                true
-            }
-            (Some(due_at), ..) => {
-                // The timer is not due yet. The event loop sleeps by the monotonic clock, so
-                // convert the deadline again: the clocks diverge when the machine sleeps or its
-                // time is set.
-                self.due_monotonic_ms = Some(now.mono + (due_at - now.wall));
-                false
-            }
-            (None, Some(due_at), Some(interval)) if due_at <= now.mono => {
-                self.due_monotonic_ms = Some((due_at + interval).max(now.mono + 1));
-                true
-            }
-            _ => false,
+        if let Some(due_wall_ms) = self.due_wall_ms {
+            return self.fire_wall_clock_timer(due_wall_ms, interval_ms, now);
         }
+
+        let Some(interval_ms) = interval_ms else { return false };
+        let Some(due_monotonic_ms) = self.due_monotonic_ms else { return false };
+        if now.mono < due_monotonic_ms {
+            return false;
+        }
+        self.due_monotonic_ms = Some((due_monotonic_ms + interval_ms).max(now.mono + 1));
+        true
+    }
+
+    /// Returns whether the wall clock has reached `due_wall_ms`, and if so, schedules this timer's
+    /// next run. `interval_ms` is set if the timer repeats at a fixed interval.
+    fn fire_wall_clock_timer(
+        &mut self,
+        due_wall_ms: u64,
+        interval_ms: Option<u64>,
+        now: Now,
+    ) -> bool {
+        if now.wall < due_wall_ms {
+            // The event loop sleeps by the monotonic clock, so convert the deadline again: the
+            // clocks diverge when the machine sleeps or its time is set.
+            self.due_monotonic_ms = Some(now.mono + (due_wall_ms - now.wall));
+            return false;
+        }
+
+        // The next run is calculated from this one. A small delay should not shift all later runs.
+        let is_on_time = interval_ms.is_some_and(|ms| now.wall - due_wall_ms < ms / 2);
+        self.last_trigger = if is_on_time { due_wall_ms } else { now.wall };
+        self.schedule_next_run(now);
+        true
     }
 
     /// Whether the replicated state has this hook's current record, or does not need to have it.
@@ -661,18 +669,10 @@ fn key_version_and_json(state: &State, project: &ProjectName, name: &str) -> (u6
 /// An event's `subject` is the full name of what it is about, such as a service. A script knows its
 /// own services and volumes without the project's prefix, so that prefix is removed.
 fn event_for_project(project: &ProjectName, event: &Event) -> Option<Event> {
-    // The cluster's default project is called the "first" project. Its script can set up automatic
-    // deploys of other projects from Git. So the events about these deploys are "also for the
-    // first" project, besides the project that is deployed.
-    let is_default_project = project.is_first();
-    let is_about_git_deploy = disco_model::event::is_also_for_first(&event.name);
-
     let subject = match event.project() {
         // An event that belongs to no project, such as one about a node, goes to all of them.
         None => event.subject.clone(),
-        Some(owner) if is_about_git_deploy && (is_default_project || owner == *project) => {
-            event.subject.clone()
-        }
+        Some(owner) if sees_git_deploy_event(project, &owner, event) => event.subject.clone(),
         Some(owner) if owner != *project => return None,
         // The subject is just the project's name, which means that the event is about the script
         // itself. Removing that name leaves an empty subject.
@@ -680,6 +680,14 @@ fn event_for_project(project: &ProjectName, event: &Event) -> Option<Event> {
         Some(_) => project.short_name(&event.subject).into_owned(),
     };
     Some(Event { subject, ..event.clone() })
+}
+
+/// Whether `event` is about an automatic deploy of the project `deployed` from Git, and `viewer`
+/// may see it. Two projects may: the deployed one, and the cluster's first (default) project,
+/// whose script sets up such deploys.
+fn sees_git_deploy_event(viewer: &ProjectName, deployed: &ProjectName, event: &Event) -> bool {
+    let is_about_git_deploy = disco_model::event::is_also_for_first(&event.name);
+    is_about_git_deploy && (viewer.is_first() || viewer == deployed)
 }
 
 /// Names a hook after what triggers it, so that it is recognized in the next version of the script.

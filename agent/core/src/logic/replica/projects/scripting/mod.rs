@@ -1,19 +1,8 @@
 //! Runs on the leader, and decides when the hooks of each project's script are called.
 //!
-//! A hook is a function in a project's `cluster.js`: `configure`, which declares the services;
+//! A *hook* is a function in a project's `cluster.js`: `configure`, which declares the services;
 //! `leader` and `follower`, which run when a node gains or loses the leadership; or a callback that
-//! `configure` has registered. Each project has a `HookTimetable`, which tracks its due and running
-//! calls. The scripts run in child processes, called executors.
-//!
-//! Hooks run one at a time, so that usually only one executor exists. If a hook exceeds its time
-//! slice (`SCRIPT_TURN_MS`), the next project's hook starts in parallel.
-//!
-//! Requests from users (such as `disco plan`) have a separate queue; see `questions.rs`. Each
-//! change that a script makes carries the Raft term in which the script ran, so that the script of
-//! a former leader cannot change anything.
-//! - `timetable.rs`: what is due in one project, and how its results are handled
-//! - `hooks.rs`: the functions that a script has registered, and their calls
-//! - `declarations.rs`: which runs of `configure` change what is declared
+//! `configure` has registered. The scripts run in child processes, called *executors*.
 
 mod declarations;
 mod hooks;
@@ -42,6 +31,14 @@ use questions::ScriptQuery;
 use std::{collections::VecDeque, sync::Arc};
 use timetable::HookTimetable;
 
+/// Tracks the due and running calls of all scripts. Requests from users, such as `disco plan`, have
+/// a separate queue; see `questions.rs`.
+///
+/// Hooks run one at a time, so that usually only one executor exists. If a hook exceeds its time
+/// slice (`SCRIPT_TURN_MS`), the next project's hook starts in parallel.
+///
+/// Each change that a script makes carries the Raft term in which the script ran, so that the
+/// script of a former leader cannot change anything.
 #[derive(Default)]
 pub(in crate::logic::replica) struct HookScheduler {
     last_call_id: u64,
@@ -116,16 +113,16 @@ impl HookScheduler {
 
     /// Resets the scheduler when this node starts to run scripts as the leader of `term`. Stops any
     /// calls that still run from its previous leadership.
-    fn begin_term(&mut self, term: Option<u64>, state: &State, outbox: &mut Outbox) {
-        // An event listener whose progress no earlier leader has saved gets only the events of this
-        // term. Each term starts with an event named `leader`.
+    fn begin_term(&mut self, term: u64, state: &State, outbox: &mut Outbox) {
+        // Find where this term's events begin: at the newest event named `leader`. Callbacks for
+        // events start there, unless an earlier leader has saved their position.
         let newest_election = state.events.iter().rev().find(|event| event.name == "leader");
         let first_event_of_term = newest_election.map_or(state.next_event, |event| event.id);
         let last_event_before_term = first_event_of_term.saturating_sub(1);
 
         let has_running_call = self.timetables.iter().any(|timetable| timetable.running.is_some());
         *self = HookScheduler {
-            term,
+            term: Some(term),
             last_event_before_term,
             last_call_id: self.last_call_id,
             ..HookScheduler::default()
@@ -228,15 +225,12 @@ impl HookScheduler {
                 continue;
             }
 
-            // `configure` and `leader` go before the queued calls.
+            // `configure` and `leader` go before all other hooks.
             let setup_hook = self.due_setup_hook(timetable, state, now);
             let Some(hook) = setup_hook.or_else(|| timetable.next_call(state)) else { continue };
             self.last_project_index = index;
 
-            // A node that has just lost the leadership still makes some final calls, such as
-            // `follower`. They come from this queue, so remove the one that starts now. While the
-            // node leads, the queue is empty.
-            self.timetables[index].calls_after_leadership.pop_front();
+            self.timetables[index].dequeue_call_after_leadership();
             return self.call_hook(index, hook, state, config, now, outbox);
         }
     }
@@ -254,27 +248,25 @@ impl HookScheduler {
     ) {
         let timetable = &self.timetables[index];
         let project = timetable.project.clone();
-        let script_version = timetable.loaded.clone().unwrap_or_default();
+        let script_files = timetable.loaded.clone().unwrap_or_default();
 
         // A node that has lost the leadership calls its last hooks with the Raft term that has
         // ended.
         let term = timetable.ended_term.or(self.term).unwrap_or(0);
-        let mut call = script_call(project, script_version, term, hook.clone(), state);
+        let mut call = script_call(project, script_files, term, hook.clone(), state);
 
-        // For a registered callback, the timetable has already chosen the call to make. Copy that
-        // call's details into the request.
+        // Only the timetable knows a callback's name, and whether a user has requested the call.
         if let ScriptHook::Registered { .. } = hook
-            && let Some((name_in_log, user_waits_for_output)) = timetable.hooks.describe_call()
+            && let Some((name_in_log, user_waits_for_output)) =
+                timetable.hooks.describe_current_call()
         {
             call.name = name_in_log;
             call.is_awaited = user_waits_for_output;
         }
 
-        // A script can declare something else each time it runs, for example because it asks an
-        // outside API. So pass it the saved output of this version's first run (its `evaluation`).
-        // The executor keeps the services that were declared then, and runs the script only to get
-        // its callbacks and to detect differences. A reload (SIGHUP) is meant to get a fresh
-        // declaration, so it skips this.
+        // `configure` runs again after each election, but that must not change the services. So
+        // pass the saved output of its first run (the `evaluation`), whose services the executor
+        // then reuses. Only a reload (SIGHUP) is meant to declare the services anew.
         if hook == ScriptHook::Configure && !timetable.is_reloading {
             // Read it from the state, because an earlier reload may have replaced it.
             let stored = state.script_of(&call.project).and_then(|script| script.current());
@@ -335,7 +327,7 @@ impl Replica {
             if let Some(ended_term) = self.script.term.take() {
                 self.script.end_term(ended_term, &self.config, self.now, &mut self.outbox);
             }
-            if term.is_some() {
+            if let Some(term) = term {
                 self.script.begin_term(term, &self.state, &mut self.outbox);
             }
         }
@@ -437,18 +429,17 @@ fn script_call(
     let name_in_log = match hook {
         ScriptHook::Configure => timetable::CONFIGURE,
         ScriptHook::Leader => timetable::LEADER,
-        // `hook` does not have a registered callback's name, so the caller overwrites this one. It
-        // keeps it only for the last callbacks after a loss of leadership, which are logged as
-        // `follower()`.
-        ScriptHook::Follower | ScriptHook::Registered { .. } => "follower()",
+        ScriptHook::Follower => "follower()",
+        // This is a fallback for callbacks that run after a loss of leadership. For all other
+        // callbacks, the caller sets the real name.
+        ScriptHook::Registered { .. } => "follower()",
         ScriptHook::Eval { .. } => "eval",
     };
 
     // Old releases let scripts coerce values, for example a secret to `[object Object]`. A script
     // keeps the rules under which it was applied, so that an upgrade changes nothing.
-    // `modules.kind` is the version number of Disco's data format when the script was applied, and
-    // `PLAIN_VALUES` is the first version that forbids coercion.
-    let predates_strict_values = modules.kind < Some(kinds::PLAIN_VALUES);
+    let log_version_when_applied = modules.kind;
+    let predates_strict_values = log_version_when_applied < Some(kinds::PLAIN_VALUES);
     ScriptCall {
         name: name_in_log.into(),
         // No user waits for the output of this call.
@@ -465,15 +456,12 @@ fn script_call(
     }
 }
 
-/// Collects what an executor must know about a project's container images to run the script in
-/// `modules`. The executor cannot read the cluster's state itself.
+/// Collects what an executor must know about a project's images, and about the ports and volumes
+/// that depend on them, to run the script in `modules`. The executor cannot read the state itself.
 ///
 /// Suppose that the script uses `nginx:1`. The executor resolves that tag to a digest, and looks up
 /// the image's `VOLUME`s and ports. When the same script runs again after an election, it must get
 /// the same answers, even if the tag has moved. So it is given the earlier ones.
-///
-/// A deployed script takes its digests from `by_name`. Otherwise `pinned` has priority, and then
-/// `pushed`. Only then does the pull policy choose between the registry and an earlier digest.
 fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> KnownImages {
     let script = state.script_of(project);
 
@@ -500,7 +488,8 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         remembered_tags: state.kept_tags(project),
         // The digests that `disco plan` showed for this version, which its deployment must use.
         pinned: modules.images.clone().unwrap_or_default(),
-        // The tags of a deployed script must resolve to the same digests as before.
+        // A deployed script must get the digests in `by_name` again. For a new script, `pinned`
+        // has priority, then `pushed`, and then the pull policy decides.
         keeps_digests: is_deployed,
         // The `VOLUME` paths of the images that the project's services run.
         volumes: state.volumes_of_images(project),

@@ -1,12 +1,7 @@
-//! Handles questions: user requests for which the leader must run a project's script, `cluster.js`.
-//! A question asks either for a plan (what `disco apply` or a rollback would change), or for the
-//! value of an expression. A `ModuleSet` is one version of the script, with its source files.
+//! Answers the user requests for which the leader must run a project's script, `cluster.js`.
 //!
-//! A project answers one question at a time. A question to another project waits for at most one
-//! time slice (`SCRIPT_TURN_MS`).
-//!
-//! The client is an administrator, or has a deploy certificate: a restricted login, as for a CI
-//! job, that may deploy only one project.
+//! Such a request is called a *question*. It asks either for the value of an expression, or for a
+//! plan: what `disco apply` or a rollback would change, and which files the client must upload.
 
 use super::{HookScheduler, RunningHook, decrypt_saved_output, script_call};
 use crate::logic::{
@@ -28,12 +23,13 @@ use disco_model::{
         version::{PlanSubject, ProjectVersion},
     },
     query::{Answer, ApplyPlan},
+    services::service::ServiceSpec,
     volumes::{
         disk::RequiredDisks, local_files, local_files::RequiredUpload, local_volumes::VolumeRoots,
         neighbours::WrittenFolder,
     },
 };
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 const TOO_EARLY: &str = "Compose files and the newest options of services and backups need a \
                          finished upgrade: run `disco upgrade --finish`";
@@ -48,12 +44,12 @@ pub(super) struct ScriptQuery {
     pub ticket: RequestTicket,
     pub project: ProjectName,
     hook: ScriptHook,
-    /// The modules to plan with. An expression is evaluated with the modules that are currently
-    /// loaded.
+    /// The version of the script to plan with, with its source files. An expression is evaluated
+    /// with the version that is currently loaded.
     modules: Option<Arc<ModuleSet>>,
     /// The modules are those of a stored version.
     is_rollback: bool,
-    /// `false`: the client has a deploy certificate.
+    /// `false`: the client has a deploy certificate, which may deploy only one project.
     is_admin: bool,
     /// See `ApplyPlan::base`. It is taken when the request arrives, like the secrets of `modules`.
     base: Option<u64>,
@@ -89,8 +85,8 @@ impl HookScheduler {
                 // script's saved output.
                 call.evaluation = decrypt_saved_output(config, &call.project, &call.modules);
             } else {
-                // Old releases let scripts coerce values, such as a secret to `[object Object]`.
-                // That remains only for scripts that were applied back then, not for new code.
+                // This question runs new code, so use strict types. Only scripts that an old
+                // release has applied may convert values implicitly, such as a secret to a string.
                 call.converts_values = false;
             }
             let id = self.call_script(call, outbox);
@@ -399,6 +395,65 @@ impl Replica {
         Ok(())
     }
 
+    /// Returns why the cluster would refuse the planned apply or rollback, if it would.
+    /// `missing_files` are the local files that the client has not uploaded.
+    fn plan_error(
+        &self,
+        question: &ScriptQuery,
+        modules: &ModuleSet,
+        declared: &Declaration,
+        secrets: &SecretChanges,
+        missing_files: &[RequiredUpload],
+    ) -> Option<String> {
+        // The declaration may use options that the cluster allows only after its upgrade is
+        // finished.
+        if declared.kind() >= kinds::COMPOSE && !self.state.allows(declared.kind()) {
+            return Some(TOO_EARLY.into());
+        }
+        if let Err(error) = self.check_like_apply(question, modules, declared, secrets) {
+            return Some(error);
+        }
+        // A rollback uploads nothing, so it fails if the stored version lacks local files.
+        if question.is_rollback
+            && let Some(files) = missing_files.first()
+        {
+            return Some(format!("this version lacks the files of {}", files.path));
+        }
+        None
+    }
+
+    /// Returns the warnings about deploying the services in `declared`, together with the changes
+    /// of `secrets`. `modules` is the version of the script that has declared them.
+    fn declaration_warnings(
+        &self,
+        project: &ProjectName,
+        modules: &ModuleSet,
+        declared: &Declaration,
+        secrets: &SecretChanges,
+    ) -> Vec<String> {
+        let state = &self.state;
+        [
+            plan::ignored_oom_scores(project, modules, declared),
+            plan::missing_docker(state, project, declared),
+            plan::dead_links(state, project, declared),
+            plan::volunteer_node_warnings(state, project, declared),
+            plan::ignored_nodes(state, project, declared),
+            plan::unmounted_paths(project, declared),
+            plan::mirrors::warnings(state, project, declared),
+            self.with_plan_input(|input| plan::failover_warnings(input, project, declared))
+                .unwrap_or_default(),
+            plan::data_on_spot_machines(state, project, declared),
+            plan::unprotected_ports(project, declared),
+            self.with_plan_input(|input| {
+                plan::interruptions(state, &input.observed.memory, project, declared, secrets)
+            })
+            .unwrap_or_default(),
+            state.sharing_warnings(project, modules, declared),
+            state.preview_removal_warnings(project, declared),
+        ]
+        .concat()
+    }
+
     /// Builds the plan for an apply or a rollback of `modules`, from the `report` of their script.
     /// The plan lists what would change, warnings, what the client must still build or upload, and
     /// the error if the cluster would refuse the version. Nothing is changed.
@@ -418,33 +473,10 @@ impl Replica {
         let mut declared = declared.with_full_names(project);
         state.complete_version(project, modules, modules.permissions, &mut declared);
 
-        // If the user has limited the apply to some services, return the specs of those.
-        let is_partial = !modules.scope().only.is_empty();
-        let chosen = declared
-            .services
-            .iter()
-            .filter(|(name, _)| is_partial && !declared.is_untouched(name))
-            .map(|(name, spec)| (name.clone(), spec.clone()));
-        let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());
-
-        // Run the checks that an apply would run. The first failure becomes the plan's error.
+        let chosen = state.allows(kinds::SCOPES).then(|| chosen_services(modules, &declared));
         let mut secrets = state.secret_changes(project, modules, question.is_rollback);
-        let checked = self.check_like_apply(question, modules, &declared, &secrets);
-
-        // A rollback uploads nothing, so it fails if the stored version lacks local files.
-        let unsent = if question.is_rollback {
-            local_files
-                .first()
-                .map(|files| format!("this version lacks the files of {}", files.path))
-        } else {
-            None
-        };
-        let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
-
-        // The declaration may use options that the cluster allows only after its upgrade is
-        // finished.
-        let needs_finished_upgrade =
-            declared.kind() >= kinds::COMPOSE && !state.allows(declared.kind());
+        let error = self.plan_error(question, modules, &declared, &secrets, &local_files);
+        let disks = required_disks(&declared, state);
 
         // Only an administrator may see the open ports of other projects.
         let other_projects_specs = state
@@ -452,12 +484,6 @@ impl Replica {
             .iter()
             .filter(|(name, _)| question.is_admin && !project.owns(name))
             .map(|(_, service)| service.spec());
-        let largest_gib_before = state.largest_disk();
-        let largest_gib = declared
-            .backups
-            .iter()
-            .flat_map(|options| options.disks.values().copied())
-            .fold(largest_gib_before, u32::max);
 
         let mut rollback_warnings = Vec::new();
         let mut shared = Vec::new();
@@ -488,6 +514,8 @@ impl Replica {
             None
         };
 
+        let node_range = declared.settings.nodes.map_or(state.settings.nodes, |change| change.0);
+
         ApplyPlan {
             written_folders: affected
                 .flat_map(|(name, spec)| WrittenFolder::all_for_service(name, spec))
@@ -500,42 +528,18 @@ impl Replica {
             users: self
                 .with_plan_input(|input| plan::user_changes(input, project, &declared))
                 .unwrap_or_default(),
-            is_refused: needs_finished_upgrade || checked.is_err(),
-            error: if needs_finished_upgrade {
-                TOO_EARLY.into()
-            } else {
-                checked.err().unwrap_or_default()
-            },
+            is_refused: error.is_some(),
+            error: error.unwrap_or_default(),
             warnings: [
                 report.warnings,
                 Vec::from_iter(report.refusal),
-                plan::ignored_oom_scores(project, modules, &declared),
-                plan::missing_docker(state, project, &declared),
-                plan::dead_links(state, project, &declared),
-                plan::volunteer_node_warnings(state, project, &declared),
-                plan::ignored_nodes(state, project, &declared),
-                plan::unmounted_paths(project, &declared),
-                plan::mirrors::warnings(state, project, &declared),
-                self.with_plan_input(|input| plan::failover_warnings(input, project, &declared))
-                    .unwrap_or_default(),
-                plan::data_on_spot_machines(state, project, &declared),
-                plan::unprotected_ports(project, &declared),
-                self.with_plan_input(|input| {
-                    plan::interruptions(state, &input.observed.memory, project, &declared, &secrets)
-                })
-                .unwrap_or_default(),
-                state.sharing_warnings(project, modules, &declared),
-                state.preview_removal_warnings(project, &declared),
+                self.declaration_warnings(project, modules, &declared, &secrets),
                 rollback_warnings,
             ]
             .concat(),
             output: String::new(),
             registry_without_login: String::new(),
-            node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
-                may_build: modules.permissions.is_none_or(Permissions::may_build),
-                is_admin: question.is_admin,
-                ..state.planned_builds(project, &declared, &local_images)
-            }),
+            node_builds: planned_builds(question, modules, &declared, &local_images, state),
             local_images,
             chosen,
             builds: report.builds,
@@ -544,12 +548,8 @@ impl Replica {
             local_files,
             open_ports: open_ports(other_projects_specs.chain(declared.services.values())),
             project_ports: open_ports(declared.services.values()),
-            nodes_max: declared
-                .settings
-                .nodes
-                .map_or(state.settings.nodes, |change| change.0)
-                .map(|range| range.max),
-            disks: RequiredDisks { largest_gib, grows: largest_gib > largest_gib_before },
+            nodes_max: node_range.map(|range| range.max),
+            disks,
             images: state
                 .allows(kinds::VERSIONS)
                 .then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
@@ -557,39 +557,78 @@ impl Replica {
     }
 }
 
-/// Lists the files and folders that the declared services use from the project's folder, but that
-/// the client has not uploaded yet. The answer to a request for a plan asks the client for them.
+/// If the user has limited the apply to some services, returns the specs of those. Otherwise the
+/// result is empty.
+fn chosen_services(modules: &ModuleSet, declared: &Declaration) -> BTreeMap<String, ServiceSpec> {
+    if modules.scope().only.is_empty() {
+        return BTreeMap::new();
+    }
+    let chosen = declared.services.iter().filter(|(name, _)| !declared.is_untouched(name));
+    chosen.map(|(name, spec)| (name.clone(), spec.clone())).collect()
+}
+
+/// Returns what the client must know to have the cluster's nodes build `local_images`. Returns
+/// `None` until the whole cluster runs a release that can build images.
+fn planned_builds(
+    question: &ScriptQuery,
+    modules: &ModuleSet,
+    declared: &Declaration,
+    local_images: &[String],
+    state: &State,
+) -> Option<PlannedBuilds> {
+    if !state.allows(kinds::BUILDS) {
+        return None;
+    }
+    Some(PlannedBuilds {
+        may_build: modules.permissions.is_none_or(Permissions::may_build),
+        is_admin: question.is_admin,
+        ..state.planned_builds(&question.project, declared, local_images)
+    })
+}
+
+/// Returns the size of the cluster's largest cloud disk after deploying `declared`, and whether
+/// that size grows.
+fn required_disks(declared: &Declaration, state: &State) -> RequiredDisks {
+    let largest_gib_before = state.largest_disk();
+    let sizes_gib = declared.backups.iter().flat_map(|options| options.disks.values().copied());
+    let largest_gib = sizes_gib.fold(largest_gib_before, u32::max);
+    RequiredDisks { largest_gib, grows: largest_gib > largest_gib_before }
+}
+
+/// Lists the paths in the project's folder that the declared services use, but that the client has
+/// not uploaded yet.
 ///
-/// For example, a read-only mount of `./config` must be uploaded. But a writable `./data` is stored
-/// in a volume in the cluster, so it need not exist on the client. Each entry therefore says
-/// whether the path is written to, and whether its volume exists already.
+/// Each entry says whether services write to the path, and whether a volume for it exists. The
+/// client needs that to decide whether the path must exist locally: a read-only `./config` must,
+/// but a writable `./data` is stored in a volume.
 fn missing_files(
     project: &ProjectName,
     declared: &Declaration,
     state: &State,
 ) -> Vec<RequiredUpload> {
-    let written = local_files::written(declared.services.values());
-    // `roots` are the topmost paths that get a volume each. For example, if `./data` and
-    // `./data/db` are both mounted writable, the only root is `./data`. This feature is off until
-    // the whole cluster has been upgraded to a release that has it.
+    let written_paths = local_files::written(declared.services.values());
+    // Nested mounts share a volume: `./data/db` is stored in the volume of its root, `./data`.
+    // Clusters with older releases do not do that.
     let roots = state
         .allows(kinds::LOCAL_VOLUMES)
         .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
-    let exists =
+    let volume_exists_for =
         |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
+
     let describe = |path: String| {
-        // Find the volume that contains the path, if any. `is_file` affects only the path within
-        // the volume, which is not used here.
-        let is_file = false;
-        let location = roots.as_ref().and_then(|roots| roots.locate(&path, is_file));
-        let has_volume =
-            exists(&path) || location.as_ref().is_some_and(|location| exists(&location.root));
+        let root = roots.as_ref().and_then(|roots| root_of(&path, roots));
         RequiredUpload {
             // Any path inside a volume counts as written, because services can change it.
-            is_written: location.is_some() || written.contains(&path),
-            has_volume,
+            is_written: root.is_some() || written_paths.contains(&path),
+            has_volume: volume_exists_for(&path) || root.as_deref().is_some_and(volume_exists_for),
             path,
         }
     };
     declared.missing_files().into_iter().map(describe).collect()
+}
+
+/// Returns the one of the `roots` whose volume contains `path`, if any.
+fn root_of(path: &str, roots: &VolumeRoots) -> Option<String> {
+    // The second argument says whether `path` is a file, which does not affect its root.
+    Some(roots.locate(path, false)?.root)
 }

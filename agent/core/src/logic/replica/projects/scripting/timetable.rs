@@ -102,6 +102,38 @@ impl HookTimetable {
         )
     }
 
+    /// Removes the call that is starting from `calls_after_leadership`. That queue is empty while
+    /// this node leads, so then nothing happens.
+    pub(super) fn dequeue_call_after_leadership(&mut self) {
+        self.calls_after_leadership.pop_front();
+    }
+
+    /// Stores the latest result of `hook`, where `None` means success. Returns whether the result
+    /// differs from the hook's previous one.
+    fn set_error(&mut self, hook: &str, error: Option<String>) -> bool {
+        let previous = self.errors.iter().find(|(name, _)| name == hook).map(|(_, error)| error);
+        if previous == error.as_ref() {
+            return false;
+        }
+        self.errors.retain(|(name, _)| name != hook);
+        if let Some(error) = error {
+            self.errors.insert(0, (hook.to_owned(), error));
+        }
+        true
+    }
+
+    /// Returns the script's error for the status: the newest error in full, followed by the first
+    /// line of each other failing hook's error.
+    fn error_text(&self) -> String {
+        let shown =
+            self.errors.iter().enumerate().map(|(index, (_, error))| match error.lines().next() {
+                None => "it failed without an error message",
+                Some(_) if index == 0 => error.as_str(),
+                Some(first_line) => first_line,
+            });
+        bounded(&Vec::from_iter(shown).join("\n"), SCRIPT_ERROR_BYTES_MAX)
+    }
+
     /// Returns the next call of a registered callback or, if this node has lost the leadership, the
     /// next of the calls that react to that.
     pub(super) fn next_call(&self, state: &State) -> Option<ScriptHook> {
@@ -114,9 +146,9 @@ impl HookTimetable {
 }
 
 impl HookScheduler {
-    /// Loads the project's script into its timetable if the version has changed, or the permissions
-    /// that limit what the script may do. The previous script is stopped, so that the new one runs
-    /// `configure` next. A `ModuleSet` is one version of the script, with its source files.
+    /// Loads the project's script into its timetable if the script has a new version or new
+    /// permissions. The previous script is stopped, so that the new one runs `configure` next. A
+    /// `ModuleSet` is one version of the script, with its source files.
     pub(super) fn notice_new_modules(
         &mut self,
         timetable: &mut HookTimetable,
@@ -137,8 +169,8 @@ impl HookScheduler {
         let modules = script.current().map(|module_set| {
             Arc::new(ModuleSet {
                 permissions: script.permissions(),
-                // Leave out the stored recording of the script's run. A reload can replace it, so
-                // it is read from the state when needed.
+                // The `evaluation` is the saved output of `configure`. It can change without a new
+                // version, so it is not cached here, but read from the state when needed.
                 evaluation: None,
                 ..module_set.clone()
             })
@@ -177,38 +209,31 @@ impl HookScheduler {
         state: &State,
         now: u64,
     ) -> Option<u64> {
-        // Whether `configure` or `leader` has yet to succeed.
-        let has_pending_setup = || {
-            // `led_term` is the last term in which `leader` has completed, so the comparison says
-            // that it has done so in the current term. It is also true if this node does not lead
-            // and needs no such call, because `self.term` is then `None`, which is less than any
-            // `Some`.
-            let has_run_leader_hook = state
-                .script_of(&timetable.project)
-                .is_some_and(|script| self.term <= Some(script.led_term));
+        let awaits_retry = timetable.running.is_none()
+            && timetable.retry_at > now
+            && self.has_pending_setup(timetable, state);
+        let retry_deadline = awaits_retry.then_some(timetable.retry_at);
 
-            // `loaded` is the current set of script files, if any. `configure` must have run for
-            // its version.
-            timetable.loaded.as_ref().is_some_and(|set| {
-                timetable.configured_version != Some(set.version) || !has_run_leader_hook
-            })
-        };
-
-        // A retry counts if no hook is running, one is still owed, and its time is in the future.
-        let retry = (timetable.running.is_none() && has_pending_setup())
-            .then_some(timetable.retry_at)
-            .filter(|retry_at| *retry_at > now);
-        // The callbacks have two kinds of deadline. One is the next timer, which counts only once
-        // `configure` has registered the timers. The other is for repeating the Raft proposal that
-        // records a callback's call, in case it was lost.
+        // The callbacks' deadline is the next timer, once `configure` has registered the timers.
+        // It is also when to repeat a lost proposal that records a callback's call.
         let is_configured = timetable.configured_version.is_some();
-        let hooks_deadline = timetable.hooks.deadline(is_configured);
-        hooks_deadline.into_iter().chain(retry).min()
+        let callbacks_deadline = timetable.hooks.deadline(is_configured);
+        callbacks_deadline.into_iter().chain(retry_deadline).min()
     }
 
-    /// Returns `configure` or `leader` if one of these hooks is due now. They run before all queued
-    /// calls. `configure` runs once for each term and each version of the modules. `leader` runs
-    /// once for each term, after the loaded version has been deployed.
+    /// Whether the project has a script whose `configure` or `leader` hook has yet to succeed.
+    fn has_pending_setup(&self, timetable: &HookTimetable, state: &State) -> bool {
+        let Some(loaded_script) = &timetable.loaded else { return false };
+        if timetable.configured_version != Some(loaded_script.version) {
+            return true;
+        }
+        let Some(script) = state.script_of(&timetable.project) else { return true };
+        // `led_term` is the last term in which the `leader` hook has succeeded.
+        self.term.is_some_and(|current_term| script.led_term < current_term)
+    }
+
+    /// Returns `configure` or `leader` if one of these hooks is due now. They run before all other
+    /// hooks.
     pub(super) fn due_setup_hook(
         &self,
         timetable: &HookTimetable,
@@ -216,22 +241,29 @@ impl HookScheduler {
         now: u64,
     ) -> Option<ScriptHook> {
         let term = self.term?;
-        let modules = timetable.loaded.as_ref()?;
+        let loaded_version = timetable.loaded.as_ref()?.version;
         if now < timetable.retry_at {
             return None;
         }
-        if timetable.configured_version != Some(modules.version) {
+
+        // `configure` runs once for each version of the script. Each term starts with a new
+        // timetable, so it also runs once in each term.
+        if timetable.configured_version != Some(loaded_version) {
             return Some(ScriptHook::Configure);
         }
+
+        // `leader` runs once in each term, after the loaded version has been deployed.
         let script = state.script_of(&timetable.project)?;
-        (script.led_term < term && script.applied == modules.version).then_some(ScriptHook::Leader)
+        let has_run_in_this_term = script.led_term >= term;
+        let is_deployed = script.applied == loaded_version;
+        (is_deployed && !has_run_in_this_term).then_some(ScriptHook::Leader)
     }
 }
 
 impl Replica {
-    /// Queues the due calls of a project's registered functions, and selects the next one. Proposes
-    /// to store which calls have begun, so that a new leader does not repeat them. Returns whether
-    /// a proposal was made.
+    /// Queues the due calls of a project's callbacks, and selects the next one.
+    /// Proposes to store which calls have begun, so that a new leader does not repeat them.
+    /// Returns whether a proposal was made.
     pub(super) fn advance_hooks(&mut self, timetable: &mut HookTimetable) -> bool {
         let HookTimetable { project, hooks, .. } = timetable;
         let dropped_before = hooks.dropped;
@@ -242,16 +274,15 @@ impl Replica {
             }
         }
         let mut has_proposed = false;
-        if let Some(changes) = hooks.record_changes_to_propose(project, &self.state, self.now.mono)
-        {
+        if let Some(changes) = hooks.poll_unsaved_records(project, &self.state, self.now.mono) {
             let command = Command::within(project.clone(), ProjectChange::Hooks(changes));
 
-            // A failed proposal needs no handling, because `record_changes_to_propose` returns the changes
-            // again.
+            // A failed proposal needs no handling, because a later poll returns the changes again.
             has_proposed = self.propose(None, self.script.term, command).is_ok();
         }
 
-        // Warn about dropped calls only each time their number doubles.
+        // If the script is too slow, its queue overflows and calls are dropped. Warn each time
+        // their number doubles.
         if hooks.dropped.checked_ilog2() > dropped_before.checked_ilog2() {
             self.outbox.log(LogLevel::Warn, timetable.too_slow_message());
         }
@@ -308,15 +339,12 @@ impl Replica {
                 // The callback may have cancelled timers by calling their `stop()`.
                 timetable.hooks.stop_timers(&report.stopped);
 
-                // The script's process exits when it is idle, and a new one runs `configure` again
-                // to get the callbacks. Note for the status whether that run has declared something
-                // other than what is deployed.
+                // Each report also says whether the script still declares the deployed services.
                 self.note_drift(timetable, report.has_drifted);
 
-                // The callback has returned normally, so reset its timer's exponential backoff.
-                timetable.hooks.forget_failures();
-                // This is set if the script has caught a "permission denied" from the cluster. That
-                // still counts as an error.
+                // The callback has thrown no exception, so its next call need not be delayed.
+                timetable.hooks.reset_backoff_of_current_call();
+                // But if it has caught a "permission denied" from the cluster, show that error.
                 report.refusal
             }
             Err(error) => Some(error),
@@ -406,9 +434,8 @@ impl Replica {
         self.update_script_error(timetable, hook, Some(error));
     }
 
-    /// Records the latest result of a `hook`, where `None` means success, and proposes the script's
-    /// error text for the status if that has changed. The text has the newest error in full,
-    /// followed by the first line of each other failing hook's error.
+    /// Records the latest result of a `hook`, where `None` means success, and logs a failure.
+    /// Proposes to update the script's error text, which the status shows, if that has changed.
     fn update_script_error(
         &mut self,
         timetable: &mut HookTimetable,
@@ -421,23 +448,13 @@ impl Replica {
                 format!("{} failed: {error}", timetable.script_name_for_log()),
             );
         }
-        let errors = &mut timetable.errors;
-        let previous = errors.iter().find(|(name, _)| name == hook).map(|(_, error)| error);
-        let has_changed = previous != error.as_ref();
-        if has_changed {
-            errors.retain(|(name, _)| name != hook);
-            errors.splice(..0, error.map(|error| (hook.to_owned(), error)));
-        }
-        let shown =
-            errors.iter().enumerate().map(|(index, (_, error))| match error.lines().next() {
-                None => "it failed without an error message",
-                Some(_) if index == 0 => error.as_str(),
-                Some(first_line) => first_line,
-            });
-        let text = bounded(&Vec::from_iter(shown).join("\n"), SCRIPT_ERROR_BYTES_MAX);
-        if has_changed
-            || self.state.script_of(&timetable.project).is_some_and(|it| it.error != text)
-        {
+        let has_changed = timetable.set_error(hook, error);
+        let text = timetable.error_text();
+
+        // The replicated state may still have another text, for example from an earlier leader.
+        let stored_script = self.state.script_of(&timetable.project);
+        let is_state_outdated = stored_script.is_some_and(|script| script.error != text);
+        if has_changed || is_state_outdated {
             self.propose_for_script(timetable, ProjectChange::ScriptError(text));
         }
     }

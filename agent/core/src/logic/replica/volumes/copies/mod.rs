@@ -1,8 +1,8 @@
-//! Runs on the leader: tells nodes to back up, restore and move volumes, and records the results.
+//! Runs on the leader: tells nodes to back up, restore and move volumes.
 //!
-//! A volume's backups are snapshots in a restic-style repository, which is on a node or in a
-//! bucket. Each request to a node is a `BackupOrder`, because all of this work copies data between a
-//! volume and a repository. Volumes and repositories are identified by numbers.
+//! All of this work copies data between a volume and a restic-style backup repository, which is on
+//! a node or in a bucket. Each request to a node is a `BackupOrder`. Volumes and repositories are
+//! identified by numbers.
 
 mod orders;
 mod outcomes;
@@ -116,9 +116,9 @@ impl Replica {
             RepositoryLocation::Node(node) | RepositoryLocation::Folder(node, _) => {
                 Ok(RepositoryAccess::Node(with_address(node, state)?, record.path(state.cluster)))
             }
-            // This cluster was restored from the backups of an earlier one, and any node may have
-            // the directory with them. List all online nodes, except the untrusted ones that
-            // outside volunteers run.
+            // The files are in a directory that may be mounted on any node. (They are the backups
+            // of an earlier cluster, from which this one was restored.) So list all online nodes.
+            // Skip "volunteer" nodes, which belong to third parties and are not trusted.
             RepositoryLocation::Mounted(_) => {
                 let candidates = state
                     .nodes

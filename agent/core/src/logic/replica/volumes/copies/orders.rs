@@ -13,10 +13,15 @@ use disco_model::{
         ids::NodeId,
         limits::{COPIES_READ_WITHIN_MS, COPY_RATE},
     },
-    services::task::TaskState,
+    projects::secret::SecretValue,
+    services::{container::Image, task::TaskState},
     volumes::{
         backup_options::{NIGHTLY, VolumeBackupOptions},
-        copies::{BackupOrder, MoveStep, Repository, RepositoryAccess},
+        copies::{
+            BackupOrder, MoveStep, MovingVolume, Repository, RepositoryAccess, StandbyVolume,
+            VolumeMove,
+        },
+        volume::TrashedVolume,
     },
 };
 
@@ -82,68 +87,117 @@ pub(super) fn copy_order(
         images: Vec::new(),
     };
 
-    // A move, a restore and a standby each need their own kind of order.
     if let Some(moving) = state.moving()
         && let Some(part) = moving.next_volume().filter(|part| part.new == volume)
     {
-        let step = Some((volume, moving.step));
-        return Some(match moving.step {
-            MoveStep::Early | MoveStep::Last => BackupOrder {
-                step,
-                volume: part.old,
-                volume_node: with_address(moving.from, state)?,
-                images: match moving.step == MoveStep::Early && state.allows(kinds::LOCAL_COPIES) {
-                    true => images_for(moving.to, |name| moving.has(name), state, config),
-                    false => Vec::new(),
-                },
-                ..base_order
-            },
-            MoveStep::Fill => {
-                BackupOrder { step, restore_from: Some(part.snapshot.clone()), ..base_order }
-            }
-        });
+        return move_order(base_order, moving, part, state, config);
     }
-
-    let failover_images =
-        || images_with_logins(node, state.failover_containers(name), state, config);
     if let Some(arriving) = arriving {
-        // An incomplete backup never takes the place of its volume. It is restored only under
-        // another name, and as the last resort.
-        let source =
-            arriving.restore_source.as_ref().filter(|source| source.repository == repository)?;
-        let may_lack_files = base_order.reports_damage
-            && state.repository(repository)?.volume_name() != name
-            && source.began_with.is_none();
-        return Some(BackupOrder {
-            restore_from: Some(source.snapshot.clone()),
-            may_lack_files,
-            // A failover fails if it cannot fetch the images. So it discards no recent writes for a
-            // service that could not start anyway.
-            images: if source.is_failover.is_some() { failover_images() } else { Vec::new() },
-            ..base_order
-        });
+        return restore_order(base_order, arriving, state, config);
     }
-    let rate = Some(
-        state.project_backup_options(name).and_then(|backups| backups.rate).unwrap_or(COPY_RATE),
-    );
+    let configured_rate = state.project_backup_options(name).and_then(|backups| backups.rate);
+    let rate = Some(configured_rate.unwrap_or(COPY_RATE));
     if let Some(standby) = standby {
-        let (_, backup) = state
-            .backup_to_unpack(standby)
-            .filter(|(source_repository, _)| *source_repository == repository)?;
-        return Some(BackupOrder {
-            restore_from: Some(backup.snapshot.clone()),
-            is_standby: true,
-            images: if state.allows(kinds::STACK_FAILOVER) {
-                failover_images()
+        return standby_order(BackupOrder { rate, ..base_order }, standby, state, config);
+    }
+    backup_order(BackupOrder { rate, ..base_order }, name, node, state)
+}
+
+/// Completes `base_order` for the current stage of `moving`, in which one volume, `part`, goes to
+/// another node. The old volume is backed up early and then a last time, and the new volume is
+/// filled from that backup.
+fn move_order(
+    base_order: BackupOrder,
+    moving: &VolumeMove,
+    part: &MovingVolume,
+    state: &State,
+    config: &Config,
+) -> Option<BackupOrder> {
+    let step = Some((part.new, moving.step));
+    Some(match moving.step {
+        MoveStep::Early | MoveStep::Last => {
+            // During the early backup, the target node can already pull the services' images.
+            let pulls_images = moving.step == MoveStep::Early && state.allows(kinds::LOCAL_COPIES);
+            let volume_node = with_address(moving.from, state)?;
+            let images = if pulls_images {
+                images_for(moving.to, |name| moving.has(name), state, config)
             } else {
                 Vec::new()
-            },
-            rate,
-            ..base_order
-        });
-    }
+            };
+            BackupOrder { step, volume: part.old, volume_node, images, ..base_order }
+        }
+        MoveStep::Fill => {
+            BackupOrder { step, restore_from: Some(part.snapshot.clone()), ..base_order }
+        }
+    })
+}
 
-    backup_order(BackupOrder { rate, ..base_order }, name, node, state)
+/// Completes `base_order` for restoring a backup into the new volume `arriving`. Returns `None` if
+/// that volume is no longer to be restored from the order's repository.
+fn restore_order(
+    base_order: BackupOrder,
+    arriving: &TrashedVolume,
+    state: &State,
+    config: &Config,
+) -> Option<BackupOrder> {
+    let repository = base_order.repository;
+    let source =
+        arriving.restore_source.as_ref().filter(|source| source.repository == repository)?;
+
+    // An incomplete backup never takes the place of its volume. It is restored only under another
+    // name, and as the last resort.
+    let may_lack_files = base_order.reports_damage
+        && state.repository(repository)?.volume_name() != arriving.name.as_str()
+        && source.began_with.is_none();
+
+    // A failover fails if it cannot fetch the images. So it discards no recent writes for a service
+    // that could not start anyway.
+    let images = if source.is_failover.is_some() {
+        failover_images(&base_order, state, config)
+    } else {
+        Vec::new()
+    };
+    Some(BackupOrder {
+        restore_from: Some(source.snapshot.clone()),
+        may_lack_files,
+        images,
+        ..base_order
+    })
+}
+
+/// Completes `base_order` for updating `standby`, a backup that is kept unpacked on another node
+/// for a failover. Returns `None` if the order's repository has no backup to unpack there.
+fn standby_order(
+    base_order: BackupOrder,
+    standby: &StandbyVolume,
+    state: &State,
+    config: &Config,
+) -> Option<BackupOrder> {
+    let (source_repository, backup) = state.backup_to_unpack(standby)?;
+    if source_repository != base_order.repository {
+        return None;
+    }
+    let images = if state.allows(kinds::STACK_FAILOVER) {
+        failover_images(&base_order, state, config)
+    } else {
+        Vec::new()
+    };
+    Some(BackupOrder {
+        restore_from: Some(backup.snapshot.clone()),
+        is_standby: true,
+        images,
+        ..base_order
+    })
+}
+
+/// Returns the images that the order's node needs in order to take over the volume's services.
+fn failover_images(
+    order: &BackupOrder,
+    state: &State,
+    config: &Config,
+) -> Vec<(Image, Option<SecretValue>)> {
+    let (node, _address) = &order.volume_node;
+    images_with_logins(*node, state.failover_containers(&order.name), state, config)
 }
 
 /// Completes `base_order` for a backup of the volume `name`, which is on `node`. Adds the
@@ -157,53 +211,63 @@ fn backup_order(
     let BackupOrder { repository, volume, at_ms, .. } = base_order;
     let target = state.repository(repository)?;
     let options = state.volume_backup_options(name).clone();
-
-    // The backup's `before` command, such as a database dump, runs in a task that uses the volume.
-    let running = state.tasks.values().filter(|task| {
-        task.should_run && task.last_report.state == TaskState::Running && task.node == node
-    });
-    let volume_users = running.filter(|task| {
-        !options.pre_backup_command.is_empty()
-            && state.users_of_volume(name).any(|user| user == task.service)
-    });
     let verify_ms = state.verify_period_ms(target);
     let is_awaited_by_update = state.awaited_volumes().contains(name);
 
-    // To detect damage, all stored data is read back once in each period of `verify_ms`, a slice
-    // with each backup. For example, with a period of a week, a daily backup reads a seventh. The
-    // slice is given as a time span, from where the last one ended (`read_until_ms`) to now
-    // (`at_ms`). If an update waits for this backup, leave it empty; the next backup catches up.
-    let slice_start_ms = if is_awaited_by_update {
-        at_ms
-    } else {
-        target.read_until_ms.unwrap_or(target.created_ms)
-    };
-    // Each of these two features is off until the whole cluster runs the release that introduced
-    // it. `PLACES` and `HISTORY` identify those releases.
+    // Each of these features is off until the whole cluster runs the release that introduced it.
     let supports_unverified_backups = state.allows(kinds::PLACES);
-    let supports_verifying_slices = state.allows(kinds::HISTORY);
+    let supports_verifying_packs = state.allows(kinds::HISTORY);
+
+    let has_pre_backup_command = !options.pre_backup_command.is_empty();
     Some(BackupOrder {
         is_automatic: target.is_automatic,
-        // `due_round_ms` is set if a schedule that runs more often than hourly has requested this
-        // backup. Such backups are later thinned out to one per hour or day.
+        // Only a schedule that runs more often than hourly sets `due_round_ms`. Its backups are
+        // later thinned out to one per hour or day.
         is_thinnable: target.due_round_ms.is_some(),
-        // Whether to read the whole new backup back, and not just the data that it adds.
         verifies: needs_full_verification(target, at_ms, verify_ms, is_awaited_by_update),
         // In a bucket, the backup counts even if reading it back fails.
         may_stay_unverified: target.is_in_bucket() && supports_unverified_backups,
-        // The slice of older data, as a range of the pack files in which restic stores it.
-        packs_to_verify: supports_verifying_slices
-            .then(|| packs_to_verify(slice_start_ms, at_ms, verify_ms)),
-        // The newest snapshot, on which this incremental backup builds.
+        packs_to_verify: supports_verifying_packs
+            .then(|| older_packs_to_verify(target, at_ms, verify_ms, is_awaited_by_update)),
+        // This incremental backup builds on the newest snapshot, which `None` selects.
         parent: target.snapshot(None),
         is_first: state.repositories_of(volume).all(|(_, sibling)| sibling.newest.is_none()),
-        // Choose the task for the `before` command. The sort key puts databases first.
-        task: volume_users
-            .min_by_key(|task| (state.backup_order_key(&task.service), &task.service))
-            .map(|task| format!("{}.{}", task.service, task.number.0)),
+        task: if has_pre_backup_command { pre_backup_task(name, node, state) } else { None },
         options,
         ..base_order
     })
+}
+
+/// Returns the name of the task in which a backup's `before` command runs, such as a database dump.
+/// That is a running task on `node` that uses the volume `volume_name`.
+fn pre_backup_task(volume_name: &str, node: NodeId, state: &State) -> Option<String> {
+    let running = state.tasks.values().filter(|task| {
+        task.should_run && task.last_report.state == TaskState::Running && task.node == node
+    });
+    let volume_users =
+        running.filter(|task| state.users_of_volume(volume_name).any(|user| user == task.service));
+    // The sort key puts databases first.
+    let task =
+        volume_users.min_by_key(|task| (state.backup_order_key(&task.service), &task.service))?;
+    Some(format!("{}.{}", task.service, task.number.0))
+}
+
+/// Selects the existing pack files that the backup at `at_ms` reads back, to detect damage.
+///
+/// All files are read once in each period of `verify_ms`. So a backup's share depends on the time
+/// since the last share was read. With a period of a week, a daily backup reads a seventh.
+fn older_packs_to_verify(
+    repository: &Repository,
+    at_ms: u64,
+    verify_ms: u64,
+    is_awaited_by_update: bool,
+) -> (u16, u32) {
+    // If a service's update waits for this backup, select no files. The next backup catches up.
+    if is_awaited_by_update {
+        return packs_to_verify(at_ms, at_ms, verify_ms);
+    }
+    let last_read_ms = repository.read_until_ms.unwrap_or(repository.created_ms);
+    packs_to_verify(last_read_ms, at_ms, verify_ms)
 }
 
 /// Selects the pack files of a backup repository to verify for the time from `from_ms` to `to_ms`.
@@ -229,18 +293,15 @@ fn needs_full_verification(
     // A repository's first backup is always read back.
     let Some(previous_backup) = &repository.newest else { return true };
 
-    // If earlier backups could not be read back, a backup that a user requests makes up for that.
-    // (`is_automatic` describes the repository's pending backup, which is this one.)
-    let is_requested_by_user = !repository.is_automatic;
-    let has_unverified_backups = repository.unverified_ms.is_some();
-    if has_unverified_backups && is_requested_by_user {
+    // If earlier backups could not be read back, a manual backup makes up for that.
+    let is_manual = !repository.is_automatic;
+    if is_manual && repository.unverified_ms.is_some() {
         return true;
     }
 
-    // A period above the default of a week is meant to limit downloads, as from a bucket. So do not
-    // cause any extra reads.
-    let default_verify_ms = COPIES_READ_WITHIN_MS;
-    if verify_ms > default_verify_ms {
+    // The default period is a week. A longer one is chosen to save downloads, so add none.
+    let saves_downloads = verify_ms > COPIES_READ_WITHIN_MS;
+    if saves_downloads {
         return false;
     }
 
@@ -248,15 +309,24 @@ fn needs_full_verification(
     if is_verification_overdue(repository, at_ms, verify_ms) && !is_awaited_by_update {
         return true;
     }
+    is_cheap_to_verify(repository, previous_backup.bytes, at_ms, is_awaited_by_update)
+}
 
-    // Small backups are cheap to read, so they are read daily, and before each update.
-    let last_full_read_ms = repository.verified_ms;
-    let is_daily_read_due = is_missing_or_older(last_full_read_ms, DAILY_MS, at_ms);
-    let is_small = previous_backup.bytes <= DAILY_VERIFY_BYTES_MAX;
-    if is_small && (is_awaited_by_update || is_daily_read_due) {
+/// Whether a backup of about `bytes` is small enough to read it back whole on this occasion. A
+/// small backup is read daily and before each update of a service. A manual backup is read up to
+/// a higher limit.
+fn is_cheap_to_verify(
+    repository: &Repository,
+    bytes: u64,
+    now_ms: u64,
+    is_awaited_by_update: bool,
+) -> bool {
+    let is_daily_read_due = is_missing_or_older(repository.verified_ms, DAILY_MS, now_ms);
+    if bytes <= DAILY_VERIFY_BYTES_MAX && (is_awaited_by_update || is_daily_read_due) {
         return true;
     }
-    is_requested_by_user && previous_backup.bytes <= MANUAL_VERIFY_BYTES_MAX
+    let is_manual = !repository.is_automatic;
+    is_manual && bytes <= MANUAL_VERIFY_BYTES_MAX
 }
 
 /// Whether the verification of a repository's stored data has made no progress for `period_ms`.

@@ -3,6 +3,7 @@
 //! All of this work copies data between a volume and a restic-style backup repository. Volumes and
 //! repositories are identified by numbers.
 
+use super::PendingCopyOrder;
 use crate::logic::{
     kinds,
     plan::{self, CallKey},
@@ -22,6 +23,9 @@ use disco_model::{
 /// five minutes.
 const TRIES_DURING_DISK_CLEANUP: u32 = 14;
 
+const INVALID_SNAPSHOT: &str = "the volume's node reported an invalid snapshot id";
+const UNEXPECTED_ANSWER: &str = "the node's answer does not match the request";
+
 impl Replica {
     /// Handles the outcome of copying data between a volume and a backup repository, and proposes
     /// the log command that records it. Outcomes that this leader is not waiting for are ignored.
@@ -36,133 +40,134 @@ impl Replica {
         step: Option<(u64, MoveStep)>,
         outcome: BackupOutcome,
     ) {
-        let number = step.map_or(volume, |(arriving, _)| arriving);
-        let key = CallKey::CopyVolume(number);
-        let Some(leading) =
-            self.leading.as_mut().filter(|leading| leading.observed.is_in_progress(key))
-        else {
-            return;
-        };
-        leading.observed.end_call(key);
-        let pending = leading.backup_orders.remove(&number).unwrap_or_default();
-
-        // After damage, the next attempt has another repository or another snapshot.
-        if !matches!(
-            outcome,
-            BackupOutcome::Failed(_) | BackupOutcome::Full(_) | BackupOutcome::Busy
-        ) {
-            leading.observed.succeeded(key);
-        }
-        // Back off even after a success, so that the plan does not start this work again before the
-        // entry below is applied.
-        leading.observed.back_off(key, self.now.mono);
-        let has_tries_left = leading.observed.tries_of(key) <= TRIES_DURING_DISK_CLEANUP;
+        let order_number = step.map_or(volume, |(new_volume, _)| new_volume);
+        let key = CallKey::CopyVolume(order_number);
+        let Some(pending) = self.end_copy_call(order_number, &outcome) else { return };
 
         // A standby is a backup that is kept unpacked on another node, ready for a failover.
-        let is_standby = self.state.standby_by_number(volume).is_some();
-        if is_standby || pending.standby_snapshot.is_some() {
+        let change = if self.state.standby_by_number(volume).is_some() {
             let images =
                 self.state.all_members_support(kinds::STACK_FAILOVER).then_some(pending.images);
-            // If the standby has taken over or ended meanwhile, the outcome means nothing.
-            if is_standby
-                && let Some(change) = standby_outcome_change(
-                    repository,
-                    volume,
-                    pending.standby_snapshot.unwrap_or_default(),
-                    images,
-                    outcome,
-                )
-            {
-                self.propose_soon(Command::Volume(change));
-            }
-            return;
-        }
-
-        // Translate the outcome into a change of the state.
-        let is_restore = self
-            .state
-            .trashed_volumes()
-            .any(|arriving| arriving.record.number == volume && arriving.import.is_some());
-        let failed = |reason: &str, is_full: bool| {
-            let reason = bounded(reason, EVENT_TEXT_BYTES_MAX);
-            match step {
-                Some(_) => VolumeChange::MoveFailed { repository, reason, is_final: is_full },
-                None => VolumeChange::CopyFailed {
-                    repository,
-                    volume: is_restore.then_some(volume),
-                    reason,
-                    is_full,
-                },
-            }
+            let snapshot = pending.standby_snapshot.unwrap_or_default();
+            standby_outcome_change(repository, volume, snapshot, images, outcome)
+        } else if pending.standby_snapshot.is_some() {
+            // The standby has taken over or ended meanwhile, so the outcome means nothing.
+            None
+        } else if let Some((_, stage)) = step {
+            move_outcome_change(repository, stage, outcome)
+        } else {
+            self.backup_outcome_change(repository, volume, pending.reads_until_ms, outcome)
         };
-        let change = match (outcome, step) {
-            (BackupOutcome::BackedUp(backup), _) if !is_snapshot_id(&backup.snapshot) => {
-                failed("the volume's node reported an invalid snapshot id", false)
-            }
-            (BackupOutcome::BackedUp(backup), Some((_, step))) => {
-                VolumeChange::Moved { repository, step, snapshot: backup.snapshot }
-            }
-            (BackupOutcome::Restored, Some((_, step))) => {
-                VolumeChange::Moved { repository, step, snapshot: String::new() }
-            }
-            // Other data has got the volume's name meanwhile, so this must not become its newest
-            // backup.
-            (BackupOutcome::BackedUp(_), None)
-                if self
-                    .state
-                    .repository(repository)
-                    .is_some_and(|record| record.volume != volume) =>
-            {
-                return;
-            }
-            (BackupOutcome::BackedUp(backup), None) => {
-                let facts = backup
-                    .details
-                    .and_then(|facts| facts_to_record(facts, pending.reads_until_ms, &self.state));
-                let at_ms = backup.at_ms.min(self.time.reading(self.now.mono));
-                VolumeChange::Copied {
-                    repository,
-                    backup: BackupRecord { at_ms, details: facts, ..backup },
-                }
-            }
-            (BackupOutcome::Restored, None) => VolumeChange::Filled(volume),
-            (BackupOutcome::Damaged { reason, is_filled }, None)
-                if self.state.allows(kinds::DAMAGED_COPIES) =>
-            {
-                VolumeChange::Damaged {
-                    repository,
-                    volume: is_restore.then_some(volume),
-                    reason: bounded(&reason, EVENT_TEXT_BYTES_MAX),
-                    is_filled,
-                }
-            }
-            // Another attempt of a move would use the same repository.
-            (BackupOutcome::Damaged { reason, .. }, _) => failed(&reason, step.is_some()),
-            (BackupOutcome::Failed(reason), _) => failed(&reason, false),
-            // Record no failure while the repository's node is freeing space. The backup is
-            // retried.
-            (BackupOutcome::Full(_), None)
-                if !is_restore
-                    && has_tries_left
-                    && self.should_wait_for_disk_cleanup(repository) =>
-            {
-                return;
-            }
-            (BackupOutcome::Full(reason), _) => failed(&reason, true),
-            (BackupOutcome::Ready, _) => {
-                failed("the node's answer does not match the request", false)
-            }
-            (BackupOutcome::Busy, _) => return,
-        };
+        let Some(change) = change else { return };
 
-        if let (VolumeChange::CopyFailed { is_full: true, .. }, Some(leading)) =
-            (&change, &mut self.leading)
+        // After a backup has failed for lack of space, the next backup gets all its tries again.
+        if matches!(change, VolumeChange::CopyFailed { is_full: true, .. })
+            && let Some(leading) = &mut self.leading
         {
-            // The next backup gets all tries again.
             leading.observed.succeeded(key);
             leading.observed.back_off(key, self.now.mono);
         }
         self.propose_soon(Command::Volume(change));
+    }
+
+    /// Marks the order for `volume` as finished, and delays the next one. Returns what the leader
+    /// has remembered about the order, or `None` if no such order is in progress.
+    fn end_copy_call(&mut self, volume: u64, outcome: &BackupOutcome) -> Option<PendingCopyOrder> {
+        let key = CallKey::CopyVolume(volume);
+        let leading = self.leading.as_mut()?;
+        if !leading.observed.is_in_progress(key) {
+            return None;
+        }
+        leading.observed.end_call(key);
+        let pending = leading.backup_orders.remove(&volume).unwrap_or_default();
+
+        // Only these outcomes make the delay grow. Damaged data does not, because the next attempt
+        // uses another repository or another snapshot.
+        let has_failed = matches!(
+            outcome,
+            BackupOutcome::Failed(_) | BackupOutcome::Full(_) | BackupOutcome::Busy
+        );
+        if !has_failed {
+            leading.observed.succeeded(key);
+        }
+        // Back off even after a success, so that the same work does not start again before its
+        // outcome is applied to the state.
+        leading.observed.back_off(key, self.now.mono);
+        Some(pending)
+    }
+
+    /// Returns the state change that records the `outcome` of backing up or restoring `volume`, or
+    /// `None` if there is nothing to record. `verified_until_ms` is passed to `facts_to_record`.
+    fn backup_outcome_change(
+        &self,
+        repository: u64,
+        volume: u64,
+        verified_until_ms: Option<u64>,
+        outcome: BackupOutcome,
+    ) -> Option<VolumeChange> {
+        // A volume that is being restored is listed in the trash until its data is complete.
+        let is_restore = self
+            .state
+            .trashed_volumes()
+            .any(|arriving| arriving.record.number == volume && arriving.import.is_some());
+        let restored_volume = is_restore.then_some(volume);
+        let failure = |reason: &str, is_full: bool| VolumeChange::CopyFailed {
+            repository,
+            volume: restored_volume,
+            reason: bounded(reason, EVENT_TEXT_BYTES_MAX),
+            is_full,
+        };
+        let failed = |reason: &str| failure(reason, false);
+
+        Some(match outcome {
+            BackupOutcome::BackedUp(backup) if !is_snapshot_id(&backup.snapshot) => {
+                failed(INVALID_SNAPSHOT)
+            }
+            BackupOutcome::BackedUp(backup) => {
+                // Another volume may have taken over this volume's name and repository meanwhile.
+                // Then this backup must not become the repository's newest one.
+                if self.state.repository(repository).is_some_and(|record| record.volume != volume) {
+                    return None;
+                }
+                let details = backup
+                    .details
+                    .and_then(|facts| facts_to_record(facts, verified_until_ms, &self.state));
+                let at_ms = backup.at_ms.min(self.time.reading(self.now.mono));
+                VolumeChange::Copied {
+                    repository,
+                    backup: BackupRecord { at_ms, details, ..backup },
+                }
+            }
+            BackupOutcome::Restored => VolumeChange::Filled(volume),
+            // Older builds can record damage only as an ordinary failure.
+            BackupOutcome::Damaged { reason, is_filled }
+                if self.state.allows(kinds::DAMAGED_COPIES) =>
+            {
+                let reason = bounded(&reason, EVENT_TEXT_BYTES_MAX);
+                VolumeChange::Damaged { repository, volume: restored_volume, reason, is_filled }
+            }
+            BackupOutcome::Damaged { reason, .. } | BackupOutcome::Failed(reason) => {
+                failed(&reason)
+            }
+            BackupOutcome::Full(reason) => {
+                // Record no failure while the repository's node frees space. The backup is retried.
+                if !is_restore
+                    && self.has_tries_left(volume)
+                    && self.should_wait_for_disk_cleanup(repository)
+                {
+                    return None;
+                }
+                failure(&reason, true)
+            }
+            BackupOutcome::Ready => failed(UNEXPECTED_ANSWER),
+            BackupOutcome::Busy => return None,
+        })
+    }
+
+    /// Whether the backup of `volume` may be tried again while a node frees disk space.
+    fn has_tries_left(&self, volume: u64) -> bool {
+        let Some(leading) = &self.leading else { return false };
+        leading.observed.tries_of(CallKey::CopyVolume(volume)) <= TRIES_DURING_DISK_CLEANUP
     }
 
     /// Whether a backup that ran out of disk space should wait for the repository's node to delete
@@ -194,27 +199,61 @@ impl Replica {
     }
 }
 
+/// Returns the state change that records the `outcome` of one `step` in moving a volume to another
+/// node, or `None` if the node was busy. A move backs the volume up into `repository`, and then
+/// restores it on the other node.
+fn move_outcome_change(
+    repository: u64,
+    step: MoveStep,
+    outcome: BackupOutcome,
+) -> Option<VolumeChange> {
+    let failure = |reason: &str, is_final: bool| VolumeChange::MoveFailed {
+        repository,
+        reason: bounded(reason, EVENT_TEXT_BYTES_MAX),
+        is_final,
+    };
+    let retry = |reason: &str| failure(reason, false);
+    let give_up = |reason: &str| failure(reason, true);
+    Some(match outcome {
+        BackupOutcome::BackedUp(backup) if !is_snapshot_id(&backup.snapshot) => {
+            retry(INVALID_SNAPSHOT)
+        }
+        BackupOutcome::BackedUp(backup) => {
+            VolumeChange::Moved { repository, step, snapshot: backup.snapshot }
+        }
+        BackupOutcome::Restored => {
+            VolumeChange::Moved { repository, step, snapshot: String::new() }
+        }
+        // Another attempt would use the same repository.
+        BackupOutcome::Damaged { reason, .. } | BackupOutcome::Full(reason) => give_up(&reason),
+        BackupOutcome::Failed(reason) => retry(&reason),
+        BackupOutcome::Ready => retry(UNEXPECTED_ANSWER),
+        BackupOutcome::Busy => return None,
+    })
+}
+
 /// Whether `text` has the form of a snapshot's id: a SHA-256 in hexadecimal.
 fn is_snapshot_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Prepares the details that a node has reported about a finished backup for the Raft log. Every
-/// manager must be able to read the entry, so each detail is left out until the whole cluster has
-/// been upgraded to a release that knows it.
+/// Prepares a finished backup's details for the Raft log. Every manager must be able to read the
+/// entry, so each detail is left out until the whole cluster runs a release that knows it.
 ///
-/// The node was also asked to verify a slice of the older data. If it has done so, the repository
-/// counts as verified up to the time `verified_until_ms`.
+/// With each backup, the node also reads back some older pack files, to detect damage. The
+/// repository tracks its progress through these files as a timestamp, `read_until_ms`. If the node
+/// has read its files, the progress advances to `new_read_until_ms`.
 fn facts_to_record(
     facts: BackupDetails,
-    verified_until_ms: Option<u64>,
+    new_read_until_ms: Option<u64>,
     state: &State,
 ) -> Option<BackupDetails> {
+    // Releases before `HISTORY` know no details at all.
     if !state.allows(kinds::HISTORY) {
         return None;
     }
     Some(BackupDetails {
-        read_until_ms: if facts.has_verified_packs { verified_until_ms } else { None },
+        read_until_ms: if facts.has_verified_packs { new_read_until_ms } else { None },
         is_file: if state.allows(kinds::FILE_BACKUPS) { facts.is_file } else { None },
         lacks_devices: if state.allows(kinds::SKIPPED_DEVICES) {
             facts.lacks_devices
