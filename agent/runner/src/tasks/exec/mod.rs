@@ -7,6 +7,13 @@
 //! was started with `--detach`. If a program of `disco exec` ends by itself, its background
 //! processes keep running as part of the task.
 
+mod forward;
+mod stdio;
+
+use self::{
+    forward::{discard, forward_input, forward_output, until_hang_up},
+    stdio::{RunnerEnds, new_terminal, pipes, terminal_stdio},
+};
 use super::{background, start};
 use crate::{
     cgroups::groups::{self, EXEC, OomCounts},
@@ -14,10 +21,7 @@ use crate::{
     error::{RunnerError, cannot},
     memory::{GuardHandle, Workload},
     record::{StopRequest, TaskFile},
-    setup::{
-        context,
-        context::{EXEC_VARIABLE, RunnerContext},
-    },
+    setup::context::{self, EXEC_VARIABLE, RunnerContext},
     task_logs::pipe,
 };
 use async_channel::{Receiver, Sender};
@@ -26,46 +30,33 @@ use disco_model::{
     projects::{builds, secret},
     services::{
         migration::awaits_program,
-        runner::{
-            ExecInput, ExecOptions, ExecOrder, ExecOutput, FAILURE_PREFIX, NodeInfo, TerminalSize,
-        },
+        runner::{ExecOptions, ExecOrder, ExecOutput, FAILURE_PREFIX, NodeInfo},
         task::ProcessExit,
     },
 };
 use disco_os::{
-    frame, helpers, machine, process, syscall,
-    syscall::{ProcessHandle, Program, SIGKILL},
+    frame, helpers, machine, process,
+    syscall::{self, ProcessHandle, Program, SIGKILL},
 };
 use futures_lite::{
-    AsyncReadExt, AsyncWriteExt, FutureExt,
-    future::{pending, try_zip, yield_now, zip},
-};
-use rustix::{
-    fs::{Gid, OFlags, Uid},
-    pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
-    termios::{Winsize, tcsetwinsize},
+    FutureExt,
+    future::{pending, try_zip, zip},
 };
 use smol::{Async, lock::Semaphore};
 use std::{
-    fs::{File, OpenOptions},
+    fs::File,
     io,
-    os::{
-        fd::OwnedFd,
-        unix::{ffi::OsStrExt, fs::OpenOptionsExt, net::UnixStream},
-    },
+    os::unix::net::UnixStream,
     path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 /// Bytes of output in one message: all that a pipe holds.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// After the program's end, at most this much more than a pipe holds is forwarded, because its
-/// descendants may write for ever. A terminal holds less than this.
-const BYTES_AFTER_EXIT_MAX: usize = 1024 * 1024;
 /// How many bytes from the end of a failed program's output go to the task's log.
 pub(crate) const LOGGED_BYTES: usize = 256;
 /// How many output messages may be queued.
@@ -77,9 +68,6 @@ const WAIT_AFTER_EXIT: Duration = Duration::from_secs(2);
 const WAIT_AFTER_CHECK_EXIT: Duration = Duration::from_millis(200);
 /// How long a health check may still take when the runner is being upgraded.
 const CHECK_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// How often to check whether the connection is still open.
-const HANG_UP_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
 /// Limits the detached programs. The daemon counts only programs that have a connection.
 static DETACHED_PROGRAM_PERMITS: Semaphore = Semaphore::new(EXECS_MAX);
 
@@ -473,64 +461,6 @@ fn start_in_container(
     Ok((pid, runner_ends))
 }
 
-/// The runner's ends of the program's standard input, standard output and standard error.
-type RunnerEnds = (File, File, Option<File>);
-/// The program's three descriptors, and the runner's ends.
-type StdioEnds = ([File; 3], RunnerEnds);
-
-/// Creates pipes for a program's three standard streams. Returns the program's ends and the
-/// runner's ends, each in the order input, output, error.
-fn pipes() -> io::Result<StdioEnds> {
-    let (stdin_reader, stdin_writer) = io::pipe()?;
-    let (stdout_reader, stdout_writer) = io::pipe()?;
-    let (stderr_reader, stderr_writer) = io::pipe()?;
-    let file = |end: OwnedFd| File::from(end);
-    let program_ends =
-        [file(stdin_reader.into()), file(stdout_writer.into()), file(stderr_writer.into())];
-    let runner_ends =
-        (file(stdin_writer.into()), file(stdout_reader.into()), Some(file(stderr_reader.into())));
-    Ok((program_ends, runner_ends))
-}
-
-/// Opens a terminal on the node. Returns the runner's end and the program's end. `uid`: the user
-/// that will own the terminal. `None`: the runner's user owns it.
-fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
-    let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
-    grantpt(&master)?;
-    unlockpt(&master)?;
-    let path = ptsname(&master, Vec::new())?;
-    let no_controlling_tty = OFlags::NOCTTY.bits().cast_signed();
-    let path = std::ffi::OsStr::from_bytes(path.as_bytes());
-    let slave =
-        OpenOptions::new().read(true).write(true).custom_flags(no_controlling_tty).open(path)?;
-    if let Some(uid) = uid {
-        rustix::fs::fchown(&slave, Some(Uid::from_raw(uid)), None::<Gid>)?;
-    }
-    Ok((master, slave.into()))
-}
-
-/// Sets the size of a pseudoterminal, and duplicates its two ends for use as standard streams.
-/// Returns the program's ends and the runner's ends.
-fn terminal_stdio(
-    (master, slave): (OwnedFd, OwnedFd),
-    size: TerminalSize,
-) -> io::Result<StdioEnds> {
-    resize(&master, size)?;
-    let master = File::from(master);
-    let slave = File::from(slave);
-    let program_ends = [slave.try_clone()?, slave.try_clone()?, slave];
-    // A terminal merges standard error into standard output, so the runner has no third end.
-    let runner_ends = (master.try_clone()?, master, None);
-    Ok((program_ends, runner_ends))
-}
-
-fn resize(terminal: impl std::os::fd::AsFd, size: TerminalSize) -> io::Result<()> {
-    Ok(tcsetwinsize(
-        terminal,
-        Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 },
-    )?)
-}
-
 impl ExecProcess {
     /// Waits until the program exits. The memory guard, which stops large processes when memory
     /// runs out, may send a request on `stop_requests` first. In that case, sends the requested
@@ -762,101 +692,6 @@ async fn send_queued_output(
         buffer.send(&mut stream, &output).await?;
     }
     Ok(())
-}
-
-/// Passes the input and the terminal size changes that arrive on `stream` to a program, until the
-/// connection closes. Sets `stdin` to `None`, which closes it, when the user's input ends.
-async fn forward_input(
-    mut stream: &Async<UnixStream>,
-    stdin: &mut Option<Async<File>>,
-) -> io::Result<()> {
-    let mut buffer = frame::Buffer::default();
-    while let Some(message) = buffer.receive::<ExecInput>(&mut stream).await? {
-        let Some(open_stdin) = stdin else { continue };
-        match message {
-            // Ignore a write error, because a program may close its input without reading
-            // everything.
-            ExecInput::Data(data) => drop(open_stdin.write_all(&data).await),
-            ExecInput::Resize(size) => resize(open_stdin.get_ref(), size)?,
-            ExecInput::End => *stdin = None,
-        }
-    }
-    Ok(())
-}
-
-/// Returns when the other side has closed the connection. This check is needed because `relay`
-/// stops reading from the connection whenever the program is not reading its input. `relay` would
-/// then not notice that the connection has closed.
-async fn until_hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
-    while !syscall::is_hung_up(stream)? {
-        async_io::Timer::after(HANG_UP_POLL_INTERVAL).await;
-    }
-    Ok(())
-}
-
-/// Reads the program's output `from` in chunks of `chunk_bytes`, and sends each chunk `to` the
-/// channel, wrapped by `message`, until the output is closed.
-///
-/// The program's descendants may keep the output open. So after `process` has exited, this function
-/// waits at most `wait_budget` in total for more, and forwards only a limited amount. The time that
-/// a slow receiver takes does not count.
-async fn forward_output(
-    mut from: &Async<File>,
-    message: fn(Vec<u8>) -> ExecOutput,
-    to: &Sender<ExecOutput>,
-    process: &Async<ProcessHandle>,
-    chunk_bytes: usize,
-    mut wait_budget: Duration,
-) {
-    let mut chunk = vec![0; chunk_bytes];
-    let has_exited = || process.get_ref().wait(Duration::ZERO).unwrap_or(false);
-
-    // How much more to forward, or `None` until the program's exit is seen. The exit is checked
-    // before a read, so all of the program's remaining output is then in the pipe. The limit
-    // includes the pipe's actual size, because a program may have enlarged it.
-    let mut bytes_left: Option<usize> = None;
-    loop {
-        if bytes_left.is_none() && has_exited() {
-            let pipe_capacity = rustix::pipe::fcntl_getpipe_size(from).unwrap_or(0);
-            bytes_left = Some(pipe_capacity + BYTES_AFTER_EXIT_MAX);
-        }
-
-        let read_started = Instant::now();
-        // A terminal reports an error when its last process has closed it.
-        let read = async { from.read(&mut chunk).await.unwrap_or(0) };
-        // The timeout begins only when the process has exited, and counts as the end of the output.
-        let timeout = async {
-            let _ = process.readable().await;
-            async_io::Timer::after(wait_budget).await;
-            0
-        };
-        let bytes = read.or(timeout).await;
-        if bytes_left.is_some() {
-            wait_budget = wait_budget.saturating_sub(read_started.elapsed());
-        }
-
-        if bytes == 0 || to.send(message(chunk[..bytes].to_vec())).await.is_err() {
-            return;
-        }
-        bytes_left = bytes_left.map(|bytes_left| bytes_left.saturating_sub(bytes));
-        if bytes_left == Some(0) {
-            let note =
-                b"disco: the program has exited; further output of its background processes is not \
-                    shown\n";
-            let _ = to.send(ExecOutput::Err(note.to_vec())).await;
-            return;
-        }
-    }
-}
-
-/// Reads a program's output and drops it, until it is closed.
-async fn discard(from: Option<&Async<File>>) {
-    let Some(mut from) = from else { return };
-    let mut piece = vec![0; 4096];
-    while from.read(&mut piece).await.is_ok_and(|bytes| bytes > 0) {
-        // A program that writes without a pause must not keep the runner from its other work.
-        yield_now().await;
-    }
 }
 
 /// Converts a task's output to one line of text without control characters, so that a terminal can

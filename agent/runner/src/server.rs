@@ -1,0 +1,451 @@
+//! Serves the Unix socket of the runner, the process that starts and stops this node's tasks.
+//! Disco's daemon sends its requests there.
+//!
+//! Each connection is served concurrently. To reach the running tasks, it sends a `Message` to the
+//! runner's main loop, the supervisor.
+
+use crate::{
+    container::{self, network::switch::SharedSwitch},
+    docker, layers, lease,
+    memory::GuardHandle,
+    message::Message,
+    mirror, network, record,
+    renewal::UpgradeRequest,
+    storage, tasks, volume_data,
+};
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    base::{digest::Digest, ids::ClusterId},
+    services::{
+        container::is_cdi_device,
+        runner::{ExecOptions, NodeInfo, RenewResult, Reply, Request},
+        task::TaskCall,
+    },
+    volumes::{
+        files::{FilesTarget, FilesWork},
+        neighbours::{NeighbourQuery, NeighbourReport},
+    },
+};
+use disco_os::{helpers, resident, syscall, user_namespace::with_all_files};
+use smol::{Async, Executor};
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    io::{self, ErrorKind},
+    net::Shutdown,
+    os::unix::net::{UnixListener, UnixStream},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+/// How long to wait after accept(2) has failed.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// What each connection needs.
+#[derive(Clone)]
+pub(super) struct Shared {
+    /// The daemon's user.
+    pub(super) daemon: u32,
+    pub(super) layers: Arc<Path>,
+    pub(super) switch: SharedSwitch,
+    pub(super) guard: GuardHandle,
+    pub(super) lease: Arc<lease::NodeLease>,
+    pub(super) spawner: Arc<Executor<'static>>,
+    pub(super) messages: Sender<Message>,
+}
+
+/// Accepts connections for ever, and serves each one from root or the daemon's user in a task of
+/// its own. Connections from other users are closed.
+pub(super) async fn accept(listener: &Async<UnixListener>, shared: Shared) -> Infallible {
+    let mut connection = 0;
+    loop {
+        connection += 1;
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            // This can happen if no file descriptor is free. Such an error must not end the runner,
+            // because the tasks depend on it.
+            Err(error) => {
+                log::warn!("cannot accept a connection from the daemon: {error}");
+                async_io::Timer::after(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        if is_allowed(&stream, shared.daemon) {
+            shared.spawner.spawn(serve(connection, stream, shared.clone())).detach();
+        }
+    }
+}
+
+/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already,
+/// but the mode could be changed by mistake.
+fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
+    rustix::net::sockopt::socket_peercred(stream)
+        .is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
+}
+
+/// Serves one connection to the runner's socket. The first request determines what the connection
+/// is used for: `Hello` opens the daemon's lasting connection for task calls, and the others each
+/// begin one job.
+///
+/// The supervisor gets a message before and after each long job, so that the runner does not exit
+/// or replace its binary meanwhile.
+async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
+    let Shared { daemon, layers, switch, guard, lease, spawner, messages } = shared;
+    let stream = Arc::new(stream);
+    let result = match disco_os::frame::receive::<Request>(&mut &*stream).await {
+        Ok(Some(Request::Hello(node))) => {
+            serve_task_calls(connection, node, stream, &lease, spawner, messages).await
+        }
+        Ok(Some(Request::Exec(order))) => {
+            serve_exec(&stream, order, ExecOptions::default(), &messages).await
+        }
+        Ok(Some(Request::ExecAs { order, user })) => {
+            let options = ExecOptions { user: Some(user), is_detached: false };
+            serve_exec(&stream, order, options, &messages).await
+        }
+        Ok(Some(Request::ExecDetached { order, user })) => {
+            serve_exec(&stream, order, ExecOptions { user, is_detached: true }, &messages).await
+        }
+        Ok(Some(Request::Usage)) => {
+            send_result_of(&stream, running_tasks(&messages).await, tasks::usage::of_tasks).await
+        }
+        Ok(Some(Request::Disks)) => serve_disk_test(&stream, layers, &messages).await,
+        Ok(Some(Request::Memory)) => {
+            disco_os::frame::send(&mut &*stream, &guard.report().await).await
+        }
+        Ok(Some(Request::NetworkTrouble)) => {
+            disco_os::frame::send(&mut &*stream, &switch.trouble()).await
+        }
+        Ok(Some(Request::DiskUse)) => {
+            let usage = |layers: Arc<Path>| {
+                with_all_files(|| Ok(storage::disk_report::usage(runner_folder_of(&layers))))
+                    .unwrap_or_default()
+            };
+            send_result_of(&stream, layers, usage).await
+        }
+        Ok(Some(Request::CleanBuildCache { cluster, order })) => {
+            let cache = storage::build_cache::folder(runner_folder_of(&layers), cluster);
+            let clean = move |tasks: Vec<_>| storage::build_cache::serve(&cache, &order, &tasks);
+            let _ = messages.send(Message::JobStarted).await;
+            let result = send_result_of(&stream, running_tasks(&messages).await, clean).await;
+            let _ = messages.send(Message::JobEnded).await;
+            result
+        }
+        Ok(Some(Request::FolderSums(path))) => {
+            send_result_of(&stream, path, |path| {
+                with_all_files(|| disco_os::folder::sums::of(path.as_ref())).ok()
+            })
+            .await
+        }
+        // This request asks either whether a device such as a GPU exists, or whether a path has
+        // data.
+        Ok(Some(Request::IsFilled(name))) if is_cdi_device(&name) => {
+            send_result_of(&stream, name, |name| container::cdi::has_device(&name)).await
+        }
+        Ok(Some(Request::IsFilled(path))) => {
+            send_result_of(&stream, path, |path| {
+                with_all_files(|| disco_os::disk::has_data(path.as_ref())).unwrap_or(true)
+            })
+            .await
+        }
+        Ok(Some(Request::Layer { digest, bytes, below })) => {
+            let _ = messages.send(Message::JobStarted).await;
+            let result = layers::unpack(&layers, &stream, bytes, digest, &below).await;
+            let _ = messages.send(Message::JobEnded).await;
+            result
+        }
+        // The daemon uses this empty request as a ping.
+        Ok(Some(Request::Layers { wanted, keep: None })) if wanted.is_empty() => {
+            disco_os::frame::send(&mut &*stream, &wanted).await
+        }
+        Ok(Some(Request::Layers { wanted, keep })) => {
+            serve_missing_layers(&stream, layers, wanted, keep, &messages).await
+        }
+        Ok(Some(Request::Link(request))) => {
+            network::links::serve(&stream, request, daemon, &switch, &messages).await
+        }
+        Ok(Some(Request::Neighbours { cluster, query })) => {
+            Box::pin(serve_neighbours(
+                &stream,
+                runner_folder_of(&layers),
+                cluster,
+                &query,
+                &messages,
+            ))
+            .await
+        }
+        Ok(Some(Request::Docker { socket, query })) => {
+            Box::pin(docker::serve(&stream, Path::new(&socket), query)).await
+        }
+        Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
+            let _ = messages.send(Message::JobStarted).await;
+            let result = volume_data::serve(
+                runner_folder_of(&layers),
+                &stream,
+                (cluster, device),
+                (&name, number),
+                (work, size),
+                &messages,
+            )
+            .await;
+            let _ = messages.send(Message::JobEnded).await;
+            result
+        }
+        Ok(Some(Request::MirrorSupport)) => {
+            disco_os::frame::send(&mut &*stream, &mirror::support()).await
+        }
+        Ok(Some(Request::Mirror { node, folder, order })) => {
+            let _ = messages.send(Message::JobStarted).await;
+            let result = volume_data::serve_mirror(
+                runner_folder_of(&layers).into(),
+                &stream,
+                node,
+                folder,
+                order,
+            )
+            .await;
+            let _ = messages.send(Message::JobEnded).await;
+            result
+        }
+        Ok(Some(Request::Files { node, place, work })) => {
+            Box::pin(serve_files(&stream, (node, place, work), &messages)).await
+        }
+        Ok(Some(Request::Program)) => send_binary_digest(&stream).await,
+        Ok(Some(Request::Renew { program })) => serve_upgrade(&stream, program, &messages).await,
+        // A task call is valid only after `Hello`.
+        Ok(Some(Request::Call { .. }) | None) => Ok(()),
+        Err(error) => Err(error),
+    };
+
+    // A program of `disco exec` often ends before the runner has read all input that the daemon
+    // sent for it. The kernel then resets the connection, which is not an error.
+    if let Err(error) = result
+        && error.kind() != ErrorKind::ConnectionReset
+    {
+        log::warn!("a connection from the daemon broke: {error}");
+    }
+}
+
+/// Tests the runner's own disk and the disks that running tasks write to, and sends the results.
+async fn serve_disk_test(
+    stream: &Async<UnixStream>,
+    layers_folder: Arc<Path>,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let result = send_result_of(stream, written_mounts(messages).await, move |mounts| {
+        storage::disk_report::test(runner_folder_of(&layers_folder), &mounts)
+    })
+    .await;
+
+    // Even an idle node asks this regularly, so release the memory that answering has paged in.
+    let _ = syscall::release_code_pages();
+    result
+}
+
+/// Sends the list of the `needed` image layers that are not unpacked yet. If `keep` is given, first
+/// deletes all layers except those in `keep` and those of running tasks.
+async fn serve_missing_layers(
+    stream: &Async<UnixStream>,
+    layers_folder: Arc<Path>,
+    needed: Vec<Digest>,
+    keep: Option<Vec<Digest>>,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let keep = match keep {
+        Some(keep) => Some(with_layers_in_use(keep, messages).await),
+        None => None,
+    };
+    let missing = helpers::unblock(move || {
+        if let Some(keep) = keep
+            && let Err(error) = layers::keep_only(&layers_folder, &keep)
+        {
+            log::warn!("cannot delete unused layers of images: {error}");
+        }
+        layers::missing(&layers_folder, &needed)
+    });
+    disco_os::frame::send(&mut &*stream, &missing.await).await
+}
+
+/// Sends the SHA-256 of the runner's binary, which identifies its version.
+async fn send_binary_digest(stream: &Async<UnixStream>) -> io::Result<()> {
+    let digest = helpers::unblock(resident::own_program).await?.as_str();
+    disco_os::frame::send(&mut &*stream, &digest).await
+}
+
+/// Validates a request to replace the runner's binary with the file `binary`. A valid request goes
+/// to the supervisor, and is answered later. An invalid one is refused at once.
+async fn serve_upgrade(
+    stream: &Arc<Async<UnixStream>>,
+    binary: String,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    match UpgradeRequest::new(stream.clone(), binary.into()).await {
+        Ok(request) => {
+            let _ = messages.send(Message::UpgradeRequested(request)).await;
+            Ok(())
+        }
+        Err(error) => {
+            disco_os::frame::send(&mut &**stream, &RenewResult::Refused(error.into())).await
+        }
+    }
+}
+
+/// Returns the runner's folder, which is the parent of the folder with the image layers.
+fn runner_folder_of(layers: &Path) -> &Path {
+    layers.parent().unwrap_or(layers)
+}
+
+/// Runs `work(input)` on a helper thread, because it may wait for a disk, and sends the result.
+async fn send_result_of<T: Send + 'static, A: minicbor::Encode<()> + Send + 'static>(
+    stream: &Async<UnixStream>,
+    input: T,
+    work: impl FnOnce(T) -> A + Send + 'static,
+) -> io::Result<()> {
+    disco_os::frame::send(&mut &*stream, &helpers::unblock(move || work(input)).await).await
+}
+
+/// Asks the supervisor for the records of the running tasks.
+async fn running_tasks(messages: &Sender<Message>) -> Vec<record::TaskFile> {
+    let (answer, tasks) = async_channel::bounded(1);
+    let _ = messages.send(Message::ListRunningTasks { answer }).await;
+    tasks.recv().await.unwrap_or_default()
+}
+
+/// Asks the supervisor which mounts the running tasks write to.
+async fn written_mounts(messages: &Sender<Message>) -> Vec<storage::disk_report::WritableMounts> {
+    let (answer, mounts) = async_channel::bounded(1);
+    let _ = messages.send(Message::ListWrittenMounts { answer }).await;
+    mounts.recv().await.unwrap_or_default()
+}
+
+/// Tells the daemon which other programs on the machine, such as Docker's containers, write to the
+/// folders of bind mounts. `runner` is the runner's folder.
+///
+/// The daemon either asks once about given paths, or regularly about the mounts of all running
+/// tasks (`of_running_tasks`).
+async fn serve_neighbours(
+    stream: &Async<UnixStream>,
+    runner: &Path,
+    cluster: ClusterId,
+    query: &NeighbourQuery,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    // Even an idle node asks regularly. So get the tasks' writable mounts from the supervisor, and
+    // answer at once if none is a bind mount. That shortcut does not apply if the query also wants
+    // the containers of Docker Compose projects (`stacks`) listed.
+    let is_only_about_running_tasks = query.of_running_tasks && query.stacks.is_empty();
+    if is_only_about_running_tasks
+        && !written_mounts(messages).await.iter().any(|mounts| mounts.has_bind_mount())
+    {
+        return disco_os::frame::send(&mut &*stream, &NeighbourReport::default()).await;
+    }
+    // These two messages keep the runner from exiting during the search.
+    let _ = messages.send(Message::JobStarted).await;
+    let report = if query.of_running_tasks {
+        // Skip the search if the last ones found nothing, and the machine still has the same
+        // containers.
+        storage::neighbours::search_if_changed(runner, cluster, query).await
+    } else {
+        storage::neighbours::search_other_writers(runner, cluster, query).await
+    };
+    let _ = messages.send(Message::JobEnded).await;
+    disco_os::frame::send(&mut &*stream, &report?).await
+}
+
+/// Runs a program of `disco exec` or `disco run` in a task, with its input and output on `stream`.
+/// A task that exists only for this program is killed afterwards.
+async fn serve_exec(
+    stream: &Async<UnixStream>,
+    order: disco_model::services::runner::ExecOrder,
+    options: ExecOptions,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    // Ask the supervisor for the task. It counts this as a background job until the last message
+    // below, so the runner does not exit meanwhile.
+    let (answer, target) = async_channel::bounded(1);
+    let _ = messages.send(Message::Exec { task: order.task, answer }).await;
+    let target = target.recv().await.unwrap_or_else(|_| Err("the runner is shutting down".into()));
+    let task = order.task;
+    let exists_only_for_program = target.as_ref().is_ok_and(tasks::exec::ExecTarget::is_run_task);
+    let result = tasks::exec::serve(stream, target, order, options).await;
+    if exists_only_for_program {
+        let _ = messages.send(Message::KillRunTask { task, if_unused: false }).await;
+    }
+    let _ = messages.send(Message::JobEnded).await;
+    result
+}
+
+/// Reads or writes files for `disco cp`. The supervisor counts this as a background job, so that
+/// the runner does not exit meanwhile.
+async fn serve_files(
+    stream: &Async<UnixStream>,
+    request: (NodeInfo, FilesTarget, FilesWork),
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let task = match &request {
+        (_node, FilesTarget::Task { number, .. }, _work) => Some(*number),
+        _ => None,
+    };
+    // Ask the supervisor for the runner's settings, and whether the task's program has started.
+    let (answer, reply) = async_channel::bounded(1);
+    let _ = messages.send(Message::Files { task, answer }).await;
+    let (context, has_begun) = reply.recv().await.map_err(io::Error::other)?;
+    let result = container::files::serve(stream, context, has_begun, request).await;
+    let _ = messages.send(Message::JobEnded).await;
+    result
+}
+
+/// Returns `keep` plus the layers that are in use by running tasks.
+async fn with_layers_in_use(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
+    let images = running_tasks(messages).await.into_iter().filter_map(|task| task.image);
+    keep.into_iter().chain(images.flat_map(|image| image.layers)).collect()
+}
+
+/// Serves the daemon's main connection until it closes: announces the daemon to the supervisor,
+/// forwards its task calls, and sends back the supervisor's replies.
+async fn serve_task_calls(
+    connection: u64,
+    node: NodeInfo,
+    stream: Arc<Async<UnixStream>>,
+    lease: &lease::NodeLease,
+    spawner: Arc<Executor<'static>>,
+    messages: Sender<Message>,
+) -> io::Result<()> {
+    let (replies, outgoing_replies) = async_channel::unbounded();
+    let writer = spawner.spawn(send_replies(stream.clone(), outgoing_replies));
+    let mut message = Message::DaemonConnected { connection, node, replies };
+    let result = loop {
+        if messages.send(message).await.is_err() {
+            break Ok(());
+        }
+        message = match disco_os::frame::receive::<Request>(&mut &*stream).await {
+            Ok(Some(Request::Call { id, call, image })) => {
+                // Renew the lease, the tasks' time-limited permission to run, right here. The
+                // supervisor may be waiting for a disk, and the lease must not expire meanwhile.
+                if let TaskCall::Lease { since_ms } = &call {
+                    lease.renew(*since_ms);
+                }
+                Message::Call { connection, id, call, image }
+            }
+            Ok(_) => break Ok(()),
+            Err(error) => break Err(error),
+        };
+    };
+    let _ = messages.send(Message::DaemonDisconnected { connection }).await;
+    writer.cancel().await;
+    result
+}
+
+/// Sends the supervisor's replies to the daemon. Closes the connection when the supervisor has
+/// dropped its end of the channel.
+async fn send_replies(stream: Arc<Async<UnixStream>>, replies: Receiver<Reply>) {
+    let mut writer = &*stream;
+    while let Ok(reply) = replies.recv().await {
+        if disco_os::frame::send(&mut writer, &reply).await.is_err() {
+            break;
+        }
+    }
+    // This fails if the connection is already closed, in which case there is nothing to do.
+    let _ = stream.get_ref().shutdown(Shutdown::Both);
+}

@@ -1,0 +1,93 @@
+//! Takes over the tasks that are already running when the runner starts. The runner is the process
+//! that starts and stops this node's tasks, and tasks outlive its restarts and upgrades.
+
+use super::Supervisor;
+use crate::{
+    container,
+    health::check::Checks,
+    record::{COPYING_FILES_MARKER, TaskFile},
+    shutdown,
+    task_logs::pipe,
+};
+use disco_os::{helpers, syscall::ProcessHandle};
+
+impl Supervisor {
+    /// Takes over the tasks that were started by an earlier runner, or by this process before its
+    /// binary was replaced. They are found through their records on disk.
+    pub(crate) async fn adopt_existing_tasks(&mut self) {
+        let tasks = self.context.tasks.clone();
+        helpers::unblock(move || shutdown::record_tasks_ended_by_shutdown(&tasks)).await;
+        for task in self.read_task_records().await {
+            if task.exit.is_none() {
+                self.adopt_task(task).await;
+            }
+        }
+        self.schedule_exit_if_idle();
+    }
+
+    /// Takes over one task that an earlier runner has started: reconnects its network and output,
+    /// and resumes watching it. A task whose process has gone is watched too, so that its end is
+    /// recorded.
+    async fn adopt_task(&mut self, task: TaskFile) {
+        let number = task.number();
+        let process = self.find_process_and_reconnect(&task).await;
+        let is_dead = process.is_none();
+
+        let tasks = self.context.tasks.clone();
+        let (output_pipe, has_passed_check, has_begun) = helpers::unblock(move || {
+            let folder = tasks.folder(number);
+            // Without a pipe, an older release started the task, which writes to its log directly.
+            let output_pipe = pipe::open(&folder.join(pipe::NAME)).ok();
+            // Before its program starts, a new container may copy files from the container that it
+            // replaces. This marker exists meanwhile. Without it, the program has begun.
+            let is_copying_files = folder.join(COPYING_FILES_MARKER).exists();
+            (output_pipe, tasks.has_passed_health_check(number), !is_copying_files)
+        })
+        .await;
+
+        let output = output_pipe.map(|reader| self.output.add_pipe(&task.order, reader));
+        // A child's pid cannot be reused until we reap it. That does not hold for a task whose
+        // parent has exited, so the watcher must know.
+        let is_child = task.process().is_child();
+        let reserved_ports = container::reserve(&task);
+        let is_stopping = task.stopping.is_some();
+        // Secrets are not in the record. Checks that need them wait until the daemon sends them.
+        let secrets = None;
+        let checks = Checks::of(&task, secrets, has_passed_check, &self.messages, &self.spawner);
+
+        let pending_setup = None;
+        self.register_and_watch(task, process, output, reserved_ports, is_child, pending_setup);
+        if let Some(running) = self.running.get_mut(&number) {
+            running.is_found_dead = is_dead;
+            running.checks = checks;
+            running.has_begun = has_begun;
+        }
+        if !is_dead {
+            // If the task was started on empty volumes, watch for its first write to them.
+            self.watch_first_start(number).await;
+        }
+        if !is_stopping && let Some(running) = self.running.get_mut(&number) {
+            running.resume_health_checks();
+        }
+    }
+
+    /// Opens a handle to the first process of a task that an earlier runner has started, and
+    /// reconnects the task's network. Returns `None` if the process has gone or cannot be looked
+    /// up.
+    async fn find_process_and_reconnect(&mut self, task: &TaskFile) -> Option<ProcessHandle> {
+        let process = match task.process().open_handle() {
+            Ok(process) => process?,
+            Err(error) => {
+                log::warn!("cannot look for the process of task {}: {error}", task.id());
+                return None;
+            }
+        };
+        log::info!("task {} still runs as process {}", task.id(), task.pid);
+        let adopted = task.clone();
+        if let Err(error) = self.switch.with(move |switch| container::adopt(switch, &adopted)).await
+        {
+            log::error!("cannot connect the network of task {}: {error}", task.id());
+        }
+        Some(process)
+    }
+}

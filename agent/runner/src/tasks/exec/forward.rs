@@ -1,0 +1,118 @@
+//! Forwards the input and output of a program of `disco exec` or a health check.
+
+use super::stdio::resize;
+use async_channel::Sender;
+use disco_model::services::runner::{ExecInput, ExecOutput};
+use disco_os::{
+    frame,
+    syscall::{self, ProcessHandle},
+};
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt, future::yield_now};
+use smol::Async;
+use std::{
+    fs::File,
+    io,
+    os::unix::net::UnixStream,
+    time::{Duration, Instant},
+};
+
+/// After the program's end, at most this much more than a pipe holds is forwarded, because its
+/// descendants may write for ever. A terminal holds less than this.
+const BYTES_AFTER_EXIT_MAX: usize = 1024 * 1024;
+/// How often to check whether the connection is still open.
+const HANG_UP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Passes the input and the terminal size changes that arrive on `stream` to a program, until the
+/// connection closes. Sets `stdin` to `None`, which closes it, when the user's input ends.
+pub(super) async fn forward_input(
+    mut stream: &Async<UnixStream>,
+    stdin: &mut Option<Async<File>>,
+) -> io::Result<()> {
+    let mut buffer = frame::Buffer::default();
+    while let Some(message) = buffer.receive::<ExecInput>(&mut stream).await? {
+        let Some(open_stdin) = stdin else { continue };
+        match message {
+            // Ignore a write error, because a program may close its input without reading
+            // everything.
+            ExecInput::Data(data) => drop(open_stdin.write_all(&data).await),
+            ExecInput::Resize(size) => resize(open_stdin.get_ref(), size)?,
+            ExecInput::End => *stdin = None,
+        }
+    }
+    Ok(())
+}
+
+/// Returns when the other side has closed the connection. This check is needed because `relay`
+/// stops reading from the connection whenever the program is not reading its input. `relay` would
+/// then not notice that the connection has closed.
+pub(super) async fn until_hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
+    while !syscall::is_hung_up(stream)? {
+        async_io::Timer::after(HANG_UP_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Reads the program's output `from` in chunks of `chunk_bytes`, and sends each chunk `to` the
+/// channel, wrapped by `message`, until the output is closed.
+///
+/// The program's descendants may keep the output open. So after `process` has exited, this function
+/// waits at most `wait_budget` in total for more, and forwards only a limited amount. The time that
+/// a slow receiver takes does not count.
+pub(super) async fn forward_output(
+    mut from: &Async<File>,
+    message: fn(Vec<u8>) -> ExecOutput,
+    to: &Sender<ExecOutput>,
+    process: &Async<ProcessHandle>,
+    chunk_bytes: usize,
+    mut wait_budget: Duration,
+) {
+    let mut chunk = vec![0; chunk_bytes];
+    let has_exited = || process.get_ref().wait(Duration::ZERO).unwrap_or(false);
+
+    // How much more to forward, or `None` until the program's exit is seen. The exit is checked
+    // before a read, so all of the program's remaining output is then in the pipe. The limit
+    // includes the pipe's actual size, because a program may have enlarged it.
+    let mut bytes_left: Option<usize> = None;
+    loop {
+        if bytes_left.is_none() && has_exited() {
+            let pipe_capacity = rustix::pipe::fcntl_getpipe_size(from).unwrap_or(0);
+            bytes_left = Some(pipe_capacity + BYTES_AFTER_EXIT_MAX);
+        }
+
+        let read_started = Instant::now();
+        // A terminal reports an error when its last process has closed it.
+        let read = async { from.read(&mut chunk).await.unwrap_or(0) };
+        // The timeout begins only when the process has exited, and counts as the end of the output.
+        let timeout = async {
+            let _ = process.readable().await;
+            async_io::Timer::after(wait_budget).await;
+            0
+        };
+        let bytes = read.or(timeout).await;
+        if bytes_left.is_some() {
+            wait_budget = wait_budget.saturating_sub(read_started.elapsed());
+        }
+
+        if bytes == 0 || to.send(message(chunk[..bytes].to_vec())).await.is_err() {
+            return;
+        }
+        bytes_left = bytes_left.map(|bytes_left| bytes_left.saturating_sub(bytes));
+        if bytes_left == Some(0) {
+            let note =
+                b"disco: the program has exited; further output of its background processes is not \
+                    shown\n";
+            let _ = to.send(ExecOutput::Err(note.to_vec())).await;
+            return;
+        }
+    }
+}
+
+/// Reads a program's output and drops it, until it is closed.
+pub(super) async fn discard(from: Option<&Async<File>>) {
+    let Some(mut from) = from else { return };
+    let mut piece = vec![0; 4096];
+    while from.read(&mut piece).await.is_ok_and(|bytes| bytes > 0) {
+        // A program that writes without a pause must not keep the runner from its other work.
+        yield_now().await;
+    }
+}
