@@ -52,8 +52,11 @@ const NICE: i32 = 5;
 /// Runs the child process that backs up or restores a volume. It reads the request from the socket
 /// on standard input, carries it out, and sends the outcome back on that socket.
 ///
-/// `arguments` are the volume's path, the path of a cgroup to enter (or an empty string), and, for
-/// a bind mount only, the mounted folder followed by Disco's private folders.
+/// `arguments` are:
+/// 1. the volume's path;
+/// 2. the path of a cgroup to enter, or an empty string;
+/// 3. only for a bind mount: the mounted folder, and then the folders with Disco's own data, which
+///    a backup must leave out.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(repository_socket), Some(runner_socket), Some(path)) = (
@@ -76,6 +79,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let Ok(Some(order)) = receive::<BackupProcessRequest>(&mut stream) else {
         return ExitCode::FAILURE;
     };
+    // After the request, the same socket carries the repository's files, and finally the outcome.
     let mut repository = RemoteRepository::new(stream, order.reports_progress);
 
     let bind_mount = BindMountSource::from_arguments(arguments);
@@ -84,8 +88,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let outcome =
         outcome.unwrap_or_else(|error| classify_failure(error.into(), &order, &repository));
 
-    // Release the volume's lock first, because sending the last message may block until earlier
-    // data has been read.
+    // `back_up_or_restore` has locked the volume, and stored the lock file in `repository`. Release
+    // the lock now, because sending the outcome may block until earlier data has been read.
     repository.lock = None;
     if send(&mut repository.stream, &FromChild::Finished(outcome)).is_ok() {
         ExitCode::SUCCESS
@@ -102,12 +106,12 @@ fn classify_failure(
     repository: &RemoteRepository,
 ) -> BackupOutcome {
     if repository.is_asked_to_stop() {
-        // This process was asked to stop because the volume is being resized or moved, which is not
-        // a real failure.
+        // The backup was interrupted so that the volume can be resized or moved. That is not a real
+        // failure.
         BackupOutcome::Busy
     } else if repository.is_damaged && order.reports_damage {
         // `reports_damage` is off until the cluster has been upgraded to a release that knows this
-        // outcome. `is_filled` would mean that a restore had still recovered all readable files.
+        // outcome. The work has failed, so no volume was filled with restored data.
         BackupOutcome::Damaged { reason, is_filled: false }
     } else if repository.is_full {
         // The repository's storage has too little free space.
@@ -350,6 +354,8 @@ fn verify_backup(
     mut journal: VerificationJournal,
 ) -> Result<bool, RunnerError> {
     let snapshot_to_read = order.verifies_whole_snapshot.then_some(snapshot);
+    // The sample consists of the repository's files in a range of `count` id prefixes that begins
+    // at `first`, plus all files that this backup has written.
     let sample = order.sample_to_verify.map(|(first, count)| CheckSample {
         first,
         count,
@@ -364,8 +370,8 @@ fn verify_backup(
         &mut journal,
     ) {
         Ok(_) => Ok(true),
-        // The storage has failed. For example, a bucket that has reached its daily download limit
-        // still accepts uploads.
+        // `Place` is an error of the storage itself, not of the data. For example, a bucket that
+        // has reached its daily download limit still accepts uploads.
         Err(error @ disco_copies::Error::Place { .. }) if order.may_stay_unverified => {
             log::warn!(
                 "the backup of {} is not verified: {}",
@@ -381,36 +387,45 @@ fn verify_backup(
     }
 }
 
-/// Checks the volume's size if the repository has no snapshot yet. `measure` counts the volume's
-/// data.
+/// Checks that a volume is not too large to be copied into an empty repository. Does nothing if the
+/// repository already has a snapshot. `measure` counts the volume's data.
 ///
-/// Fails if the volume needs more than half of the free space on the node or bucket that stores the
-/// repository, and then marks the repository as full. Also fails if this is the very first backup
-/// of a large volume, which the user must start.
+/// # Errors
+/// - The volume needs more than half of the storage's free space. This marks the repository as
+///   full.
+/// - The volume is large and has no backup in any repository, so the user must start this one.
 fn check_size(
     order: &BackupProcessRequest,
     measure: impl Fn() -> io::Result<VolumeData>,
     repository: &mut RemoteRepository,
 ) -> Result<(), RunnerError> {
-    let unreachable_error = || cannot("reach the backups");
-    if !repository.list("snapshots").map_err(unreachable_error())?.is_empty() {
+    let snapshots = repository.list("snapshots").map_err(cannot("reach the backups"))?;
+    if !snapshots.is_empty() {
         return Ok(());
     }
-    let free_bytes = repository.free_bytes().map_err(unreachable_error())?;
+    let free_bytes = repository.free_bytes().map_err(cannot("reach the backups"))?;
     let data = measure()?;
     // Progress reports use the measured size as their total.
     repository.set_progress_total(&data);
-    let Some((reason, is_full)) = size_refusal(&order.name, &data, free_bytes, order.is_first)
-    else {
-        return Ok(());
-    };
-    repository.is_full |= is_full;
-    Err(reason.into())
+    match size_refusal(&order.name, &data, free_bytes, order.is_first) {
+        None => Ok(()),
+        Some(SizeRefusal::NoSpace(message)) => {
+            repository.is_full = true;
+            Err(message.into())
+        }
+        Some(SizeRefusal::NeedsManualStart(message)) => Err(message.into()),
+    }
+}
+
+/// Why a volume is too large to back up, with the message for the user.
+#[derive(Debug, PartialEq)]
+enum SizeRefusal {
+    NoSpace(String),
+    NeedsManualStart(String),
 }
 
 /// Checks the size of the volume `name` before it is copied into an empty backup repository.
-/// Returns `None` to allow the backup. Otherwise returns a message for the user, and whether the
-/// cause is a lack of space.
+/// Returns `None` to allow the backup.
 ///
 /// The volume may take at most half of `free_bytes`, the space that is free for backups. If it has
 /// never been backed up (`is_first`), and is large or could not be measured in time, the user must
@@ -420,30 +435,22 @@ fn size_refusal(
     data: &VolumeData,
     free_bytes: u64,
     is_first: bool,
-) -> Option<(String, bool)> {
+) -> Option<SizeRefusal> {
     let [volume_size, free_size] = [data.bytes, free_bytes].map(disco_model::base::units::size);
     if data.bytes > free_bytes / 2 {
-        let is_out_of_space = true;
-        return Some((
-            format!(
-                "it contains {volume_size}, more than half of the {free_size} that is free for backups (`disco \
-                 node df`)"
-            ),
-            is_out_of_space,
-        ));
+        return Some(SizeRefusal::NoSpace(format!(
+            "it contains {volume_size}, more than half of the {free_size} that is free for backups \
+             (`disco node df`)"
+        )));
     }
-    let needs_manual_start = is_first && (data.bytes > COPY_UNASKED_BYTES_MAX || data.is_partial);
-    if !needs_manual_start {
-        return None;
-    }
-    let is_out_of_space = false;
-    Some((
-        format!(
+    let may_be_large = data.bytes > COPY_UNASKED_BYTES_MAX || data.is_partial;
+    if is_first && may_be_large {
+        return Some(SizeRefusal::NeedsManualStart(format!(
             "its first backup transfers {volume_size} or more: run `disco volume backup {name}` to \
-                 start it"
-        ),
-        is_out_of_space,
-    ))
+             start it"
+        )));
+    }
+    None
 }
 
 /// Asks the runner to pause the volume's services for at most `pause_ms`, or to resume them, and
@@ -485,13 +492,14 @@ mod tests {
             )
         };
         assert_eq!([refusal(10, 20, true), refusal(11, 22, false)], [None, None]);
-        assert!(
-            refusal(10, 19, false).is_some_and(
-                |(why, is_full)| is_full && why.contains("more than half of the 19 GiB")
-            )
-        );
-        assert!(refusal(11, 22, true).is_some_and(
-            |(why, is_full)| !is_full && why.contains("`disco volume backup data` to start it")
+        assert!(matches!(
+            refusal(10, 19, false),
+            Some(SizeRefusal::NoSpace(message)) if message.contains("more than half of the 19 GiB")
+        ));
+        assert!(matches!(
+            refusal(11, 22, true),
+            Some(SizeRefusal::NeedsManualStart(message))
+                if message.contains("`disco volume backup data` to start it")
         ));
     }
 }

@@ -2,9 +2,6 @@
 //!
 //! The files are first written to a staging folder, and then renamed into place. The staging folder
 //! is kept after most failures, so that the next attempt continues where this one stopped.
-//!
-//! A standby is a replica of a volume that is kept up to date so that it can take over quickly. It
-//! is restored in the same way, but stays in the staging folder until it is needed.
 
 use super::{
     files::{RemoteRepository, SNAPSHOT_DATA_FOLDER},
@@ -39,15 +36,20 @@ use std::{
 };
 
 /// A message names at most this many of the files that a restore has left out.
-const LOST_NAMES_MAX: usize = 8;
+const SKIPPED_NAMES_MAX: usize = 8;
 /// The work folder of a bind mount. It is inside, because the bind mount may be a disk of its own.
 const STAGING_FOLDER_NAME: &str = ".disco-restore";
+/// The suffix of the file that records that the restore of a bind mount has finished.
+const FINISHED_MARKER_SUFFIX: &str = "new";
 
 /// Restores `snapshot` into a new volume at `path`, and never overwrites an existing volume. The
 /// caller must hold the volume's lock.
 ///
-/// Returns `Restored` on success, `Ready` if only a standby was updated, and `Damaged` if `order`
-/// allows unreadable files to be skipped and some were.
+/// Returns `Restored` on success, or `Damaged` if `order` allows unreadable files to be skipped and
+/// some were.
+///
+/// A standby is a replica of a volume that is kept up to date so that it can take over quickly. Its
+/// files stay in the staging folder until it is needed, and the result is `Ready`.
 pub(super) fn restore_volume(
     order: &BackupProcessRequest,
     snapshot: &str,
@@ -59,32 +61,29 @@ pub(super) fn restore_volume(
     // The names of any skipped files are written to a file next to the volume.
     let skipped_list = may_skip_damaged_files.then(|| auxiliary_path(path, SKIPPED_FILES_LIST));
 
-    // A size limit is enforced by giving a volume its own file system, usually on a loop device.
-    // `needs_mount` is true if it has one already: then mount that and restore into it. Otherwise
-    // pass `size` on, so that the staging folder is created with the limit.
-    let size =
-        if order.size.is_some() && !loop_volume::needs_mount(path) { order.size } else { None };
-    let path = &loop_volume::mount_if_needed(path, None)?;
+    let new_file_system_size = size_of_file_system_to_create(order, path);
+    // If the volume already has a file system of its own, mount that and restore into it.
+    let data_path = &loop_volume::mount_if_needed(path, None)?;
     let staging = StagingFolder {
-        folder: auxiliary_path(path, "new"),
-        size,
+        folder: auxiliary_path(data_path, "new"),
+        size: new_file_system_size,
         skipped_list: skipped_list.as_deref(),
         is_move: order.is_move,
     };
 
     // If the volume exists, the restore has finished before, and the leader is repeating its
     // request because it did not get the answer.
-    let is_restored = path.exists();
+    let is_restored = data_path.exists();
     if is_restored && order.is_standby {
         return Err("the standby is now the live volume, so a backup may not overwrite it".into());
     }
     if !is_restored {
-        // Without root, setting the files' owners needs a user namespace. A `size` cannot work
-        // without real root. In that case stay outside the namespace, so that the check for root
-        // fails with a clear error.
-        if is_rootless() && size.is_none() {
+        // Without root, setting the files' owners needs a user namespace. Do not enter one if a
+        // file system must be created. That needs real root, and the namespace would hide the lack
+        // of it behind an obscure error.
+        if is_rootless() && new_file_system_size.is_none() {
             let id_map = id_map_for_restore(repository, secret, snapshot)?;
-            owners::enter_namespace_for_restore(path, id_map).map_err(write_error)?;
+            owners::enter_namespace_for_restore(data_path, id_map).map_err(write_error)?;
         }
         staging
             .restore_snapshot(repository, secret, snapshot)
@@ -92,30 +91,38 @@ pub(super) fn restore_volume(
         if order.is_standby {
             return Ok(BackupOutcome::Ready);
         }
-        fs::rename(staging.volume_path(), path).map_err(write_error)?;
+        fs::rename(staging.volume_path(), data_path).map_err(write_error)?;
     }
-    sync_folder_of(path).and_then(|()| staging.delete()).map_err(write_error)?;
+    sync_folder_of(data_path).and_then(|()| staging.delete()).map_err(write_error)?;
 
     let Some(skipped_list) = &skipped_list else { return Ok(BackupOutcome::Restored) };
     outcome_from_skipped_list(skipped_list)
         .map_err(|source| RunnerError::Failed { what: skipped_list.display().to_string(), source })
 }
 
+/// A volume with a size limit gets a file system of its own, usually on a loop device. Returns the
+/// size of that file system if the restore must create it for the volume at `path`.
+fn size_of_file_system_to_create(order: &BackupProcessRequest, path: &Path) -> Option<u64> {
+    let size_limit = order.size?;
+    let has_file_system = loop_volume::needs_mount(path);
+    if has_file_system { None } else { Some(size_limit) }
+}
+
 /// Restores `snapshot` into `target`, a bind-mounted folder or file of the node. Refuses to
 /// overwrite existing data. Can be repeated after a crash.
 ///
-/// No data is restored to `bookkeeping_path`. It lies in Disco's own folder for volumes, and only
-/// determines where the marker files for this restore are kept.
+/// The restore keeps small state files in Disco's own folder. Their paths are derived from
+/// `state_path_stem`.
 pub(super) fn restore_bind_mount(
     target: &BindMountSource,
     snapshot: &str,
-    bookkeeping_path: &Path,
+    state_path_stem: &Path,
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
 ) -> Result<BackupOutcome, RunnerError> {
     // The cluster's leader repeats its request if it did not get the answer, so a marker file
-    // records that the restore has finished. Its suffix "new" says nothing about its meaning.
-    let finished_marker = auxiliary_path(bookkeeping_path, "new");
+    // records that the restore has finished.
+    let finished_marker = auxiliary_path(state_path_stem, FINISHED_MARKER_SUFFIX);
     if finished_marker.exists() {
         return Ok(BackupOutcome::Restored);
     }
@@ -123,7 +130,7 @@ pub(super) fn restore_bind_mount(
     // Without root, setting the files' owners needs a user namespace with the right id map.
     if is_rootless() {
         let id_map = id_map_for_bind_mount(repository, secret, snapshot)?;
-        owners::enter_namespace_for_restore(bookkeeping_path, id_map).map_err(write_error)?;
+        owners::enter_namespace_for_restore(state_path_stem, id_map).map_err(write_error)?;
     }
 
     // A tag on the snapshot says whether it holds a single file. Ignore a failure to read the tags,
@@ -215,13 +222,17 @@ fn restore_single_file(
     let (parent, name) =
         target.path.parent().zip(target.path.file_name()).ok_or("the path has no file name")?;
     fs::create_dir_all(parent).map_err(cannot(format!("make the folder of {shown}")))?;
-    let (parent_folder, _) = target.with_path(parent.to_owned()).enter()?;
-    let work = StagingFolder::inside(
-        &parent_folder,
+
+    // Make `parent` the current directory, and access it only as such. Nobody can then redirect the
+    // restore by changing a symbolic link on the path.
+    let (current_dir, _skip_patterns) = target.with_path(parent.to_owned()).enter()?;
+    let staging = StagingFolder::inside(
+        &current_dir,
         &format!("{STAGING_FOLDER_NAME}-{}", name.display()),
         parent,
     )?;
-    let destination = parent_folder.join(name);
+
+    let destination = current_dir.join(name);
     // Docker leaves an empty folder in the place of a missing file.
     let _ = fs::remove_dir(&destination);
     let is_occupied = fs::symlink_metadata(&destination)
@@ -233,13 +244,14 @@ fn restore_single_file(
         )
         .into());
     }
-    // The restored folder contains only the one file. Move it into place.
-    work.restore_snapshot(repository, secret, snapshot)?;
-    let restored = fs::read_dir(work.volume_path()).map_err(write_error)?.next();
+
+    // The snapshot is restored as a folder that contains only the one file. Move it into place.
+    staging.restore_snapshot(repository, secret, snapshot)?;
+    let restored = fs::read_dir(staging.volume_path()).map_err(write_error)?.next();
     let restored = restored.ok_or("the backup lacks the file")?.map_err(write_error)?;
     fs::rename(restored.path(), &destination)
-        .and_then(|()| File::open(&parent_folder)?.sync_all())
-        .and_then(|()| work.delete())
+        .and_then(|()| File::open(&current_dir)?.sync_all())
+        .and_then(|()| staging.delete())
         .map_err(write_error)
 }
 
@@ -261,9 +273,9 @@ fn move_content(from: &Path, to: &Path) -> io::Result<()> {
 /// Returns the id map of the user namespace in which a node without root must restore `snapshot`,
 /// so that the files get the right owners.
 ///
-/// Usually that is `Root`, which maps the node's user to root, as in a container. But a snapshot
-/// may store owners as the host sees them. If its owner is one of this user's subordinate ids, the
-/// map is `Identity`, which leaves ids unchanged.
+/// Usually a snapshot stores owners as a container sees them. The map is then `Root`, which maps
+/// the node's user to root, as in a container. An older snapshot may store the host's ids instead,
+/// such as 100999 for a container's user 1000. The map is then `Identity`, which changes no id.
 fn id_map_for_restore(
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
@@ -271,8 +283,11 @@ fn id_map_for_restore(
 ) -> Result<IdMap, RunnerError> {
     let id = full_snapshot_id(repository, snapshot)?;
     let Ok(ranges) = IdRanges::find() else { return Ok(IdMap::Root) };
+    // Whether the id is one of those that the host provides for this user's containers.
+    let is_subordinate_id = |host_uid| ranges.inside(host_uid).is_some();
+    // Decide by the owner of the snapshot's top folder.
     match disco_copies::snapshot_owner(repository, secret, (&id, SNAPSHOT_DATA_FOLDER)) {
-        Ok(SnapshotOwner::OfMachine(host_uid)) if ranges.inside(host_uid).is_some() => {
+        Ok(SnapshotOwner::OfMachine(host_uid)) if is_subordinate_id(host_uid) => {
             Ok(IdMap::Identity)
         }
         Ok(_) => Ok(IdMap::Root),
@@ -461,18 +476,18 @@ fn write_error(error: io::Error) -> RunnerError {
     cannot("write the volume")(error)
 }
 
-/// Returns the outcome of a restore that was allowed to skip damaged files, and has listed them in
-/// the file `lost_list`, one on each line. The outcome is `Restored` if there are none, and
-/// otherwise `Damaged`, with their count and the first few names.
-fn outcome_from_skipped_list(lost_list: &Path) -> io::Result<BackupOutcome> {
-    let mut lines = match File::open(lost_list) {
-        // An earlier attempt has restored the volume, and found no damage.
+/// Returns the outcome of a restore that was allowed to skip unreadable files. `skipped_list` names
+/// the skipped files, one on each line. The outcome is `Restored` if there are none, and otherwise
+/// `Damaged`, with their count and the first few names.
+fn outcome_from_skipped_list(skipped_list: &Path) -> io::Result<BackupOutcome> {
+    let mut lines = match File::open(skipped_list) {
+        // An earlier attempt has restored the volume, and skipped nothing.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BackupOutcome::Restored),
         list => BufReader::new(list?).lines(),
     };
-    let names = lines.by_ref().take(LOST_NAMES_MAX).collect::<io::Result<Vec<_>>>()?;
+    let names = lines.by_ref().take(SKIPPED_NAMES_MAX).collect::<io::Result<Vec<_>>>()?;
     if names.is_empty() {
-        return fs::remove_file(lost_list).map(|()| BackupOutcome::Restored);
+        return fs::remove_file(skipped_list).map(|()| BackupOutcome::Restored);
     }
     let mut count = names.len();
     for line in lines {
@@ -484,17 +499,25 @@ fn outcome_from_skipped_list(lost_list: &Path) -> io::Result<BackupOutcome> {
         "{count} of the backup's files or folders cannot be read: {}{more}",
         names.join(", ")
     );
+    // Despite the damage, the volume has been filled with all other files.
     Ok(BackupOutcome::Damaged { reason, is_filled: true })
 }
 
+/// A full id is a SHA-256 digest, and is also the name of the snapshot's file in the repository.
+fn is_full_snapshot_id(id: &str) -> bool {
+    is_name(&format!("snapshots/{id}"))
+}
+
 /// Returns the full id of the snapshot whose id begins with `prefix`. For older snapshots, the
-/// cluster keeps only a prefix. A full id and `LATEST` are returned unchanged. If no snapshot
-/// matches, marks the repository as damaged, and fails.
+/// cluster keeps only a prefix. A full id and `LATEST` are returned unchanged.
+///
+/// If no snapshot matches, a file that should exist is missing. This function then marks the
+/// repository as damaged, and fails.
 fn full_snapshot_id(
     repository: &mut RemoteRepository,
     prefix: &str,
 ) -> Result<String, RunnerError> {
-    if prefix == LATEST || is_name(&format!("snapshots/{prefix}")) {
+    if prefix == LATEST || is_full_snapshot_id(prefix) {
         return Ok(prefix.to_owned());
     }
     let names = repository.list("snapshots").map_err(cannot("reach the backups"))?;

@@ -92,37 +92,22 @@ impl BackupProcessRequest {
     /// Builds the request for the backup process from the leader's `order` to back up or restore a
     /// volume. It leaves out the fields that the process does not need.
     pub fn of(order: &BackupOrder) -> BackupProcessRequest {
-        let BackupOrder {
-            name,
-            secret,
-            at_ms,
-            restore_from: fill_from,
-            is_automatic: is_planned,
-            verifies: is_to_prove,
-            is_first,
-            step,
-            options: how,
-            ..
-        } = order.clone();
-
         BackupProcessRequest {
-            name,
-            secret,
-            at_ms,
-            // `None` for a backup.
-            snapshot_to_restore: fill_from,
-            // A schedule has started this backup, not a user.
-            is_scheduled: is_planned,
-            // Whether to read all data back afterwards.
-            verifies_whole_snapshot: is_to_prove,
-            is_first,
-            // (`is_first` means that the volume has no backup yet.) An order has a `step` only if
-            // it is part of moving the volume to another node.
-            is_move: step.is_some(),
-            pause_ms: how.pause_ms,
-            skip: how.skip,
+            name: order.name.clone(),
+            secret: order.secret.clone(),
+            at_ms: order.at_ms,
+            snapshot_to_restore: order.restore_from.clone(),
+            is_scheduled: order.is_automatic,
+            verifies_whole_snapshot: order.verifies,
+            // Whether the volume has no backup yet.
+            is_first: order.is_first,
+            // An order has a `step` only if it is part of moving the volume to another node.
+            is_move: order.step.is_some(),
+            pause_ms: order.options.pause_ms,
+            skip: order.options.skip.clone(),
             size: order.size,
             reports_damage: order.reports_damage,
+            // Whether a restore may skip files that cannot be read.
             may_lack_files: order.may_lack_files,
             may_stay_unverified: order.may_stay_unverified,
             // Whether the snapshot may be deleted before it expires, to thin out frequent backups.
@@ -132,7 +117,7 @@ impl BackupProcessRequest {
             is_standby: order.is_standby,
             // Progress costs one more walk through the volume, so report it only if a user may be
             // waiting. Nobody waits for a scheduled backup, or for the update of a standby replica.
-            reports_progress: !is_planned && !order.is_standby,
+            reports_progress: !order.is_automatic && !order.is_standby,
         }
     }
 }

@@ -1,12 +1,8 @@
 //! Starts the child process that backs up or restores a volume, and pauses the services that use
 //! the volume when the child asks for that.
 //!
-//! This code runs in the runner, the process that supervises the node's containers. If the child
-//! exits or takes too long, the runner resumes the services. A marker file on the disk records each
-//! pause, so that the next runner can resume them if this one dies.
-//!
-//! Without cgroup v2, only the service's process group is paused. A `disco exec` command that
-//! starts during the pause is not paused.
+//! This code runs in the runner, the process that supervises the node's containers. A marker file
+//! records each pause, so that the next runner can resume the services if this one dies.
 
 use crate::{
     cgroups::{groups, pause},
@@ -32,6 +28,8 @@ use std::{
 };
 
 // Limits of backups:
+// - Without cgroup v2, only the service's process group is paused.
+// - A `disco exec` command that starts during the pause is not paused.
 // - On XFS and btrfs, the pause grows with the number of files and the fragments of changed files.
 // - On a full disk, a backup works as long as less than about 64 MiB change while it runs.
 // - One folder may directly hold about 12 million files, and a backup may take 30 days.
@@ -59,16 +57,15 @@ pub(crate) fn memory_bytes_max() -> u64 {
 /// services when the child asks for it. Returns the child's exit status if it failed, and `None` on
 /// success.
 ///
-/// `files` is the connection to the backup repository, `runner` is the runner's folder, and
 /// `volume` is the volume's number. For a bind mount, `node_folder` is the mounted folder.
-///
-/// `messages` leads to the runner's main loop, which does the pausing.
+/// `messages` leads to the runner's main loop, which does the pausing. The services are resumed if
+/// the child exits or takes too long.
 ///
 /// # Errors
 /// The process cannot be started.
 pub(crate) async fn run_backup_process(
-    runner: &Path,
-    files: &Async<UnixStream>,
+    runner_folder: &Path,
+    repository_connection: &Async<UnixStream>,
     path: OsString,
     node_folder: Option<&str>,
     volume: u64,
@@ -76,22 +73,19 @@ pub(crate) async fn run_backup_process(
 ) -> io::Result<Option<syscall::ChildStatus>> {
     let (ours, theirs) = UnixStream::pair()?;
     let ours = Async::new(ours)?;
-    let pause_marker = runner.join(format!("{volume}.{PAUSED}"));
+    let pause_marker = runner_folder.join(format!("{volume}.{PAUSED}"));
 
-    // The child's arguments are the volume's path and its cgroup (or an empty string). For a bind
-    // mount, they continue with the mounted folder, and Disco's private folders that must be left
-    // out.
-    let folders = bind_mount_arguments(node_folder, messages).await?;
-
+    let extra_arguments = bind_mount_arguments(node_folder, messages).await?;
     let group = create_backup_cgroup(messages).await;
     let cgroup_path = group.as_ref().map(|(_, leaf)| leaf.into()).unwrap_or_default();
-    let arguments = [path, cgroup_path].into_iter().chain(folders);
-    // Run `discod __copy`, with `files` as its standard input and `theirs` as descriptor 3. The
-    // function that spawns it is shared with the unpacking of image layers.
-    let child_exit = layers::serve_in_child(files, "__copy", arguments, Some(theirs.into()));
+    let arguments = [path, cgroup_path].into_iter().chain(extra_arguments);
+    // Run `discod __copy`. It gets `repository_connection` as its standard input, and sends its
+    // requests to pause on `theirs`.
+    let child_exit =
+        layers::serve_in_child(repository_connection, "__copy", arguments, Some(theirs.into()));
 
     // Whether this child has paused the services. The marker file alone does not show that, because
-    // it may belong to another child that holds the volume's lock.
+    // another backup of the same volume may be running.
     let mut has_paused = false;
     let serve_requests = async {
         // The connection closes when the child ends, which is not an error.
