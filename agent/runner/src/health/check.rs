@@ -1,10 +1,8 @@
-//! Runs the periodic health checks of a task (one running instance of a service), and its
-//! `post_start` hooks. A task without a health check may instead be checked until its ports are
-//! open.
+//! Runs the periodic health checks and the `post_start` hooks of a task (one running instance of a
+//! service). For a task without a health check, it can wait until the task's ports are open.
 //!
-//! The runner, the process that starts tasks, only carries out the checks and reports the results.
-//! Disco's daemon decides when a task is unhealthy, and restarts it. So no checks run while no
-//! daemon is connected. A paused task is not checked either.
+//! This code is in the runner, the process that starts tasks. It only reports the results. Disco's
+//! daemon decides when a task is unhealthy, and restarts it.
 
 use super::{first_response, probe};
 use crate::{
@@ -42,6 +40,8 @@ const LOG_PAUSE: Duration = Duration::from_secs(2);
 /// The same, if their output is the same.
 const LOG_REPEAT_PAUSE: Duration = Duration::from_secs(30);
 
+/// How long a backup may pause a task.
+const BACKUP_PAUSE_MAX: Duration = Duration::from_millis(COPY_PAUSE_MS_MAX);
 /// How long a command of `post_start` may take.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a connection to an awaited port may take.
@@ -61,7 +61,8 @@ enum Plan {
     Ports(AwaitedPorts, Option<(Box<ResponseWatch>, Instant)>),
 }
 
-/// The checks of one running task.
+/// The checks of one running task. They do not run while the task is paused, or while no daemon is
+/// connected.
 pub(crate) struct Checks {
     plan: Plan,
     /// They must succeed before the first check.
@@ -208,10 +209,10 @@ impl Checks {
         };
         let pending_hooks = if self.passed { Vec::new() } else { self.hooks.clone() };
         let checking = keep_checking(
-            (self.plan.clone(), pending_hooks),
-            (self.task, self.pid),
+            self.plan.clone(),
+            pending_hooks,
+            CheckedTask { number: self.task, network_pid: self.pid, secrets },
             self.first_pause,
-            secrets,
             self.passed,
             self.messages.clone(),
             self.spawner.clone(),
@@ -244,44 +245,59 @@ fn choose_plan(
     Some(Plan::Ports(AwaitedPorts::All(Default::default()), None))
 }
 
+/// The task that a check is about.
+struct CheckedTask {
+    number: TaskNumber,
+    /// One of the task's processes, if the task has its own network namespace.
+    network_pid: Option<u32>,
+    secrets: TaskSecrets,
+}
+
+impl Plan {
+    /// Returns the time between two checks after the first pass. A wait for ports is not repeated.
+    fn interval(&self) -> Duration {
+        match self {
+            Plan::Health { plan, .. } => Duration::from_millis(plan.every_ms),
+            Plan::Ports(..) => Duration::MAX,
+        }
+    }
+}
+
 /// Checks a task repeatedly, and sends the results to the runner's main loop through `messages`. A
 /// health check repeats until this future is dropped, whereas a wait for ports ends with its first
 /// pass.
 ///
-/// `pid` is one of the task's processes if it has its own network namespace. `has_passed` says
-/// whether an earlier check has passed.
+/// `hooks` must succeed before the first check. `has_passed` says whether an earlier check has
+/// passed.
 async fn keep_checking(
-    (plan, mut hooks): (Plan, Vec<LifecycleHook>),
-    (task, pid): (TaskNumber, Option<u32>),
+    plan: Plan,
+    mut hooks: Vec<LifecycleHook>,
+    task: CheckedTask,
     first_pause: Duration,
-    secrets: TaskSecrets,
     mut has_passed: bool,
     messages: Sender<Message>,
     spawner: Arc<Executor<'static>>,
 ) {
-    let (interval, stops_after_pass) = match &plan {
-        Plan::Health { plan, .. } => (Duration::from_millis(plan.every_ms), false),
-        Plan::Ports(..) => (Duration::MAX, true),
-    };
+    let interval = plan.interval();
+    let stops_after_pass = matches!(plan, Plan::Ports(..));
     let mut pause = first_pause;
     let mut was_failing = !has_passed;
     let mut log = FailureLog::default();
     while !(stops_after_pass && has_passed) {
         async_io::Timer::after(pause.min(interval)).await;
         let began = Instant::now();
-        let checked =
-            check_once((&plan, &mut hooks), (task, pid), &secrets, &mut log, &messages, &spawner)
-                .await;
+        // This is `None` if no check can run now, for example because no daemon is connected.
+        let checked = check_once(&plan, &mut hooks, &task, &mut log, &messages, &spawner).await;
 
         // Report every failure, but a pass only if it is the first since a failure or the start.
         if let Some(result) = checked {
             let is_success = result.is_ok();
             let became_healthy = was_failing && is_success;
-            if became_healthy && let Some(pid) = pid {
-                report_listening_ports(task, pid, &messages).await;
+            if became_healthy && let Some(pid) = task.network_pid {
+                report_listening_ports(task.number, pid, &messages).await;
             }
             if became_healthy || !is_success {
-                let _ = messages.send(Message::HealthChecked(task, result.err())).await;
+                let _ = messages.send(Message::HealthChecked(task.number, result.err())).await;
             }
             has_passed |= is_success;
             was_failing = !is_success;
@@ -309,16 +325,17 @@ fn next_startup_pause(previous: Duration, check_duration: Duration) -> Duration 
 }
 
 /// Runs the task's remaining `post_start` hooks, and then checks the task once according to `plan`.
-/// Returns the reason for a failure as the error, or `None` if no check can run now. `pid` is one
-/// of the task's processes if it has its own network namespace.
+/// Returns the reason for a failure as the error, or `None` if no check can run now.
 async fn check_once(
-    (plan, hooks): (&Plan, &mut Vec<LifecycleHook>),
-    (task, pid): (TaskNumber, Option<u32>),
-    secrets: &TaskSecrets,
+    plan: &Plan,
+    hooks: &mut Vec<LifecycleHook>,
+    checked: &CheckedTask,
     log: &mut FailureLog,
     messages: &Sender<Message>,
     spawner: &Executor<'static>,
 ) -> Option<Result<(), String>> {
+    let CheckedTask { number: task, network_pid: pid, ref secrets } = *checked;
+
     // Ask the runner's main loop for access to the task. Dropping `exec_guard` tells it that the
     // check is over.
     let (answer, target) = async_channel::bounded(1);
@@ -394,11 +411,12 @@ fn always_awaited() -> bool {
 }
 
 /// Runs a container's check command in a detached async task, and returns a channel for its result.
-/// `exec_guard` is held until the command has ended.
+/// The result is `None` if an upgrade of the runner has aborted the command. `exec_guard` keeps the
+/// runner from exiting until the command has ended.
 ///
-/// The command finishes even if the checks are cancelled for a pause or a stop. If it were killed,
-/// the container's first process would inherit its children, and PostgreSQL takes a killed child
-/// for a crash.
+/// The command finishes even if the checks are cancelled for a pause or a stop. Killing it would be
+/// harmful: the container's first process would inherit the command's killed children. PostgreSQL
+/// would conclude that one of its own workers has crashed.
 fn run_detached(
     target: ExecTarget,
     command: ExecOrder,
@@ -515,7 +533,8 @@ impl Drop for ExecGuard {
 /// this returns, none of its processes is left. Returns `None` if the run was aborted because the
 /// runner is being upgraded.
 ///
-/// `is_awaited` says whether anyone still waits for the result.
+/// `is_awaited` says whether the caller still waits for the result. The caller stops waiting when
+/// the task is paused for a backup, or is stopped.
 async fn run(
     target: ExecTarget,
     order: ExecOrder,
@@ -529,11 +548,10 @@ async fn run(
     };
     let limit = async move {
         async_io::Timer::after(timeout).await;
-        // The task's check loop stops waiting for the result when the task is paused for a backup
-        // (or stopped). A pause freezes this program too, so extend the timeout by the longest
-        // possible pause.
-        if !is_awaited() {
-            async_io::Timer::after(Duration::from_millis(COPY_PAUSE_MS_MAX)).await;
+        // A backup's pause freezes this program too. Do not kill the program for that lost time.
+        let may_have_been_frozen = !is_awaited();
+        if may_have_been_frozen {
+            async_io::Timer::after(BACKUP_PAUSE_MAX).await;
         }
     };
     let (exit, output) = program.until_ended(limit, exec::LOGGED_BYTES, &runner_ending).await?;

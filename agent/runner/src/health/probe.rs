@@ -103,7 +103,8 @@ impl Headers {
         Headers { public_name, declared: BTreeMap::new() }
     }
 
-    /// Returns a GET request. Its `Host` is the public name if `is_public`, and otherwise `address`.
+    /// Returns a GET request. Its `Host` is the public name if `is_public`, and otherwise
+    /// `address`.
     pub(super) fn request(&self, path: &str, address: SocketAddr, is_public: bool) -> String {
         format!("GET {path} HTTP/1.1\r\n{}\r\n", self.lines(address, is_public))
     }
@@ -142,11 +143,8 @@ pub(super) async fn http(
     headers: &Headers,
     timeout: Duration,
 ) -> Option<Result<(), String>> {
-    let with_public_host = (headers, true);
-    let with_address_as_host = (headers, false);
-
     let (status, description) =
-        match get(target.clone(), request, with_public_host, timeout).await? {
+        match get(target.clone(), request, headers, HostHeader::PublicName, timeout).await? {
             Ok(answer) => answer,
             Err(reason) => return Some(Err(reason)),
         };
@@ -155,10 +153,11 @@ pub(super) async fn http(
     }
 
     // After a 4xx status for the service's public host name, try again with the task's address as
-    // `Host`. Some servers have the path only at their default host, which earlier releases used.
+    // `Host`. A server with several virtual hosts may serve the path only on its default one.
+    // Earlier releases of Disco always sent the address, so such checks must keep passing.
     let is_client_error = matches!(status, Some(400..=499));
     if is_client_error && headers.public_name.is_some() {
-        let retry = get(target, request, with_address_as_host, timeout).await?;
+        let retry = get(target, request, headers, HostHeader::TaskAddress, timeout).await?;
         if retry.is_ok_and(|(status, _)| is_healthy_status(status)) {
             return Some(Ok(()));
         }
@@ -170,8 +169,15 @@ fn is_healthy_status(status: Option<u16>) -> bool {
     matches!(status, Some(200..=399))
 }
 
-/// Sends one GET request to the task, and reads the status line. `is_public` selects the service's
-/// public name as the `Host`.
+/// What a request sends in its `Host` header.
+#[derive(Clone, Copy, PartialEq)]
+enum HostHeader {
+    /// The service's public host name, if it has one.
+    PublicName,
+    TaskAddress,
+}
+
+/// Sends one GET request to the task, and reads the status line.
 ///
 /// `Some(Ok((status, text)))` means that the task answered. `status` is `None` if the answer is not
 /// HTTP, and `text` describes it for the user.
@@ -182,12 +188,13 @@ fn is_healthy_status(status: Option<u16>) -> bool {
 async fn get(
     target: ExecTarget,
     request: &HttpCheck,
-    (headers, is_public): (&Headers, bool),
+    headers: &Headers,
+    host: HostHeader,
     timeout: Duration,
 ) -> Option<Result<(Option<u16>, String), String>> {
     let path = &request.path;
     let get = async |mut stream: Async<TcpStream>, address: SocketAddr| {
-        let request = headers.request(path, address, is_public);
+        let request = headers.request(path, address, host == HostHeader::PublicName);
         let failed = |error: io::Error| format!("{address} does not answer: {error}");
         stream.write_all(request.as_bytes()).await.map_err(failed)?;
         // Read until the status line is complete.
@@ -291,14 +298,21 @@ fn socket_in_task_network(target: &ExecTarget, port: u16) -> io::Result<(OwnedFd
         return Err(io::Error::new(ErrorKind::NotFound, "the task has exited"));
     }
     let task_socket = container::inside(&network?, || socket(Ipv4Addr::LOCALHOST.into()))?;
+    Ok((task_socket, address_inside_own_network(target, port)))
+}
+
+/// Returns the address at which to reach `port` of a task from inside the task's own network
+/// namespace. Normally that is 127.0.0.1.
+fn address_inside_own_network(target: &ExecTarget, port: u16) -> SocketAddr {
+    let task = &target.task;
+    // Old releases gave each rootless container its own user-mode network process, a relay. Reach
+    // such a container at its own address, as other services do, because many databases let
+    // 127.0.0.1 in without a password.
     if task.has_own_relay() {
-        // An earlier release started this rootless container with its own user-mode network
-        // process. Use the container's address, as other services do, because many databases let
-        // 127.0.0.1 in without a password.
         let container_address = task.order.address.map_or(RELAYED_ADDRESS, |address| address.ip());
-        return Ok((task_socket, (container_address, port).into()));
+        return (container_address, port).into();
     }
-    Ok((task_socket, (Ipv4Addr::LOCALHOST, port).into()))
+    (Ipv4Addr::LOCALHOST, port).into()
 }
 
 async fn connect_socket(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<TcpStream>> {
