@@ -1,14 +1,10 @@
 //! The main loop of the memory guard, a user-space OOM killer. It measures the memory use of
-//! workloads (tasks, and extra programs such as those of `disco exec`), and stops one, the victim,
-//! when the machine runs out of memory or keeps thrashing (a stall).
-//!
-//! The guard also keeps a `memory.high` limit on all tasks together, which slows a sudden burst of
-//! allocations and wakes the guard. It runs separately from the runner's main loop, which may be
-//! waiting for a disk just when memory runs out.
+//! workloads, which are tasks and extra programs such as those of `disco exec`. It stops one, the
+//! victim, when the machine runs out of memory or keeps thrashing.
 
 use super::{
     GuardMessage,
-    kills::Kills,
+    kills::{Killed, Kills},
     measure,
     pressure::{Sample, Stall},
     reserve::{self, HighLimit},
@@ -16,7 +12,7 @@ use super::{
     workload::Workload,
 };
 use crate::cgroups::groups::OomCounts;
-use async_channel::Receiver;
+use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use disco_model::{
     base::limits::SELF_TEST_EVERY_MS,
@@ -38,6 +34,8 @@ const URGENT_INTERVAL_MS: u64 = 100;
 const LOW_MEMORY_INTERVAL_MS: u64 = 500;
 /// The pause while a task grows.
 const GROWING_INTERVAL_MS: u64 = 2_000;
+/// A round of the guard measures the workloads again if their last measurement is this old.
+const MEASUREMENT_AGE_MS_MAX: u64 = GROWING_INTERVAL_MS;
 /// The pause at other times, if the daemon does not ask for a report sooner.
 const IDLE_INTERVAL_MS: u64 = SELF_TEST_EVERY_MS * 3 / 2;
 /// The guard looks more often for this long after a task has started or grown.
@@ -56,20 +54,26 @@ struct ExitingVictim {
     sample_at_stop: Sample,
 }
 
+/// The guard runs separately from the runner's main loop, which may be waiting for a disk just when
+/// memory runs out.
 pub(super) struct Guard {
     began: Instant,
     /// If not, it only measures.
     is_on: bool,
     has_host_counters: bool,
     tasks_group: Option<PathBuf>,
-    slice: Option<PathBuf>,
+    /// The systemd slice that contains Disco's units, if Disco is installed as a unit.
+    systemd_slice: Option<PathBuf>,
+    /// The `memory.high` limit on all tasks together. It slows a sudden burst of allocations, and
+    /// wakes the guard.
     high_limit: Option<HighLimit>,
     workloads: Vec<Workload>,
-    /// The lowest total use of the workloads since it last rose. It only sets the pace of the looks.
-    lowest_total_use: u64,
+    /// Growth of the workloads' total memory use is measured from this value. It follows every
+    /// decrease, and is reset whenever growth has been detected.
+    growth_baseline_bytes: u64,
     frequent_polling_until_ms: u64,
     sample: Sample,
-    measured_ms: u64,
+    workloads_measured_at_ms: u64,
     stall: Stall,
     exiting_victim: Option<ExitingVictim>,
     kills: Kills,
@@ -86,42 +90,40 @@ impl Guard {
             // counters of its host.
             has_host_counters: measure::has_host_counters(Path::new("/")),
             tasks_group,
-            // The systemd slice that contains Disco's units, if it is installed as a unit.
-            slice: reserve::slice(),
+            systemd_slice: reserve::slice(),
             high_limit: None,
             workloads: Vec::new(),
-            // The workloads' lowest memory use since it last rose. It sets how often to measure.
-            lowest_total_use: 0,
+            growth_baseline_bytes: 0,
             frequent_polling_until_ms: 0,
             sample: Sample::default(),
-            measured_ms: 0,
+            workloads_measured_at_ms: 0,
             stall: Stall::default(),
             exiting_victim: None,
             kills: Kills::default(),
         }
     }
 
-    /// Runs the memory guard until the channel `notices` closes. It wakes for each notice from the
-    /// runner, and whenever a measurement is due.
-    pub(super) async fn run(mut self, notices: Receiver<GuardMessage>) {
-        // The guard only measures until the daemon turns it on.
+    /// Runs the memory guard until the channel `messages` closes. It wakes for each message from
+    /// the runner, and whenever a measurement is due.
+    pub(super) async fn run(mut self, messages: Receiver<GuardMessage>) {
+        // Start switched off, so that nothing is stopped. The daemon switches the guard on later.
         self.set_enabled(false);
         loop {
-            let received = async { notices.recv().await.map(Some) };
+            let received = async { messages.recv().await.map(Some) };
             let due = async {
                 self.until_due().await;
                 Ok(None)
             };
-            let Ok(notice) = received.or(due).await else { return };
+            let Ok(message) = received.or(due).await else { return };
 
-            // Without the cgroup memory controller, measuring reads `/proc` and may block, so it
-            // needs a helper thread. Otherwise avoid one: when memory runs out, they may all be
-            // busy.
             if self.workloads.iter().all(|workload| workload.has_memory_controller) {
-                self.handle(notice);
+                // Reading cgroup files is quick. Do not wait for a helper thread, because all of
+                // those threads may be busy when memory runs out.
+                self.handle(message);
             } else {
+                // Without the cgroup memory controller, measuring reads `/proc` and may block.
                 self = helpers::unblock(move || {
-                    self.handle(notice);
+                    self.handle(message);
                     self
                 })
                 .await;
@@ -165,26 +167,16 @@ impl Guard {
     }
 
     /// Runs one round of the memory guard: samples the machine's memory, applies the runner's
-    /// `notice`, records the kernel's out-of-memory kills, and stops a task if memory has run out.
+    /// `message`, records the kernel's out-of-memory kills, and stops a task if memory has run out.
     /// `None` means that only a measurement was due.
-    fn handle(&mut self, notice: Option<GuardMessage>) {
+    fn handle(&mut self, message: Option<GuardMessage>) {
         self.sample_machine();
-
-        let mut report_sender = None;
-        match notice {
-            Some(GuardMessage::SetEnabled(is_on)) => self.set_enabled(is_on),
-            Some(GuardMessage::Started { workload, is_adopted }) => self.add(*workload, is_adopted),
-            Some(GuardMessage::Ended { pid, counts, is_killed }) => {
-                self.remove(pid, counts, is_killed)
-            }
-            Some(GuardMessage::Report(sender)) => report_sender = Some(sender),
-            None => {}
-        }
+        let report_sender = message.and_then(|message| self.apply(message));
         self.kills.detect_kernel_kills(self.sample.kernel_kills, &mut self.workloads);
 
         // Measure the workloads only when needed. Page cache alone can keep the tasks at their
         // `memory.high` limit, which wakes the guard often, so such rounds must be cheap.
-        let is_stale = self.sample.at_ms - self.measured_ms >= GROWING_INTERVAL_MS;
+        let is_stale = self.sample.at_ms - self.workloads_measured_at_ms >= MEASUREMENT_AGE_MS_MAX;
         let is_full_round = is_stale || report_sender.is_some();
         if is_full_round || self.sample.is_memory_low() {
             self.measure_workloads();
@@ -195,12 +187,24 @@ impl Guard {
 
         // Renew the `memory.low` of Disco's own systemd units, which systemd resets when it
         // reloads.
-        if is_full_round && let Some(slice) = &self.slice {
+        if is_full_round && let Some(slice) = &self.systemd_slice {
             reserve::protect_units(slice);
         }
         if let Some(report_sender) = report_sender {
             let _ = report_sender.try_send(self.report());
         }
+    }
+
+    /// Applies a `message` from the runner. A request for a report is answered only after the next
+    /// measurement, so this returns the channel for that answer.
+    fn apply(&mut self, message: GuardMessage) -> Option<Sender<MemoryReport>> {
+        match message {
+            GuardMessage::SetEnabled(is_on) => self.set_enabled(is_on),
+            GuardMessage::Started { workload, is_adopted } => self.add(*workload, is_adopted),
+            GuardMessage::Ended { pid, counts, is_killed } => self.remove(pid, counts, is_killed),
+            GuardMessage::Report(sender) => return Some(sender),
+        }
+        None
     }
 
     /// Takes a new sample of the machine's memory, and updates for how long it has been thrashing.
@@ -249,14 +253,14 @@ impl Guard {
     /// last low point, makes the guard measure more often for a while.
     fn measure_workloads(&mut self) {
         self.workloads.iter_mut().for_each(Workload::measure);
-        self.measured_ms = self.sample.at_ms;
+        self.workloads_measured_at_ms = self.sample.at_ms;
 
         let used: u64 = self.workloads.iter().map(Workload::used).sum();
-        if used >= self.lowest_total_use + NOISE_BYTES {
+        if used >= self.growth_baseline_bytes + NOISE_BYTES {
             self.frequent_polling_until_ms = self.sample.at_ms + FREQUENT_POLLING_MS;
-            self.lowest_total_use = used;
+            self.growth_baseline_bytes = used;
         } else {
-            self.lowest_total_use = self.lowest_total_use.min(used);
+            self.growth_baseline_bytes = self.growth_baseline_bytes.min(used);
         }
     }
 
@@ -323,8 +327,9 @@ impl Guard {
             victim.stop();
         }
 
-        let killed_children = u32::from(killed_child.is_some());
-        self.kills.add(victim, KillCause::Guard, killed_children);
+        let killed =
+            if killed_child.is_some() { Killed::Children(1) } else { Killed::WholeWorkload };
+        self.kills.add(victim, KillCause::Guard, killed);
         log::warn!(
             "{} {}.{}, which uses {} MiB: {} MiB of memory are left, after a stall of {stall_ms} ms",
             if killed_child.is_some() { "killing a process of" } else { "stopping" },
@@ -346,15 +351,16 @@ impl Guard {
     fn report(&mut self) -> MemoryReport {
         let mut used_by_task = BTreeMap::new();
         // Leave out programs of `disco exec`, which say nothing about what the service's next task
-        // will need. The exception is a task that exists only to run such a program.
+        // will need. But count the program of `disco run`, because its task runs nothing else.
+        let is_from_disco_run = |workload: &Workload| awaits_program(&workload.service);
         let is_counted =
-            |workload: &&Workload| !workload.is_extra_program || awaits_program(&workload.service);
+            |workload: &&Workload| !workload.is_extra_program || is_from_disco_run(workload);
         for workload in self.workloads.iter().filter(is_counted) {
             *used_by_task.entry(workload.task).or_default() += workload.used();
         }
         MemoryReport {
             tasks: used_by_task.into_iter().collect(),
-            is_stalling: self.stall.is_reported(self.sample.at_ms),
+            is_stalling: self.stall.was_long_recently(self.sample.at_ms),
             kills: self.kills.recent(),
         }
     }

@@ -7,6 +7,13 @@ use crate::cgroups::groups::OomCounts;
 use disco_model::cluster::memory::{KILL_KEPT_MS, KILLS_MAX, KillCause, MemoryKill};
 use disco_os::{syscall, wall_clock::wall_ms};
 
+/// Which processes of a workload were killed.
+pub(super) enum Killed {
+    WholeWorkload,
+    /// This many child processes. The workload's main process lives on.
+    Children(u32),
+}
+
 #[derive(Default)]
 pub(super) struct Kills {
     recent: Vec<MemoryKill>,
@@ -21,14 +28,18 @@ impl Kills {
     }
 
     /// Records an out-of-memory kill in `workload`, and drops the oldest record if the list is
-    /// full. `workers` is the number of killed child processes, or 0 if the whole workload is
-    /// killed.
-    pub(super) fn add(&mut self, workload: &Workload, cause: KillCause, workers: u32) {
+    /// full.
+    pub(super) fn add(&mut self, workload: &Workload, cause: KillCause, killed: Killed) {
         if self.recent.len() == KILLS_MAX {
             self.recent.remove(0);
         }
         // Each record gets a later time than the one before it.
         let earliest_ms = self.recent.last().map_or(0, |last| last.at_ms + 1);
+        // The record counts the killed child processes. It has 0 if the whole task was killed.
+        let workers = match killed {
+            Killed::WholeWorkload => 0,
+            Killed::Children(count) => count,
+        };
         // A task survives the kill of an extra program, so that counts as a killed child process.
         let workers = if workload.is_extra_program { workers.max(1) } else { workers };
         self.recent.push(MemoryKill {
@@ -55,11 +66,12 @@ impl Kills {
         if let Some(cause) = counts.cause_since(workload.reported_oom_counts)
             && !workload.is_being_stopped
         {
-            // The record counts the child processes that were killed while the workload lived on.
-            // By convention, 0 means that the whole workload was killed.
-            let killed_children =
-                if is_fatal { 0 } else { counts.kills - workload.reported_oom_counts.kills };
-            self.add(workload, cause, killed_children as u32);
+            let killed = if is_fatal {
+                Killed::WholeWorkload
+            } else {
+                Killed::Children((counts.kills - workload.reported_oom_counts.kills) as u32)
+            };
+            self.add(workload, cause, killed);
             workload.reported_oom_counts = counts;
         }
     }
@@ -76,24 +88,33 @@ impl Kills {
         for workload in workloads.iter_mut().filter(|workload| !workload.is_being_stopped) {
             if workload.has_memory_controller {
                 let counts = OomCounts::of(workload.group.as_deref());
-                let is_fatal = syscall::process_started(workload.pid).is_none();
-                self.record_from_counters(workload, counts, is_fatal);
+                // A process that no longer exists has no start time.
+                let is_main_process_gone = syscall::process_started(workload.pid).is_none();
+                self.record_from_counters(workload, counts, is_main_process_gone);
                 continue;
             }
 
             // Without the cgroup memory controller, only the kernel's log names the victims.
-            // Compare them with the processes that the workload had at its last measurement.
             let killed_pids = logged_pids.get_or_insert_with(|| {
                 measure::last_killed((kill_count - previous_count) as usize)
             });
-            let matching_count =
-                killed_pids.iter().filter(|pid| workload.last_seen_pids.contains(pid)).count();
-            if matching_count > 0 {
-                // A count of 0 children records that the whole workload was killed.
-                let is_fatal = killed_pids.contains(&workload.pid);
-                let killed_children = if is_fatal { 0 } else { matching_count as u32 };
-                self.add(workload, KillCause::Machine, killed_children);
-            }
+            self.record_from_kernel_log(workload, killed_pids);
         }
+    }
+
+    /// Records a kill if `killed_pids`, the victims that the kernel's log names, include processes
+    /// that `workload` had at its last measurement.
+    fn record_from_kernel_log(&mut self, workload: &Workload, killed_pids: &[u32]) {
+        let count = killed_pids.iter().filter(|pid| workload.last_seen_pids.contains(pid)).count();
+        if count == 0 {
+            return;
+        }
+        let killed = if killed_pids.contains(&workload.pid) {
+            Killed::WholeWorkload
+        } else {
+            Killed::Children(count as u32)
+        };
+        // The workload has no cgroup limit, so the whole machine must have run out of memory.
+        self.add(workload, KillCause::Machine, killed);
     }
 }

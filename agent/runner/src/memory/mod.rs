@@ -61,6 +61,12 @@ impl GuardHandle {
         self.send(GuardMessage::Ended { pid, counts, is_killed });
     }
 
+    /// Like [`GuardHandle::ended`], for an extra program such as one of `disco exec`. Its task
+    /// lives on, so a kill by the kernel is recorded as the kill of a child process.
+    pub(crate) fn extra_program_ended(&self, pid: u32, counts: OomCounts) {
+        self.send(GuardMessage::Ended { pid, counts, is_killed: false });
+    }
+
     pub(crate) async fn report(&self) -> MemoryReport {
         let (answer, report) = async_channel::bounded(1);
         self.send(GuardMessage::Report(answer));

@@ -1,12 +1,8 @@
-//! Judges from the kernel's figures how close the machine is to freezing. This module has no I/O.
+//! Judges from the kernel's figures how close the machine is to freezing for lack of memory. This
+//! module has no I/O.
 //!
-//! Without swap, the kernel evicts the code of all programs before it kills one. They then keep
-//! waiting for the disk to bring it back. Such a period of thrashing is called a stall. With swap,
-//! programs can also stall on their heaps while the kernel still has much page cache.
-//!
-//! The thresholds are multiples of the reserve, the memory that should stay free for the system. On
-//! a machine of 512 MB, memory is low below 80 MiB available, and a stall then counts. Below 13 MiB
-//! of headroom, a task is stopped at once, and below 8 MiB it loses its grace period.
+//! A *stall* is a period of thrashing, in which programs keep waiting for evicted pages.
+//! The *reserve* is the amount of memory that should stay free for the system.
 
 use disco_model::cluster::memory::{MachineMemory, reserve};
 
@@ -18,6 +14,8 @@ const STEP_MS_MAX: u64 = 2_000;
 const STALL_LIMIT_MS: u64 = 10_000;
 /// The same while swap is left. A burst of swapping usually passes by itself.
 const SWAPPING_LIMIT_MS: u64 = 60_000;
+/// No decision needs to know of a longer stall than this.
+const STALL_MS_MAX: u64 = SWAPPING_LIMIT_MS;
 /// Even the slowest disk reads more pages a second than this, so fewer cannot cause a stall.
 const SWAP_INS_PER_SECOND_MIN: u64 = 50;
 /// A stall of this length is reported, for `REPORTED_FOR_MS`.
@@ -77,7 +75,11 @@ impl Sample {
         self.memory.available < self.memory.total / 3
     }
 
-    /// Whether the guard must act, after a stall that has lasted `stall_ms`.
+    /// Whether a task must be stopped, after a stall that has lasted `stall_ms`.
+    ///
+    /// For example, on a machine of 512 MB, memory is low when less than 80 MiB are available. A
+    /// long stall then stops a task. If less than 13 MiB can still be allocated, a task is stopped
+    /// at once.
     pub(super) fn is_out_of_memory(&self, stall_ms: u64) -> bool {
         let limit_ms = if self.has_swap_left() { SWAPPING_LIMIT_MS } else { STALL_LIMIT_MS };
 
@@ -98,7 +100,8 @@ impl Sample {
         self.headroom() < self.reserve() / 3
     }
 
-    /// Returns whether memory is too low to wait for the rest of a grace period.
+    /// Returns whether memory is too low to wait for the rest of a grace period. On a machine of
+    /// 512 MB, that means that less than 8 MiB can still be allocated.
     pub(super) fn is_critical(&self) -> bool {
         self.headroom() < self.reserve() / 5
     }
@@ -183,6 +186,11 @@ impl Sample {
     }
 }
 
+/// Tracks for how long the machine has been thrashing.
+///
+/// Without swap, the kernel evicts the code of all programs before it kills one. They then keep
+/// waiting for the disk to bring it back. With swap, programs can also stall on their heaps while
+/// the kernel still has much page cache.
 #[derive(Debug, Default)]
 pub(super) struct Stall {
     last: Option<Sample>,
@@ -206,12 +214,12 @@ impl Stall {
         self.is_stalling = sample.has_stalled_since(&before);
         // One sample can add only a limited time, and the total is capped too.
         self.accumulated_ms = if self.is_stalling {
-            (self.accumulated_ms + passed_ms.min(STEP_MS_MAX)).min(SWAPPING_LIMIT_MS)
+            (self.accumulated_ms + passed_ms.min(STEP_MS_MAX)).min(STALL_MS_MAX)
         } else {
             self.accumulated_ms.saturating_sub(passed_ms)
         };
         // A long stall is reported to the daemon, and stays in the reports for a while.
-        if self.length_ms() >= REPORTED_FROM_MS {
+        if self.is_stalling && self.accumulated_ms >= REPORTED_FROM_MS {
             self.reported_until_ms = sample.at_ms + REPORTED_FOR_MS;
         }
     }
@@ -225,7 +233,8 @@ impl Stall {
         self.accumulated_ms == 0
     }
 
-    pub(super) fn is_reported(&self, now_ms: u64) -> bool {
+    /// Returns whether a long stall is in progress, or has ended only a short time ago.
+    pub(super) fn was_long_recently(&self, now_ms: u64) -> bool {
         now_ms < self.reported_until_ms
     }
 }

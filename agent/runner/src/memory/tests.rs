@@ -323,7 +323,11 @@ fn only_a_wait_for_dropped_memory_is_a_stall() {
                 ..machine(30)
             });
         }
-        assert_eq!([7_000, 40_000].map(|ms| stall.is_reported(ms)), [expected, false], "{name}");
+        assert_eq!(
+            [7_000, 40_000].map(|ms| stall.was_long_recently(ms)),
+            [expected, false],
+            "{name}"
+        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides what to stop when the machine runs out of memory. This module has no I/O.
 //!
-//! The choice depends on size alone. Growth would mislead: a leak takes days, and the last
-//! megabytes then go to whichever task does ordinary work.
+//! The choice looks at how large a task is, not at how fast it grows. Growth would mislead: a leak
+//! takes days, and the last megabytes then go to whichever task does ordinary work.
 
 use super::pressure::Sample;
 
@@ -36,17 +36,17 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the size by which tasks are compared. A stateful task counts half, because a database
-    /// is large by design, and its restart affects all its clients.
-    fn size(&self) -> u64 {
+    /// Returns the size by which tasks are compared. A stateful task counts half, because a
+    /// database is large by design, and its restart affects all its clients.
+    fn weighted_size(&self) -> u64 {
         if self.role == Role::Stateful { self.used / 2 } else { self.used }
     }
 
     /// Adds `oom_score_adj` to the size. As in the kernel, each point is a thousandth of all memory
     /// and swap.
-    fn score(&self, sample: &Sample) -> i64 {
+    fn oom_score(&self, sample: &Sample) -> i64 {
         let point = (sample.memory.total + sample.memory.swap_total) / 1000;
-        self.size().cast_signed() + i64::from(self.oom_score_adj) * point.cast_signed()
+        self.weighted_size().cast_signed() + i64::from(self.oom_score_adj) * point.cast_signed()
     }
 }
 
@@ -60,26 +60,34 @@ pub(super) fn choose(sample: &Sample, stall_ms: u64, tasks: &[Candidate]) -> Opt
         return None;
     }
 
-    // Skip tasks that are exempt from OOM kills, and those so small that stopping them would not
-    // help.
-    let is_eligible =
-        |task: &Candidate| task.oom_score_adj != EXEMPT && task.used >= sample.reserve() / 2;
+    let is_eligible = |task: &Candidate| is_worth_stopping(task, sample);
     let build = tasks.iter().position(|task| task.role == Role::Build && is_eligible(task));
     if build.is_some() {
         return build;
     }
 
-    // Stop no service if the largest consumer of memory cannot be stopped: an exempt task, or the
-    // programs outside of Disco taken together.
-    let largest = tasks.iter().max_by_key(|task| task.size())?;
-    let used_by_tasks = tasks.iter().map(|task| task.used).sum();
-    let other_programs = sample.anonymous.saturating_sub(used_by_tasks);
-    if largest.oom_score_adj == EXEMPT || other_programs > largest.size() {
+    // Do not punish a service for memory that something else has taken.
+    if !can_stop_largest_consumer(tasks, sample) {
         return None;
     }
 
     let eligible = tasks.iter().enumerate().filter(|(_, task)| is_eligible(task));
-    eligible.max_by_key(|(_, task)| task.score(sample)).map(|(index, _)| index)
+    eligible.max_by_key(|(_, task)| task.oom_score(sample)).map(|(index, _)| index)
+}
+
+/// Returns whether `task` may be stopped, and is large enough for that to help. It must use at
+/// least half of the reserve, the memory that should stay free for the system.
+fn is_worth_stopping(task: &Candidate, sample: &Sample) -> bool {
+    task.oom_score_adj != EXEMPT && task.used >= sample.reserve() / 2
+}
+
+/// Returns whether the largest consumer of memory is a task that may be stopped. All programs
+/// outside of Disco count as one consumer.
+fn can_stop_largest_consumer(tasks: &[Candidate], sample: &Sample) -> bool {
+    let Some(largest) = tasks.iter().max_by_key(|task| task.weighted_size()) else { return false };
+    let used_by_tasks = tasks.iter().map(|task| task.used).sum();
+    let used_by_other_programs = sample.anonymous.saturating_sub(used_by_tasks);
+    largest.oom_score_adj != EXEMPT && largest.weighted_size() >= used_by_other_programs
 }
 
 /// The memory of one process, including the pages that it shares with other processes.

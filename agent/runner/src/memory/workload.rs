@@ -140,13 +140,10 @@ impl Workload {
     /// period. The guard cannot choose this workload again.
     pub(super) fn stop(&mut self) {
         self.is_being_stopped = true;
-        self.candidate.oom_score_adj = EXEMPT;
-
-        // If the kernel must kill a process before the grace period ends, it should pick this
-        // workload too.
-        for pid in self.processes() {
-            let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
-        }
+        self.exclude_from_guard_choice();
+        // Memory may run out completely before the grace period ends. The kernel should then kill
+        // this workload, which is ending anyway.
+        self.make_preferred_kernel_victim();
 
         // Round down to whole MiB.
         let used = units::size(self.used() >> 20 << 20);
@@ -161,6 +158,18 @@ impl Workload {
             drains: false,
             is_urgent: true,
         });
+    }
+
+    /// Keeps the memory guard from choosing this workload. The kernel does not see this score.
+    fn exclude_from_guard_choice(&mut self) {
+        self.candidate.oom_score_adj = EXEMPT;
+    }
+
+    /// Gives the workload's processes the highest score for the kernel's OOM killer.
+    fn make_preferred_kernel_victim(&self) {
+        for pid in self.processes() {
+            let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
+        }
     }
 
     /// Kills all of the workload's processes. Unlike an ordinary stop, this does not wait for a
