@@ -58,30 +58,19 @@ pub(crate) async fn serve(
 ) -> io::Result<()> {
     let mut opened_task = None;
     let mut sockets_to_send = Vec::new();
+    let start = |process, succession, data_dir, runner_socket| {
+        start_resident_process(process, succession, data_dir, runner_socket, daemon_uid)
+    };
     let answered = match request {
         // Start `discod links` or the ingress proxy, or a replacement for one of them.
         LinkRequest::Begin { folder, runner } => {
-            start_resident_process(
-                ResidentProcess::Links,
-                ProcessRole::Current,
-                folder,
-                runner,
-                daemon_uid,
-            )
-            .await
+            start(ResidentProcess::Links, ProcessRole::Current, folder, runner).await
         }
         LinkRequest::BeginIngress { folder } => {
-            start_resident_process(
-                ResidentProcess::Ingress,
-                ProcessRole::Current,
-                folder,
-                String::new(),
-                daemon_uid,
-            )
-            .await
+            start(ResidentProcess::Ingress, ProcessRole::Current, folder, String::new()).await
         }
         LinkRequest::BeginSuccessor { role, folder, runner } => {
-            start_resident_process(role, ProcessRole::Successor, folder, runner, daemon_uid).await
+            start(role, ProcessRole::Successor, folder, runner).await
         }
 
         // Inspect the sockets of such a process.
@@ -142,8 +131,10 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Tells the runner's main loop that the links of `task` are open, because a new task's program
-/// waits for that. `answer` is what the request to open them has just got on `stream`.
+/// Tells the runner's main loop that `task` can now connect to the services that it links to. A new
+/// task's program waits for that before it starts.
+///
+/// Call this after a request to set up these links, once its `answer` has been sent on `stream`.
 async fn report_links_open(
     task: TaskNumber,
     answer: &LinkAnswer,
@@ -240,28 +231,24 @@ async fn connect(
     Ok(socket_answer(socket.into()))
 }
 
-/// Starts the long-lived process `role`, which is `discod links` or `discod ingress`, from the
-/// runner's own program. `succession` says whether it is to replace a running one.
-///
-/// `folder` is the daemon's data dir, `runner` the path of the runner's socket, and `daemon` the
-/// daemon's user id.
+/// Starts the long-lived `process`, which is `discod links` or `discod ingress`, from the runner's
+/// own binary. `succession` says whether it is to replace a running one.
 async fn start_resident_process(
-    role: ResidentProcess,
+    process: ResidentProcess,
     succession: ProcessRole,
-    folder: String,
-    runner: String,
-    daemon: u32,
+    data_dir: String,
+    runner_socket: String,
+    daemon_uid: u32,
 ) -> io::Result<AnswerWithSocket> {
     let start = move || {
-        ProcessFiles { folder: Path::new(&folder), role }.start(
-            succession,
-            Path::new("/proc/self/exe"),
-            resident::own_program()?.as_str(),
-            Path::new(&runner),
-            daemon,
-        )
+        let files = ProcessFiles { folder: Path::new(&data_dir), role: process };
+        let binary = Path::new("/proc/self/exe");
+        let binary_sha256 = resident::own_program()?.as_str();
+        files.start(succession, binary, binary_sha256, Path::new(&runner_socket), daemon_uid)
     };
-    helpers::unblock(start).await.map(|()| (LinkAnswer::Done, None))
+    helpers::unblock(start).await?;
+    // This answer comes without a socket.
+    Ok((LinkAnswer::Done, None))
 }
 
 /// Opens a process of the daemon's user or the ingress's user for inspection. The daemon gains no
@@ -289,26 +276,30 @@ fn open_links(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<
     })
 }
 
-/// Answers how `discod links` can reach `task`, which is `None` if it is not running.
+/// Answers how `discod links` can reach a task. The argument is `None` if the task is not running.
 fn address_of(task: Option<TaskFile>) -> LinkAnswer {
     let Some(task) = task else { return LinkAnswer::Refused("the task does not run".into()) };
+
     // The container is connected to the switch, and has an address there.
     if let Some(switched) = task.switch_attachment {
         return LinkAnswer::InSwitch(switched.address);
     }
-    match task.network {
-        // A rootless container with its own user-mode network is reached through forwarded ports.
-        None if task.has_own_relay() => LinkAnswer::Ports(task.ports),
-        // The task shares the node's network.
-        None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
-        // The container is connected directly to the node.
-        Some(network) => match network.own {
+    // The container is connected directly to the node. `own` is the container's address, which
+    // earlier releases did not record.
+    if let Some(direct_connection) = task.network {
+        return match direct_connection.own {
             Some(address) => LinkAnswer::Address(address),
             None => LinkAnswer::Refused(
                 "the task was started by an earlier release: restart its service".into(),
             ),
-        },
+        };
     }
+    // Old releases gave each rootless container a relay process, which forwards ports of the node.
+    if task.has_own_relay() {
+        return LinkAnswer::Ports(task.ports);
+    }
+    // The task shares the node's network.
+    LinkAnswer::NodeNetwork { pid: task.pid, started: task.started }
 }
 
 /// Opens a TCP listener at `address` for a process that may not bind ports below 1024 itself, and

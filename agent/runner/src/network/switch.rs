@@ -141,25 +141,28 @@ pub(crate) async fn watch_half_closed(switch: SharedSwitch) {
 
 /// Keeps the relay running: the process that connects the containers of a node without root to the
 /// machine's network. Replaces it whenever it has ended, and retries the ports that it could not
-/// open. Never returns.
+/// open.
+///
+/// Never returns. The result type matches that of [`watch_firewall`], which a node with root runs
+/// instead.
 pub(crate) async fn watch_relay(switch: SharedSwitch) -> io::Result<()> {
+    // On a node without root, repairing the switch means starting the relay if it is not running,
+    // and sending it its ports.
+    let start_and_configure_relay = Switch::repair_rules;
     loop {
-        // On a node without root, this starts the relay if it is not running, and sends it its
-        // ports.
-        if let Err(error) = switch.with(Switch::repair_rules).await {
+        if let Err(error) = switch.with(start_and_configure_relay).await {
             log::warn!("cannot connect the containers with this machine: {error}");
         }
 
-        // Wait for one of three events: the relay exits, which makes its pidfd readable; other code
-        // starts a new relay or finds that the relay fails; or it is time to retry.
-        let process = switch.with(|switch| switch.relay_process()).await;
-        let ended = async {
-            match process.map(Async::new_nonblocking) {
-                Some(Ok(process)) => drop(process.readable().await),
+        let pidfd = switch.with(|switch| switch.relay_process()).await;
+        let relay_exited = async {
+            match pidfd.map(Async::new_nonblocking) {
+                Some(Ok(pidfd)) => drop(pidfd.readable().await),
                 _ => std::future::pending().await,
             }
         };
-        ended.or(relay::until_changed()).or(until_retry(&switch)).await;
+        // `until_changed` completes when the relay has been replaced or has failed elsewhere.
+        relay_exited.or(relay::until_changed()).or(until_retry(&switch)).await;
         // Let a burst of changes finish.
         Timer::after(DEBOUNCE).await;
     }
@@ -184,7 +187,8 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
     loop {
         let folder = folder.clone();
         let rewrites_all = std::mem::take(&mut is_first);
-        // Restore the rules for the switch, and those for containers that are connected directly.
+        // Most containers are behind the switch. Others bypass it and have firewall rules of their
+        // own, which `reconnect` restores.
         let restore_rules =
             move |switch: &mut Switch| switch.repair_rules().and(reconnect(&folder, rewrites_all));
         if let Err(error) = switch.with(restore_rules).await {
@@ -197,7 +201,7 @@ pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io:
             Ok(())
         };
         sockets[0].readable().or(sockets[1].readable()).or(retry).await?;
-        skip_burst(&sockets).await;
+        debounce_and_drain(&sockets).await;
     }
 }
 
@@ -215,7 +219,7 @@ pub(crate) async fn watch_addresses(switch: SharedSwitch) -> io::Result<()> {
             log::warn!("cannot open the containers' ports at this machine's addresses: {error}");
         }
         sockets[0].readable().await?;
-        skip_burst(&sockets).await;
+        debounce_and_drain(&sockets).await;
     }
 }
 
@@ -228,7 +232,7 @@ fn subscribe(protocol: Option<Protocol>, groups: u32) -> io::Result<Async<OwnedF
 }
 
 /// Lets a burst of changes finish, and discards its notifications.
-async fn skip_burst(sockets: &[Async<OwnedFd>]) {
+async fn debounce_and_drain(sockets: &[Async<OwnedFd>]) {
     Timer::after(DEBOUNCE).await;
     for socket in sockets {
         while matches!(
