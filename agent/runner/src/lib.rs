@@ -2,7 +2,8 @@
 //! services). Disco's daemon sends it requests over a Unix socket. This file sets the runner up.
 //!
 //! The runner keeps running while the daemon restarts, so it still learns the tasks' exit codes,
-//! and their output still reaches their logs.
+//! and their output still reaches their logs. Its only outgoing network connections are its tasks'
+//! health checks.
 
 #![warn(unreachable_pub)]
 
@@ -84,7 +85,8 @@ pub struct RunnerSettings {
     pub starter: Starter,
 }
 
-/// Who has started the runner.
+/// Who has started the runner. See also `daemon::runner`, which starts it, and `drivers::runtime`,
+/// the daemon's client for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Starter {
     /// The daemon of this node started the runner, so the runner has the same rights as the daemon.
@@ -96,6 +98,28 @@ pub enum Starter {
 }
 
 impl RunnerSettings {
+    /// Creates the folder for the tasks' records if it is missing. Opening the records does that.
+    fn create_folder(&self) -> io::Result<()> {
+        TaskRecords::open(self.folder.clone(), None).map(drop)
+    }
+
+    /// Returns the uid and gid that the runner's socket must get, so that the daemon can connect.
+    fn socket_owner(&self) -> Option<(u32, u32)> {
+        match &self.starter {
+            // The runner has the same user as the daemon, so nothing needs to change.
+            Starter::Daemon(_) => None,
+            // The runner is root.
+            Starter::ServiceManager { daemon, .. } => {
+                Some((daemon.identity.uid, daemon.identity.gid))
+            }
+        }
+    }
+
+    /// Returns Disco's own folders, which containers must not get access to.
+    fn private_folders(&self) -> Vec<PathBuf> {
+        container::protected_folders(&self.folder, &self.logs, &self.socket())
+    }
+
     fn socket(&self) -> PathBuf {
         match &self.starter {
             Starter::Daemon(_) => self.folder.join(disco_model::services::runner::SOCKET),
@@ -128,8 +152,7 @@ impl PreparedRunner {
     /// # Errors
     /// The folder cannot be used, or the socket cannot be made.
     pub fn new(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
-        // This creates the folder if it is missing.
-        TaskRecords::open(setting.folder.clone(), None)?;
+        setting.create_folder()?;
         let lock = match lock_file::lock(&setting.folder.join("runner.lock")) {
             Ok(lock) => lock,
             Err(LockError::Held { .. }) => return Ok(None),
@@ -143,14 +166,7 @@ impl PreparedRunner {
             // Set the mode in a separate step, because mkdir(2) applies the process's umask.
             fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
         }
-        // A runner that runs as root gives the socket to the daemon's user.
-        let owner = match &setting.starter {
-            Starter::Daemon(_) => None,
-            Starter::ServiceManager { daemon, .. } => {
-                Some((daemon.identity.uid, daemon.identity.gid))
-            }
-        };
-        let listener = resident::listen(&path, owner)?;
+        let listener = resident::listen(&path, setting.socket_owner())?;
         Ok(Some(PreparedRunner {
             settings: setting,
             listener,
@@ -194,19 +210,9 @@ impl PreparedRunner {
     /// # Errors
     /// The socket fails.
     pub async fn run(self, spawner: Arc<Executor<'static>>) -> io::Result<()> {
-        let private_folders = container::protected_folders(
-            &self.settings.folder,
-            &self.settings.logs,
-            &self.settings.socket(),
-        );
-        let PreparedRunner {
-            settings: RunnerSettings { folder, logs, starter },
-            listener,
-            lock,
-            upgrade_requester: asker,
-            inherited_output: former_output,
-            children,
-        } = self;
+        let private_folders = self.settings.private_folders();
+        let Self { settings, listener, lock, upgrade_requester, inherited_output, children } = self;
+        let RunnerSettings { folder, logs, starter } = settings;
 
         reap_in_background(children);
         let (messages, inbox) = async_channel::unbounded();
@@ -219,10 +225,7 @@ impl PreparedRunner {
                 (None, Users::OnePerService { daemon }, SystemdScope::find())
             }
         };
-        let daemon = match &users {
-            Users::Ours => syscall::effective_uid(),
-            Users::OnePerService { daemon } => daemon.identity.uid,
-        };
+        let daemon = daemon_uid(&users);
 
         let data_dir = logs.parent().unwrap_or(&logs).into();
         let output = spawn_log_writer(logs, &users, scope, messages.clone(), &spawner);
@@ -269,9 +272,9 @@ impl PreparedRunner {
 
         // After an upgrade, the tasks' output pipes have now been reopened, so the inherited
         // descriptors can be closed. That also makes the old log writer process exit.
-        drop(former_output);
-        if let Some(asker) = asker {
-            renewal::report_done(asker);
+        drop(inherited_output);
+        if let Some(requester) = upgrade_requester {
+            renewal::report_done(requester);
         }
 
         listener.set_nonblocking(true)?;
@@ -327,6 +330,14 @@ async fn serve_until_exit(
     }
 }
 
+/// Returns the id of the Unix user that the daemon runs as.
+fn daemon_uid(users: &Users) -> u32 {
+    match users {
+        Users::Ours => syscall::effective_uid(),
+        Users::OnePerService { daemon } => daemon.identity.uid,
+    }
+}
+
 /// Reaps these child processes on a helper thread, so that they do not remain as zombies.
 fn reap_in_background(children: Vec<u32>) {
     if children.is_empty() {
@@ -340,7 +351,8 @@ fn reap_in_background(children: Vec<u32>) {
 }
 
 /// Spawns the future that runs the log writer, the child process that writes the tasks' output into
-/// the folder `logs`. Output that it loses is reported to the supervisor through `messages`.
+/// the folder `logs`. It is a separate process because a disk may hang. Output that it loses is
+/// reported to the supervisor through `messages`.
 fn spawn_log_writer(
     logs: PathBuf,
     users: &Users,
@@ -391,9 +403,5 @@ fn spawn_network_watchers(
 /// Stops the replication (DRBD) of this node's mirrored volumes, once all tasks have ended for a
 /// shutdown of the machine.
 async fn stop_volume_mirroring(runner_folder: PathBuf) {
-    let are_tasks_running = false;
-    helpers::unblock(move || {
-        mirror::stop_all(&runner_folder, are_tasks_running, tasks::kill::kill_without_waiting)
-    })
-    .await;
+    helpers::unblock(move || tasks::kill::stop_all_mirrors(&runner_folder)).await;
 }

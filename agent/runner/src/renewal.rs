@@ -1,12 +1,6 @@
 //! Upgrades the runner, the parent process of this node's tasks, while the tasks keep running. The
 //! runner replaces its binary with execve(2), so it keeps its pid and still gets the tasks' exit
 //! codes. The new binary finds the tasks through their records on disk, as after a crash.
-//!
-//! The new binary inherits the runner's lock file, its socket, and the connection of the process
-//! that requested the upgrade, which it answers once it has found the tasks. If that takes too
-//! long, an alarm kills it, and the service manager or the daemon starts the usual binary again.
-//! It also inherits the tasks' output pipes, so that no unread output is lost, and the socket of
-//! the old log writer process, which keeps working until that socket is closed.
 
 use super::{task_logs::output::LogWriterHandle, tasks::watch};
 use crate::error::RunnerError;
@@ -15,6 +9,7 @@ use disco_os::{frame, helpers, probe, process, syscall};
 use futures_lite::FutureExt;
 use smol::Async;
 use std::{
+    convert::Infallible,
     env,
     ffi::OsString,
     fs::File,
@@ -121,24 +116,25 @@ impl UpgradeRequest {
                 to the disk; try again later";
             return io::Error::new(ErrorKind::TimedOut, reason);
         };
-        match self.execute(lock, listener, &output.descriptors()) {
-            Ok(execve_error) => execve_error,
-            Err(duplication_error) => duplication_error,
-        }
+        let Err(error) = self.execute(lock, listener, &output.descriptors());
+        error
     }
 
-    /// Executes the new binary in this process. It inherits `lock`, `listener`, the requester's
-    /// connection and the descriptors in `output`, and gets their numbers as an argument. An alarm
-    /// kills it if it does not take over in time.
+    /// Executes the new binary in this process, and returns only on failure. The new binary gets
+    /// the numbers of these inherited descriptors as an argument:
+    /// - the runner's `lock` file and its `listener`;
+    /// - the requester's connection, on which it answers once it has found the tasks;
+    /// - `output`: the tasks' output pipes, so that no unread output is lost, and the socket of the
+    ///   old log writer process, which keeps working until that socket is closed.
     ///
-    /// Returns only on failure. `Ok` contains the error of execve(2), and `Err` means that a
-    /// descriptor could not be duplicated.
+    /// An alarm kills the new binary if it does not find the tasks in time. The service manager or
+    /// the daemon then starts the usual binary again.
     fn execute(
         &self,
         lock: &File,
         listener: &Async<UnixListener>,
         output: &[OwnedFd],
-    ) -> io::Result<io::Error> {
+    ) -> io::Result<Infallible> {
         let runner_descriptors = [lock.as_fd(), listener.as_fd(), self.connection.as_fd()];
         // Unlike the originals, the duplicates stay open across execve(2).
         let inherited = runner_descriptors
@@ -155,7 +151,7 @@ impl UpgradeRequest {
         log::logger().flush();
         let mut command = Command::new(&self.program);
         command.arg0("discod").args(own_arguments()).arg(INHERITED_DESCRIPTORS_OPTION).arg(numbers);
-        Ok(process::execute(&mut command, TAKEOVER_TIMEOUT_S))
+        Err(process::execute(&mut command, TAKEOVER_TIMEOUT_S))
     }
 }
 
@@ -184,8 +180,8 @@ pub struct InheritedDescriptors {
 
 impl InheritedDescriptors {
     /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is
-    /// the value of the option `INHERITED_DESCRIPTORS_OPTION`. Returns `None` if it is not a valid list of open
-    /// descriptors.
+    /// the value of the option `INHERITED_DESCRIPTORS_OPTION`. Returns `None` if it is not a valid
+    /// list of open descriptors.
     pub fn take(numbers: &str) -> Option<InheritedDescriptors> {
         let take = |number: &str| {
             let descriptor = number.parse().ok()?;

@@ -16,6 +16,13 @@ use disco_model::{
 use disco_os::helpers;
 use std::{collections::BTreeMap, path::Path};
 
+/// How to report a task that has no health check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WithoutHealthCheck {
+    Ready,
+    NotReadyYet,
+}
+
 pub(super) struct RunningTask {
     pub ports: BTreeMap<u16, u16>,
     /// The TCP ports on which the task listens in its own network, once they are known.
@@ -51,42 +58,35 @@ pub(super) struct RunningTask {
     pub is_found_dead: bool,
     /// See `TaskOrder::inherits_data`.
     copies_predecessor_files: bool,
-    attachment: Option<NetworkAttachment>,
+    network_attachment: Option<NetworkAttachment>,
     /// The task whose network it shares, and how it is stopped when that one has ended.
     network_owner: Option<(TaskNumber, StopRequest)>,
     _reserved: ReservedPorts,
 }
 
 impl RunningTask {
-    /// Creates the runner's in-memory state for `task`. A message on `stop` stops the task, and one
-    /// on `linked` lets its program start once it can reach other services. `reserved` keeps its
-    /// ports on the node bound. `has_begun` says whether its program has started already.
+    /// Creates the runner's in-memory state for a task from `task`, its record on disk.
+    ///
+    /// A message on `stop` stops the task. A message on `network_ready` lets its program start.
+    /// `reserved` keeps its ports on the node bound. `has_begun` says whether its program has
+    /// started already.
     pub(crate) fn new(
         task: &TaskFile,
         stop: Sender<StopRequest>,
-        linked: Sender<()>,
+        network_ready: Sender<()>,
         reserved: ReservedPorts,
         has_begun: bool,
     ) -> RunningTask {
-        // A task that shares another task's network namespace must stop when that task exits.
-        let owner_and_stop_request = match task.order.shares_network_with {
-            Some(owner) if task.stopping.is_none() => {
-                let failure = Some("the task whose network it shares has exited".into());
-                Some((owner, StopRequest { failure, ..task.declared_stop() }))
-            }
-            _ => None,
-        };
-
         RunningTask {
-            attachment: task.attachment(),
-            network_owner: owner_and_stop_request,
+            network_owner: network_owner_of(task),
+            network_attachment: task.attachment(),
             ports: task.ports.clone(),
             listening: None,
             written_mounts: crate::storage::disk_report::WritableMounts::of(task),
             pid: task.pid,
             cgroup: task.cgroup.clone(),
             stop,
-            network_ready: linked,
+            network_ready,
             checks: None,
             first_start: None,
             delete_record_on_exit: false,
@@ -97,15 +97,16 @@ impl RunningTask {
             has_exec_request: false,
             has_begun,
             is_found_dead: false,
+            // A new container may have to copy files from the container that it replaces.
             copies_predecessor_files: task.order.inherits_data(),
             _reserved: reserved,
         }
     }
 
     /// Builds the event that reports the task's current state to the daemon. The task is ready once
-    /// its program has started and its health check has passed. For a task without a health check,
-    /// `is_ready_without_check` takes the place of the check's result.
-    pub(crate) fn status_event(&self, is_ready_without_check: bool) -> TaskEvent {
+    /// its program has started and its health check has passed. `default` applies to a task that
+    /// has no health check.
+    pub(crate) fn status_event(&self, default: WithoutHealthCheck) -> TaskEvent {
         // `Building` tells the daemon that the task is neither up nor ended yet. Use it for a task
         // whose process was lost, as in a power cut, until the runner has cleaned up and reports
         // the end. If it were reported as up, the daemon would restart it without first waiting for
@@ -119,7 +120,7 @@ impl RunningTask {
         }
         let is_healthy = match &self.checks {
             Some(checks) => checks.passed,
-            None => is_ready_without_check,
+            None => default == WithoutHealthCheck::Ready,
         };
         TaskEvent::Up {
             pid: self.pid,
@@ -128,8 +129,7 @@ impl RunningTask {
             // The settings by which the daemon judges the results of the health check, if there is
             // one.
             limits: self.checks.as_ref().map(Checks::limits),
-            // How the task is connected to the container network.
-            attachment: self.attachment,
+            attachment: self.network_attachment,
         }
     }
 
@@ -214,34 +214,62 @@ impl RunningTask {
     }
 }
 
-/// Pauses the `tasks` that use `volume` before a backup, or resumes them afterwards if
-/// `should_pause` is false.
-///
-/// When pausing, returns whether all of them have stopped. When resuming, returns whether all were
-/// paused for the backup and could be resumed. So two true results mean that the backup saw files
-/// that did not change.
+/// Pauses the `tasks` that use `volume`, so that a backup can read files that do not change.
+/// Returns whether all of their processes have stopped.
 pub(super) async fn pause_for_backup(
     tasks: &mut BTreeMap<TaskNumber, RunningTask>,
     volume: u64,
-    should_pause: bool,
 ) -> bool {
-    let mut all_paused = true;
+    let mut have_all_stopped = true;
     for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {
-        let was_paused_for_backup = std::mem::replace(&mut task.is_paused_for_backup, should_pause);
-
-        // First pause or resume the task's own processes. Skip this if the daemon has paused the
-        // task for another reason.
-        let is_done = task.is_paused || task.freeze(*number, should_pause).await;
-        // A task that started during the backup was never paused, and may have changed the files.
-        let has_run_during_backup = !should_pause && !was_paused_for_backup;
-        all_paused &= is_done && !has_run_during_backup;
-
-        // In either case, do the same for the extra programs that `disco exec` has started in the
-        // task. When pausing, this also waits until all processes have stopped.
+        task.is_paused_for_backup = true;
+        // The daemon may have paused the task already, for another reason.
+        if !task.is_paused {
+            have_all_stopped &= task.freeze(*number, true).await;
+        }
+        // Programs of `disco exec` are outside the task's cgroup, but can write to the volume too.
         if let Some(group) = task.cgroup.clone() {
-            all_paused &=
-                helpers::unblock(move || pause::for_backup(Path::new(&group), should_pause)).await;
+            have_all_stopped &=
+                helpers::unblock(move || pause::freeze_exec_programs_and_wait(Path::new(&group)))
+                    .await;
         }
     }
-    all_paused
+    have_all_stopped
+}
+
+/// Resumes the `tasks` that use `volume`, after a backup has read its files. Returns whether all of
+/// them had been paused for the backup, and could be resumed.
+pub(super) async fn resume_after_backup(
+    tasks: &mut BTreeMap<TaskNumber, RunningTask>,
+    volume: u64,
+) -> bool {
+    let mut is_success = true;
+    for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {
+        // A task that started during the backup was never paused, and may have changed the files.
+        if !task.is_paused_for_backup {
+            is_success = false;
+        }
+        task.is_paused_for_backup = false;
+
+        // If the daemon has paused the task for another reason, the task stays paused.
+        if !task.is_paused {
+            is_success &= task.freeze(*number, false).await;
+        }
+        if let Some(group) = task.cgroup.clone() {
+            helpers::unblock(move || pause::thaw_exec_programs(Path::new(&group))).await;
+        }
+    }
+    is_success
+}
+
+/// If `task` shares the network namespace of another task, it must stop when that task exits.
+/// Returns the other task's number, and the stop request to send then. Returns `None` if `task`
+/// shares no network, or is stopping already.
+fn network_owner_of(task: &TaskFile) -> Option<(TaskNumber, StopRequest)> {
+    let owner = task.order.shares_network_with?;
+    if task.stopping.is_some() {
+        return None;
+    }
+    let failure = Some("the task whose network it shares has exited".into());
+    Some((owner, StopRequest { failure, ..task.declared_stop() }))
 }

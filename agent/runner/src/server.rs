@@ -93,38 +93,31 @@ fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
 async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
     let Shared { daemon, layers, switch, guard, lease, spawner, messages } = shared;
     let stream = Arc::new(stream);
-    let result = match disco_os::frame::receive::<Request>(&mut &*stream).await {
-        Ok(Some(Request::Hello(node))) => {
+    let request = match disco_os::frame::receive::<Request>(&mut &*stream).await {
+        Ok(Some(request)) => request,
+        Ok(None) => return,
+        Err(error) => return log_broken_connection(&error),
+    };
+    let result = match request {
+        Request::Hello(node) => {
             serve_task_calls(connection, node, stream, &lease, spawner, messages).await
         }
-        Ok(Some(Request::Exec(order))) => {
-            serve_exec(&stream, order, ExecOptions::default(), &messages).await
-        }
-        Ok(Some(Request::ExecAs { order, user })) => {
+        Request::Exec(order) => serve_exec(&stream, order, ExecOptions::default(), &messages).await,
+        Request::ExecAs { order, user } => {
             let options = ExecOptions { user: Some(user), is_detached: false };
             serve_exec(&stream, order, options, &messages).await
         }
-        Ok(Some(Request::ExecDetached { order, user })) => {
+        Request::ExecDetached { order, user } => {
             serve_exec(&stream, order, ExecOptions { user, is_detached: true }, &messages).await
         }
-        Ok(Some(Request::Usage)) => {
+        Request::Usage => {
             send_result_of(&stream, running_tasks(&messages).await, tasks::usage::of_tasks).await
         }
-        Ok(Some(Request::Disks)) => serve_disk_test(&stream, layers, &messages).await,
-        Ok(Some(Request::Memory)) => {
-            disco_os::frame::send(&mut &*stream, &guard.report().await).await
-        }
-        Ok(Some(Request::NetworkTrouble)) => {
-            disco_os::frame::send(&mut &*stream, &switch.trouble()).await
-        }
-        Ok(Some(Request::DiskUse)) => {
-            let usage = |layers: Arc<Path>| {
-                with_all_files(|| Ok(storage::disk_report::usage(runner_folder_of(&layers))))
-                    .unwrap_or_default()
-            };
-            send_result_of(&stream, layers, usage).await
-        }
-        Ok(Some(Request::CleanBuildCache { cluster, order })) => {
+        Request::Disks => serve_disk_test(&stream, layers, &messages).await,
+        Request::Memory => disco_os::frame::send(&mut &*stream, &guard.report().await).await,
+        Request::NetworkTrouble => disco_os::frame::send(&mut &*stream, &switch.trouble()).await,
+        Request::DiskUse => send_disk_usage(&stream, layers).await,
+        Request::CleanBuildCache { cluster, order } => {
             let cache = storage::build_cache::folder(runner_folder_of(&layers), cluster);
             let clean = move |tasks: Vec<_>| storage::build_cache::serve(&cache, &order, &tasks);
             let _ = messages.send(Message::JobStarted).await;
@@ -132,99 +125,95 @@ async fn serve(connection: u64, stream: Async<UnixStream>, shared: Shared) {
             let _ = messages.send(Message::JobEnded).await;
             result
         }
-        Ok(Some(Request::FolderSums(path))) => {
-            send_result_of(&stream, path, |path| {
-                with_all_files(|| disco_os::folder::sums::of(path.as_ref())).ok()
-            })
-            .await
-        }
+        Request::FolderSums(path) => send_folder_checksums(&stream, path).await,
         // This request asks either whether a device such as a GPU exists, or whether a path has
         // data.
-        Ok(Some(Request::IsFilled(name))) if is_cdi_device(&name) => {
+        Request::IsFilled(name) if is_cdi_device(&name) => {
             send_result_of(&stream, name, |name| container::cdi::has_device(&name)).await
         }
-        Ok(Some(Request::IsFilled(path))) => {
-            send_result_of(&stream, path, |path| {
-                with_all_files(|| disco_os::disk::has_data(path.as_ref())).unwrap_or(true)
-            })
-            .await
-        }
-        Ok(Some(Request::Layer { digest, bytes, below })) => {
+        Request::IsFilled(path) => send_whether_path_has_data(&stream, path).await,
+        Request::Layer { digest, bytes, below } => {
             let _ = messages.send(Message::JobStarted).await;
             let result = layers::unpack(&layers, &stream, bytes, digest, &below).await;
             let _ = messages.send(Message::JobEnded).await;
             result
         }
         // The daemon uses this empty request as a ping.
-        Ok(Some(Request::Layers { wanted, keep: None })) if wanted.is_empty() => {
+        Request::Layers { wanted, keep: None } if wanted.is_empty() => {
             disco_os::frame::send(&mut &*stream, &wanted).await
         }
-        Ok(Some(Request::Layers { wanted, keep })) => {
+        Request::Layers { wanted, keep } => {
             serve_missing_layers(&stream, layers, wanted, keep, &messages).await
         }
-        Ok(Some(Request::Link(request))) => {
+        Request::Link(request) => {
             network::links::serve(&stream, request, daemon, &switch, &messages).await
         }
-        Ok(Some(Request::Neighbours { cluster, query })) => {
-            Box::pin(serve_neighbours(
-                &stream,
-                runner_folder_of(&layers),
-                cluster,
-                &query,
-                &messages,
-            ))
-            .await
+        Request::Neighbours { cluster, query } => {
+            let runner_folder = runner_folder_of(&layers);
+            Box::pin(serve_neighbours(&stream, runner_folder, cluster, &query, &messages)).await
         }
-        Ok(Some(Request::Docker { socket, query })) => {
+        Request::Docker { socket, query } => {
             Box::pin(docker::serve(&stream, Path::new(&socket), query)).await
         }
-        Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
+        Request::Volume { cluster, name, number, work, size, device } => {
             let _ = messages.send(Message::JobStarted).await;
-            let result = volume_data::serve(
-                runner_folder_of(&layers),
-                &stream,
-                (cluster, device),
-                (&name, number),
-                (work, size),
-                &messages,
-            )
-            .await;
+            let request =
+                volume_data::VolumeRequest { cluster, name: &name, number, work, size, device };
+            let result =
+                volume_data::serve(runner_folder_of(&layers), &stream, request, &messages).await;
             let _ = messages.send(Message::JobEnded).await;
             result
         }
-        Ok(Some(Request::MirrorSupport)) => {
-            disco_os::frame::send(&mut &*stream, &mirror::support()).await
-        }
-        Ok(Some(Request::Mirror { node, folder, order })) => {
+        Request::MirrorSupport => disco_os::frame::send(&mut &*stream, &mirror::support()).await,
+        Request::Mirror { node, folder, order } => {
             let _ = messages.send(Message::JobStarted).await;
-            let result = volume_data::serve_mirror(
-                runner_folder_of(&layers).into(),
-                &stream,
-                node,
-                folder,
-                order,
-            )
-            .await;
+            let runner_folder = runner_folder_of(&layers).into();
+            let result =
+                volume_data::serve_mirror(runner_folder, &stream, node, folder, order).await;
             let _ = messages.send(Message::JobEnded).await;
             result
         }
-        Ok(Some(Request::Files { node, place, work })) => {
+        Request::Files { node, place, work } => {
             Box::pin(serve_files(&stream, (node, place, work), &messages)).await
         }
-        Ok(Some(Request::Program)) => send_binary_digest(&stream).await,
-        Ok(Some(Request::Renew { program })) => serve_upgrade(&stream, program, &messages).await,
+        Request::Program => send_binary_digest(&stream).await,
+        Request::Renew { program } => serve_upgrade(&stream, program, &messages).await,
         // A task call is valid only after `Hello`.
-        Ok(Some(Request::Call { .. }) | None) => Ok(()),
-        Err(error) => Err(error),
+        Request::Call { .. } => Ok(()),
     };
+    if let Err(error) = result {
+        log_broken_connection(&error);
+    }
+}
 
-    // A program of `disco exec` often ends before the runner has read all input that the daemon
-    // sent for it. The kernel then resets the connection, which is not an error.
-    if let Err(error) = result
-        && error.kind() != ErrorKind::ConnectionReset
-    {
+/// Logs `error`, unless it is a reset. A program of `disco exec` often ends before the runner has
+/// read all input that the daemon sent for it. The kernel then resets the connection.
+fn log_broken_connection(error: &io::Error) {
+    if error.kind() != ErrorKind::ConnectionReset {
         log::warn!("a connection from the daemon broke: {error}");
     }
+}
+
+/// Sends how much disk space the files in the runner's folder take.
+async fn send_disk_usage(stream: &Async<UnixStream>, layers_folder: Arc<Path>) -> io::Result<()> {
+    let usage = |layers: Arc<Path>| {
+        with_all_files(|| Ok(storage::disk_report::usage(runner_folder_of(&layers))))
+            .unwrap_or_default()
+    };
+    send_result_of(stream, layers_folder, usage).await
+}
+
+/// Sends the checksums of the folder at `path`, or `None` if it cannot be read.
+async fn send_folder_checksums(stream: &Async<UnixStream>, path: String) -> io::Result<()> {
+    let sums = |path: String| with_all_files(|| disco_os::folder::sums::of(path.as_ref())).ok();
+    send_result_of(stream, path, sums).await
+}
+
+/// Sends whether there is data at `path`. If that cannot be found out, the answer is yes.
+async fn send_whether_path_has_data(stream: &Async<UnixStream>, path: String) -> io::Result<()> {
+    let has_data =
+        |path: String| with_all_files(|| disco_os::disk::has_data(path.as_ref())).unwrap_or(true);
+    send_result_of(stream, path, has_data).await
 }
 
 /// Tests the runner's own disk and the disks that running tasks write to, and sends the results.
@@ -320,37 +309,39 @@ async fn written_mounts(messages: &Sender<Message>) -> Vec<storage::disk_report:
 }
 
 /// Tells the daemon which other programs on the machine, such as Docker's containers, write to the
-/// folders of bind mounts. `runner` is the runner's folder.
+/// folders of bind mounts.
 ///
 /// The daemon either asks once about given paths, or regularly about the mounts of all running
 /// tasks (`of_running_tasks`).
 async fn serve_neighbours(
     stream: &Async<UnixStream>,
-    runner: &Path,
+    runner_folder: &Path,
     cluster: ClusterId,
     query: &NeighbourQuery,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
-    // Even an idle node asks regularly. So get the tasks' writable mounts from the supervisor, and
-    // answer at once if none is a bind mount. That shortcut does not apply if the query also wants
-    // the containers of Docker Compose projects (`stacks`) listed.
+    // The regular query must be cheap, because even an idle node sends it. So answer at once if no
+    // task writes to a bind mount, and the query names no Docker Compose projects (`stacks`).
     let is_only_about_running_tasks = query.of_running_tasks && query.stacks.is_empty();
-    if is_only_about_running_tasks
-        && !written_mounts(messages).await.iter().any(|mounts| mounts.has_bind_mount())
-    {
+    if is_only_about_running_tasks && !does_any_task_write_to_bind_mount(messages).await {
         return disco_os::frame::send(&mut &*stream, &NeighbourReport::default()).await;
     }
-    // These two messages keep the runner from exiting during the search.
+
+    // `JobStarted` keeps the runner from exiting until `JobEnded`.
     let _ = messages.send(Message::JobStarted).await;
     let report = if query.of_running_tasks {
-        // Skip the search if the last ones found nothing, and the machine still has the same
-        // containers.
-        storage::neighbours::search_if_changed(runner, cluster, query).await
+        // This skips the search if recent searches have found nothing, and the machine still has
+        // the same containers.
+        storage::neighbours::search_if_changed(runner_folder, cluster, query).await
     } else {
-        storage::neighbours::search_other_writers(runner, cluster, query).await
+        storage::neighbours::search_other_writers(runner_folder, cluster, query).await
     };
     let _ = messages.send(Message::JobEnded).await;
     disco_os::frame::send(&mut &*stream, &report?).await
+}
+
+async fn does_any_task_write_to_bind_mount(messages: &Sender<Message>) -> bool {
+    written_mounts(messages).await.iter().any(|mounts| mounts.has_bind_mount())
 }
 
 /// Runs a program of `disco exec` or `disco run` in a task, with its input and output on `stream`.

@@ -1,16 +1,12 @@
-//! Distinguishes a task that a shutdown of the machine has stopped from a task that has exited by
-//! itself. The former must start again after the boot, whatever its restart policy.
+//! Handles a shutdown of the machine in the runner, the parent process of this node's tasks.
 //!
-//! Normally systemd stops the runner (the tasks' parent process) first, and the runner stops the
-//! tasks as `disco stop` does. But an init system may also signal all processes at once, and a
-//! server then exits with 0 like a finished job. So a task that exits unasked gets a marker file,
-//! which is deleted once Disco's daemon is seen to have survived. A task that is still marked at
-//! the next boot counts as stopped by a shutdown.
+//! A task that a shutdown has stopped must start again after the boot, whatever its restart policy.
+//! A marker file on disk identifies such a task.
 
 use super::{
     message::{Message, Shutdown},
-    mirror,
     record::{self, TaskFile, TaskRecords},
+    tasks::kill,
 };
 use async_channel::Sender;
 use disco_model::services::task::SHUT_DOWN;
@@ -31,7 +27,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns whether systemd is shutting the machine down. Returns `false` if systemd does not answer
 /// in time.
-pub(crate) async fn has_begun() -> bool {
+pub(crate) async fn is_machine_shutting_down() -> bool {
     let query = helpers::unblock(|| {
         Command::new("systemctl")
             .arg("is-system-running")
@@ -63,20 +59,16 @@ pub(crate) async fn watch(tasks: TaskRecords, is_service: bool, messages: Sender
     let timeout = async { _ = Timer::after(STEP_TIMEOUT).await };
     helpers::unblock(move || mark_running_tasks(&tasks)).or(timeout).await;
 
-    let is_shutting_down = is_service && has_begun().await;
+    let is_shutting_down = is_service && is_machine_shutting_down().await;
     if !is_shutting_down || messages.send(Message::ShutDown(Shutdown::Stopping)).await.is_err() {
         std::process::exit(0);
     }
 
     // A volume that is mirrored to another node (DRBD) can block all writes. Its task could then
-    // never exit, and would hold up the shutdown. So keep detaching such volumes by force.
-    let are_tasks_running = true;
+    // never exit, and would hold up the shutdown.
     loop {
         let folder = runner_folder.clone();
-        helpers::unblock(move || {
-            mirror::stop_all(&folder, are_tasks_running, crate::tasks::kill::kill_without_waiting)
-        })
-        .await;
+        helpers::unblock(move || kill::detach_blocked_mirrors(&folder)).await;
         Timer::after(Duration::from_secs(1)).await;
     }
 }
@@ -93,6 +85,11 @@ fn mark_running_tasks(tasks: &TaskRecords) {
 
 /// Finds the tasks of an earlier boot that still have their marker file, and writes into their
 /// records that a shutdown has stopped them. They then start again, whatever their restart policy.
+///
+/// Normally systemd stops the runner first, and the runner stops the tasks as `disco stop` does.
+/// But an init system may also signal all processes at once. A server then exits with 0, like a
+/// finished job. So a task that exits unasked gets a marker file too. That file is deleted if
+/// Disco's daemon keeps running, because there was no shutdown then.
 pub(crate) fn record_tasks_ended_by_shutdown(tasks: &TaskRecords) {
     let Ok(boot) = process::boot() else { return };
     for mut task in record::all_in(tasks.runner_folder()).unwrap_or_default() {

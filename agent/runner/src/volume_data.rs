@@ -32,31 +32,47 @@ use std::{
 /// The number keeps them apart.
 const NODE_FOLDER: &str = "node-folder";
 
-/// Carries out one request for the volume `name` with the id `number`, and answers on `stream`.
-/// `runner` is the runner's folder, and `device` is the block device for the node's volumes, if it
-/// has one. `size` limits a new volume that is filled with imported data.
+/// One request of the daemon about a volume.
+pub(super) struct VolumeRequest<'a> {
+    pub cluster: ClusterId,
+    /// The volume's name, or the absolute path of a bind-mounted folder of the node.
+    pub name: &'a str,
+    /// The volume's id.
+    pub number: u64,
+    pub work: VolumeWork,
+    /// The size limit of a new volume that is filled with imported data.
+    pub size: Option<u64>,
+    /// The block device for the node's volumes, if it has one.
+    pub device: Option<String>,
+}
+
+/// Returns whether `work` is about a bind-mounted folder of the node, which has an absolute path as
+/// its `name`. Such a folder can be backed up and restored. `Delete` removes only the lock file and
+/// temporary files of its backups. Any other work is refused later, because the name is invalid.
+fn is_for_host_folder(name: &str, work: &VolumeWork) -> bool {
+    name.starts_with('/') && matches!(work, VolumeWork::BackUpOrRestore | VolumeWork::Delete)
+}
+
+/// Carries out one `request` about a volume, and answers on `stream`. `runner` is the runner's
+/// folder.
 ///
 /// # Errors
 /// The connection broke, or the process that fills a volume cannot be started.
 pub(super) async fn serve(
     runner: &Path,
     stream: &Async<UnixStream>,
-    (cluster, device): (ClusterId, Option<String>),
-    (name, number): (&str, u64),
-    (work, size): (VolumeWork, Option<u64>),
+    request: VolumeRequest<'_>,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
+    let VolumeRequest { cluster, name, number, work, size, device } = request;
     let folder = runner.join(VOLUMES);
     let mounted =
         helpers::unblock(move || device::ensure_mounted(&folder, device.as_deref())).await;
 
-    // An absolute path names a bind-mounted folder of the node instead of a volume. Such a folder
-    // can only be backed up or restored. Its backup needs a lock file and temporary files, which
-    // are kept where a volume with the placeholder name `NODE_FOLDER` would be, and a deletion
-    // removes only those. For other work, `path_of` refuses the absolute path.
-    let is_host_folder =
-        name.starts_with('/') && matches!(work, VolumeWork::BackUpOrRestore | VolumeWork::Delete);
-    let (name, host_folder) = if is_host_folder { (NODE_FOLDER, Some(name)) } else { (name, None) };
+    // A bind-mounted folder of the node can be backed up like a volume. It gets a placeholder
+    // volume name, which determines where the backup keeps its lock file and temporary files.
+    let (name, host_folder) =
+        if is_for_host_folder(name, &work) { (NODE_FOLDER, Some(name)) } else { (name, None) };
     let path = match mounted.and_then(|()| Ok(folders::path_of(runner, cluster, name, number)?)) {
         Ok(path) => path,
         Err(error) => {
@@ -66,6 +82,7 @@ pub(super) async fn serve(
 
     let answer = match work {
         VolumeWork::Inspect => {
+            // `with_all_files` gives access to the files of containers, even without root.
             match helpers::unblock(move || with_all_files(|| measure_volume(&path))).await {
                 Ok(measurement) => VolumeAnswer::Data(measurement),
                 Err(error) => VolumeAnswer::Refused(error.to_string()),

@@ -1,11 +1,7 @@
-//! Creates one cgroup (v2) for each task, inside a parent group for all tasks of this node (the
-//! node's group). A task's group limits its memory and CPU. It also holds every process that the
-//! task starts, so groups are created even where no limits can be set.
+//! Creates one cgroup (v2) for each task. A task's group limits its memory and CPU. It also holds
+//! every process that the task starts, so groups are created even where no limits can be set.
 //!
-//! The kernel lets a group enable controllers for its children only if it contains no processes
-//! itself ("No Internal Process Constraint" in its cgroup-v2.rst). So the runner moves Disco's own
-//! processes into a separate child group, but only if their group has no process of another
-//! program.
+//! The *node's group* is the parent cgroup of all tasks of this node.
 
 use disco_model::{
     base::ids::NodeId,
@@ -98,19 +94,22 @@ impl Cgroups {
     /// Sets the limits for the memory and the CPU time of all tasks together, or lifts them if
     /// `limits` has none. Returns `false` if this machine cannot enforce them.
     pub(crate) fn set_total_limits(&self, limits: ResourceShare) -> bool {
-        // Remember the limits, because they must be set again whenever the node's group is
-        // recreated.
+        // The node's group may be removed while it has no tasks. Store the limits, so that they are
+        // written again whenever the group is recreated.
         *self.locked_total_limits.lock().expect("no code that holds this lock can panic") = limits;
-        if !limits.is_set() {
-            return write_total_limits(&self.node_group, limits);
+        if limits.is_set() {
+            self.try_total_limits(limits)
+        } else {
+            write_total_limits(&self.node_group, limits)
         }
-        // Test whether the machine can enforce the limits by writing them. `with_node_group`
-        // creates the node's group for that if it does not exist.
+    }
+
+    /// Writes `limits` to the node's group, and returns whether the kernel has accepted them. If
+    /// the group does not exist, it is created just for this test.
+    fn try_total_limits(&self, limits: ResourceShare) -> bool {
         let apply = |node_group: &Path| {
             let are_enforced = write_total_limits(node_group, limits);
-            // If the group has tasks, the removal fails and the limits stay in force. An empty
-            // group was needed only for the test, and gets the remembered limits again when a task
-            // starts.
+            // Leave no empty group behind. The kernel refuses to remove a group that has tasks.
             let _ = fs::remove_dir(node_group);
             Ok(are_enforced)
         };
@@ -327,6 +326,8 @@ fn enable_controllers(group: &Path) -> io::Result<()> {
         }
     };
 
+    // An earlier release may have made the group a threaded cgroup by accident. No process can run
+    // below such a group.
     undo_threaded_mode(group);
     let enabled = Controllers::in_file(group, "cgroup.subtree_control");
     if enabled == available {
@@ -352,8 +353,10 @@ fn undo_threaded_mode(group: &Path) {
 /// Empties `group` by moving Disco's own processes into a child group. Fails if it contains
 /// processes of other programs.
 ///
-/// Call this before enabling any controller. The kernel accepts `+cpu` or `+pids` even while the
-/// group has processes, but then makes it a threaded group, below which no process can run.
+/// Call this before enabling any controller, because a group with controllers must have no
+/// processes ("No Internal Process Constraint" in the kernel's cgroup-v2.rst). The kernel accepts
+/// `+cpu` or `+pids` even while the group has processes, but then makes it a threaded group, below
+/// which no process can run.
 fn move_own_processes_out(group: &Path) -> io::Result<()> {
     // Only the machine's root group has no `cgroup.type`. It may keep its processes.
     if !group.join("cgroup.type").exists() {

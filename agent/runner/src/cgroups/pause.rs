@@ -39,20 +39,17 @@ pub(crate) fn pause(pid: u32, cgroup: Option<&Path>, should_pause: bool) -> io::
     }
 }
 
-/// Completes the pause of a task for a volume backup, or undoes that. Call this after [`pause`],
-/// with the task's cgroup `group`.
+/// Freezes the programs that `disco exec` and `disco run` have started in the task with the cgroup
+/// `task_group`. The caller has already paused the task itself.
 ///
-/// It also pauses or resumes the programs that `disco exec` and `disco run` started in the task.
-/// When pausing, it waits until all processes have stopped, and returns `false` if that times out.
-pub(crate) fn for_backup(group: &Path, should_pause: bool) -> bool {
-    let mut groups = exec_groups_of(group);
-    // Setting the freezer fails if the program has just ended.
-    groups.retain(|group| set_frozen(group, should_pause).is_ok());
-    if !should_pause {
-        return true;
-    }
+/// Then waits until these programs and the task have all stopped, so that a backup can read files
+/// that do not change. Returns `false` if that wait times out.
+pub(crate) fn freeze_exec_programs_and_wait(task_group: &Path) -> bool {
+    let mut groups = exec_groups_of(task_group);
+    // Freezing fails if the program has just ended.
+    groups.retain(|group| set_frozen(group, true).is_ok());
+    groups.push(task_group.to_owned());
 
-    groups.push(group.to_owned());
     let is_running = |group: &PathBuf| {
         fs::read_to_string(group.join("cgroup.events"))
             .is_ok_and(|events| events.contains("frozen 0"))
@@ -65,6 +62,15 @@ pub(crate) fn for_backup(group: &Path, should_pause: bool) -> bool {
         thread::sleep(Duration::from_millis(2));
     }
     true
+}
+
+/// Resumes the programs that `disco exec` and `disco run` have started in the task with the cgroup
+/// `task_group`.
+pub(crate) fn thaw_exec_programs(task_group: &Path) {
+    for group in exec_groups_of(task_group) {
+        // Thawing fails if the program has ended.
+        let _ = set_frozen(&group, false);
+    }
 }
 
 /// Lists the cgroups of the programs that `disco exec` and `disco run` started in a task. They are

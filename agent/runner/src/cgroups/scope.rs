@@ -56,11 +56,12 @@ impl SystemdScope {
             .is_ok_and(|events| events.lines().any(|line| line == "populated 1"))
     }
 
-    pub fn is_refused(&self) -> bool {
+    pub fn is_given_up(&self) -> bool {
         self.refused.load(Ordering::Relaxed)
     }
 
-    pub fn refuse(&self, error: &io::Error) {
+    /// Stops trying to create the scope, after the last attempt has failed with `error`.
+    pub fn give_up(&self, error: &io::Error) {
         self.refused.store(true, Ordering::Relaxed);
         log::warn!(
             "the service manager did not create {UNIT}, so limits apply to each process of a \

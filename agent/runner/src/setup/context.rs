@@ -188,10 +188,10 @@ impl TaskResources {
         ports: BTreeMap<u16, u16>,
     ) -> Result<(TaskFile, ProcessHandle), RunnerError> {
         let gone = || "it exited before its program started".to_owned();
-        let record = ProcessRecord::of(pid)?.ok_or_else(gone)?;
-        let process = ProcessHandle::open(record.pid, record.started)?.ok_or_else(gone)?;
-        let ProcessRecord { pid, started, boot } = record;
-        let StartRequest { order, restarts, secrets: _, call, image } = request;
+        // Pids are reused. Together with its start time and the boot id, a pid names one process.
+        let ProcessRecord { pid, started, boot } = ProcessRecord::of(pid)?.ok_or_else(gone)?;
+        let process = ProcessHandle::open(pid, started)?.ok_or_else(gone)?;
+        let StartRequest { order, restarts, secrets: _, call: call_id, image } = request;
         let task = TaskFile {
             node: node.node,
             order,
@@ -202,11 +202,13 @@ impl TaskResources {
             ports,
             cgroup: self.cgroup.as_ref().map(|path| path.to_string_lossy().into_owned()),
             exit: None,
-            call: Some(call),
+            // If the daemon repeats its call, this id prevents a second start.
+            call: Some(call_id),
             failure: None,
             image,
-            network: None,
             stopping: None,
+            // One of these two may be set later, when a container is connected to a network.
+            network: None,
             switch_attachment: None,
         };
         Ok((task, process))

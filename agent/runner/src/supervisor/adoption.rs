@@ -5,11 +5,38 @@ use super::Supervisor;
 use crate::{
     container,
     health::check::Checks,
-    record::{COPYING_FILES_MARKER, TaskFile},
+    record::{COPYING_FILES_MARKER, TaskFile, TaskRecords},
     shutdown,
     task_logs::pipe,
 };
+use disco_model::services::task::TaskNumber;
 use disco_os::{helpers, syscall::ProcessHandle};
+use std::os::fd::OwnedFd;
+
+/// What an earlier runner has left in a task's folder, besides the task's record.
+struct SavedState {
+    /// The reading end of the task's output. Tasks of older releases have no such pipe, because
+    /// they write to their logs directly.
+    output_pipe: Option<OwnedFd>,
+    has_passed_check: bool,
+    /// Whether the task's program has started.
+    has_begun: bool,
+}
+
+impl SavedState {
+    fn read(records: &TaskRecords, number: TaskNumber) -> SavedState {
+        let folder = records.folder(number);
+        let output_pipe = pipe::open(&folder.join(pipe::NAME)).ok();
+        // A new container may copy files from the container that it replaces. Its program starts
+        // only afterwards. A marker file exists during the copy.
+        let is_copying_files = folder.join(COPYING_FILES_MARKER).exists();
+        SavedState {
+            output_pipe,
+            has_passed_check: records.has_passed_health_check(number),
+            has_begun: !is_copying_files,
+        }
+    }
+}
 
 impl Supervisor {
     /// Takes over the tasks that were started by an earlier runner, or by this process before its
@@ -33,30 +60,20 @@ impl Supervisor {
         let process = self.find_process_and_reconnect(&task).await;
         let is_dead = process.is_none();
 
-        let tasks = self.context.tasks.clone();
-        let (output_pipe, has_passed_check, has_begun) = helpers::unblock(move || {
-            let folder = tasks.folder(number);
-            // Without a pipe, an older release started the task, which writes to its log directly.
-            let output_pipe = pipe::open(&folder.join(pipe::NAME)).ok();
-            // Before its program starts, a new container may copy files from the container that it
-            // replaces. This marker exists meanwhile. Without it, the program has begun.
-            let is_copying_files = folder.join(COPYING_FILES_MARKER).exists();
-            (output_pipe, tasks.has_passed_health_check(number), !is_copying_files)
-        })
-        .await;
+        let records = self.context.tasks.clone();
+        let SavedState { output_pipe, has_passed_check, has_begun } =
+            helpers::unblock(move || SavedState::read(&records, number)).await;
 
         let output = output_pipe.map(|reader| self.output.add_pipe(&task.order, reader));
-        // A child's pid cannot be reused until we reap it. That does not hold for a task whose
-        // parent has exited, so the watcher must know.
+        // After an upgrade, this process is still the task's parent. After a crash, it is not.
         let is_child = task.process().is_child();
+        // Bind the container's ports on the node again, so that no other program takes them.
         let reserved_ports = container::reserve(&task);
         let is_stopping = task.stopping.is_some();
-        // Secrets are not in the record. Checks that need them wait until the daemon sends them.
-        let secrets = None;
-        let checks = Checks::of(&task, secrets, has_passed_check, &self.messages, &self.spawner);
+        // Secrets are not stored on disk. Checks that need them wait until the daemon sends them.
+        let checks = Checks::of(&task, None, has_passed_check, &self.messages, &self.spawner);
 
-        let pending_setup = None;
-        self.register_and_watch(task, process, output, reserved_ports, is_child, pending_setup);
+        self.register_and_watch(task, process, output, reserved_ports, is_child, None);
         if let Some(running) = self.running.get_mut(&number) {
             running.is_found_dead = is_dead;
             running.checks = checks;

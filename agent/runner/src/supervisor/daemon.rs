@@ -4,11 +4,15 @@
 use super::{Daemon, Supervisor};
 use crate::{
     record::{StopRequest, TaskFile},
+    running_task::WithoutHealthCheck,
     share,
 };
 use disco_model::{
     cluster::share::ResourceShare,
-    services::{runner::Reply, task::TaskEvent},
+    services::{
+        runner::{NodeInfo, Reply},
+        task::TaskEvent,
+    },
 };
 use disco_os::helpers;
 
@@ -18,10 +22,11 @@ impl Supervisor {
     /// that a new runner can take over.
     pub(super) async fn accept_daemon(&mut self, daemon: Daemon) {
         let recorded_tasks = self.read_task_records().await;
+        let NodeInfo { node: daemon_node_id, share: node_limits, .. } = *daemon.node;
         if self.node.is_none() {
-            self.node = Some(recorded_tasks.first().map_or(daemon.node.node, |task| task.node));
+            self.node = Some(recorded_tasks.first().map_or(daemon_node_id, |task| task.node));
         }
-        if self.node != Some(daemon.node.node) {
+        if self.node != Some(daemon_node_id) {
             // This machine used to be a node of another cluster. In the new cluster, the same task
             // numbers belong to other tasks.
             self.has_node_id_changed = true;
@@ -33,21 +38,13 @@ impl Supervisor {
             return;
         }
 
-        // The share of the machine's memory, CPU and disk that this node may use.
-        let node_limits = daemon.node.share;
         let connection = daemon.connection;
         self.daemon = Some(daemon);
         self.apply_node_limits(node_limits, connection);
         self.configure_memory_guard();
+        self.clear_shutdown_marks_unless_shutting_down(&recorded_tasks).await;
 
-        // If the machine is not shutting down, delete the marker files that would attribute the end
-        // of these tasks to a shutdown.
-        if self.shutdown.is_none() {
-            self.clear_shutdown_marks(&recorded_tasks).await;
-        }
-        // The new daemon has missed all earlier reports. Send it each task's state, listening ports
-        // and health, and then the user's uploaded files that could not be copied into the tasks'
-        // volumes.
+        // The new daemon has missed all earlier reports, so repeat them.
         self.report_all_tasks(recorded_tasks);
         self.repeat_ports_and_health();
         for number in Vec::from_iter(self.running.keys().copied()) {
@@ -56,8 +53,11 @@ impl Supervisor {
     }
 
     /// Deletes the marker files that say that a shutdown of the machine may have ended these tasks.
-    /// Call this once it is clear that the machine is not shutting down.
-    async fn clear_shutdown_marks(&self, tasks: &[TaskFile]) {
+    /// Call this when a daemon has connected, which shows that the machine is still up.
+    async fn clear_shutdown_marks_unless_shutting_down(&self, tasks: &[TaskFile]) {
+        if self.shutdown.is_some() {
+            return;
+        }
         let records = self.context.tasks.clone();
         let numbers = Vec::from_iter(tasks.iter().map(TaskFile::number));
         helpers::unblock(move || {
@@ -68,29 +68,30 @@ impl Supervisor {
         .await;
     }
 
-    /// Tells a newly connected daemon whether each task is running or how it has ended. The last
-    /// reply marks the end of the list, and says which features this runner supports.
+    /// Tells a newly connected daemon whether each task is running or how it has ended.
     fn report_all_tasks(&self, recorded_tasks: Vec<TaskFile>) {
-        // A task that was running before the daemon connected, and has no health check, counts as
-        // ready at once.
-        let is_ready_without_check = true;
         for task in recorded_tasks {
-            // Say first whether the task is still initializing new volumes, as a database does on
-            // its first start. The daemon must never report the task without knowing that.
+            // A task such as a database may still be initializing its new volumes. Send that first,
+            // so that the daemon's first report about the task is already complete.
             self.report_first_start(task.number());
             let event = match self.running.get(&task.number()) {
-                Some(running) => running.status_event(is_ready_without_check),
+                Some(running) => running.status_event(WithoutHealthCheck::Ready),
                 None => task.exit_event(),
             };
             self.reply(Reply::Found { order: Box::new(task.order), event });
         }
+        self.report_end_of_list();
+    }
+
+    /// Tells the daemon that all tasks have been reported. The daemon may be of another release, so
+    /// the same reply says which features this runner supports.
+    fn report_end_of_list(&self) {
         self.reply(Reply::AllFound {
-            // This runner understands leases, the time-limited permissions for tasks to run.
+            // Leases, which are time-limited permissions for tasks to run.
             has_leases: true,
-            // Despite its name, this is a general feature flag: the runner supports the container
-            // options that the earliest releases lacked.
+            // All container options that the earliest releases lacked.
             keeps_files: true,
-            // The newest version of the cluster's commands that it understands.
+            // The newest version of the cluster's commands that this runner understands.
             kinds_known: disco_model::command::KINDS_KNOWN,
         });
     }
@@ -118,32 +119,40 @@ impl Supervisor {
         }
     }
 
-    /// Applies the limits on how much of the machine all tasks together may use, and tells the
-    /// daemon about problems with them. `connection` identifies the daemon that has set these
-    /// limits.
+    /// Applies the limits on the memory, CPU and disk space that all tasks together may use, and
+    /// tells the daemon about problems with them. These limits are the node's "share" of the
+    /// machine. `connection` identifies the daemon that has set them.
     fn apply_node_limits(&mut self, limits: ResourceShare, connection: u64) {
-        // A cgroup enforces all limits except that on disk space.
-        let needs_cgroup = ResourceShare { disk: None, ..limits }.is_set();
+        self.apply_cgroup_limits(limits);
+        self.apply_disk_limit(limits.disk, connection);
+        if limits.is_set() {
+            self.reply(Reply::Share(self.limit_problems));
+        }
+    }
+
+    /// Applies the memory and CPU limits of all tasks together, and notes if that is impossible.
+    fn apply_cgroup_limits(&mut self, limits: ResourceShare) {
+        let limits_without_disk = ResourceShare { disk: None, ..limits };
         let is_enforced = match &self.context.cgroups {
             Some(cgroups) => cgroups.set_total_limits(limits),
             None => false,
         };
-        self.limit_problems.is_uncapped = needs_cgroup && !is_enforced;
+        self.limit_problems.is_uncapped = limits_without_disk.is_set() && !is_enforced;
+    }
 
-        // Disk usage is polled instead. Replacing the watcher cancels the previous one.
-        if let Some(bytes_max) = limits.disk {
-            let folder = self.context.tasks.runner_folder().to_owned();
-            let logs = self.output.logs.to_path_buf();
-            let watcher = share::watch(folder, logs, bytes_max, connection, self.messages.clone());
-            self.disk_usage_watcher = Some(self.spawner.spawn(watcher));
-        } else {
+    /// Starts to poll whether the node's files exceed `bytes_max`, or stops polling if there is no
+    /// limit. `connection` identifies the daemon that has set the limit.
+    fn apply_disk_limit(&mut self, bytes_max: Option<u64>, connection: u64) {
+        let Some(bytes_max) = bytes_max else {
             self.limit_problems.is_full = false;
             self.disk_usage_watcher = None;
-        }
-
-        if limits.is_set() {
-            self.reply(Reply::Share(self.limit_problems));
-        }
+            return;
+        };
+        let folder = self.context.tasks.runner_folder().to_owned();
+        let logs = self.output.logs.to_path_buf();
+        let poll_usage = share::watch(folder, logs, bytes_max, connection, self.messages.clone());
+        // This drops the previous async task, which cancels it.
+        self.disk_usage_watcher = Some(self.spawner.spawn(poll_usage));
     }
 
     /// Records whether the node's files exceed its configured disk limit, and reports a change to

@@ -30,6 +30,7 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     base::ids::NodeId,
     cluster::share::ShareProblem,
+    projects::secret::TaskSecrets,
     services::{
         container::ImageConfig,
         runner::{NodeInfo, Reply},
@@ -98,9 +99,11 @@ pub(crate) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates a supervisor without tasks or a connected daemon. `node` is set if the daemon has
-    /// started this runner, which then exits when it is idle. A runner that is a system service
-    /// keeps running.
+    /// Creates a supervisor without tasks or a connected daemon. `switch` is the virtual network of
+    /// this node's containers.
+    ///
+    /// `node` is the node's id, which is known only if the daemon has started this runner. Such a
+    /// runner exits when it is idle, whereas a runner that is a system service keeps running.
     pub(crate) fn new(
         node: Option<NodeId>,
         context: RunnerContext,
@@ -172,9 +175,12 @@ impl Supervisor {
                     _ = answer.try_send(self.read_running_records().await)
                 }
                 Message::PauseForBackup { volume, on, answer } => {
-                    _ = answer.try_send(
-                        running_task::pause_for_backup(&mut self.running, volume, on).await,
-                    );
+                    let is_success = if on {
+                        running_task::pause_for_backup(&mut self.running, volume).await
+                    } else {
+                        running_task::resume_after_backup(&mut self.running, volume).await
+                    };
+                    _ = answer.try_send(is_success);
                 }
                 Message::Cgroups(answer) => drop(answer.try_send(self.context.cgroups.clone())),
                 Message::OwnFolders(answer) => {
@@ -193,14 +199,8 @@ impl Supervisor {
                     let has_begun = running.is_some_and(|running| running.has_begun);
                     let _ = answer.try_send((self.context.clone(), has_begun));
                 }
-                Message::JobStarted => {
-                    self.background_jobs += 1;
-                    self.starts += 1;
-                }
-                Message::JobEnded => {
-                    self.background_jobs -= 1;
-                    self.schedule_exit_if_idle();
-                }
+                Message::JobStarted => self.begin_background_job(),
+                Message::JobEnded => self.end_background_job(),
 
                 // News about single tasks.
                 Message::SetupFinished { number, call, built } => {
@@ -229,18 +229,9 @@ impl Supervisor {
 
                 // The containers' network, which is removed once nothing uses it.
                 Message::LinksOpened(number) => self.let_program_start(number),
-                Message::NetworkReady(tasks) => {
-                    for number in &tasks {
-                        self.let_program_start(*number);
-                    }
-                    self.network_ready_tasks = tasks;
-                }
+                Message::NetworkReady(tasks) => self.set_network_ready_tasks(tasks),
                 Message::SwitchNeeded(true) => self.network_users += 1,
-                Message::SwitchNeeded(false) => {
-                    self.network_users -= 1;
-                    self.send_later(IDLE_TIMEOUT, Message::RemoveSwitchIfUnused);
-                    self.schedule_exit_if_idle();
-                }
+                Message::SwitchNeeded(false) => self.remove_network_user(),
                 Message::RemoveSwitchIfUnused if self.network_users == 0 => {
                     self.switch.with(Switch::remove_if_empty).await
                 }
@@ -271,6 +262,32 @@ impl Supervisor {
             }
         }
         StopCause::Idle
+    }
+
+    fn begin_background_job(&mut self) {
+        self.background_jobs += 1;
+        self.starts += 1;
+    }
+
+    fn end_background_job(&mut self) {
+        self.background_jobs -= 1;
+        self.schedule_exit_if_idle();
+    }
+
+    /// Stores which tasks the container network knows now, and lets their programs start.
+    fn set_network_ready_tasks(&mut self, tasks: BTreeSet<TaskNumber>) {
+        for number in &tasks {
+            self.let_program_start(*number);
+        }
+        self.network_ready_tasks = tasks;
+    }
+
+    /// Notes that a process no longer needs the container network. The network is removed later if
+    /// nothing else uses it.
+    fn remove_network_user(&mut self) {
+        self.network_users -= 1;
+        self.send_later(IDLE_TIMEOUT, Message::RemoveSwitchIfUnused);
+        self.schedule_exit_if_idle();
     }
 
     /// Returns why the main loop must end now, or `None` if it continues.
@@ -354,12 +371,12 @@ impl Supervisor {
         let has_passed = failure.is_none();
         checks.record_result(number, has_passed, &self.context.tasks).await;
 
-        // A task with a new volume counts as initializing it, as a database does, from its first
-        // write (the stage `Written`) until it is reliably healthy. If a check fails in that stage,
-        // forget any earlier pass. Otherwise a restarted daemon would take that pass to mean that
-        // the initialization is complete.
-        let first_start_stage = running.first_start.as_ref().map(|watch| watch.stage);
-        if !has_passed && first_start_stage == Some(FirstStart::Written) {
+        // A database may pass a check while it is still initializing a new volume, and then fail
+        // the next check. Forget the earlier pass in that case. Otherwise a restarted daemon would
+        // conclude that the initialization is complete.
+        let is_initializing_volume =
+            running.first_start.as_ref().is_some_and(|watch| watch.stage == FirstStart::Written);
+        if !has_passed && is_initializing_volume {
             checks.revoke_pass(&self.context.tasks).await;
         }
         self.report_event(number, TaskEvent::Checked { failure });
@@ -385,7 +402,8 @@ impl Supervisor {
             // A paused task would not handle the stop signal.
             running.resume(task.number()).await;
 
-            // With this reason, the task starts again after the boot, whatever its restart policy.
+            // The cluster treats the failure message `SHUT_DOWN` specially: it starts the task
+            // again after the boot, whatever the task's restart policy.
             let failure =
                 if task.restarts_after_shutdown() { Some(SHUT_DOWN.into()) } else { None };
             running.stop(StopRequest { failure, ..task.declared_stop() });
@@ -401,7 +419,8 @@ impl Supervisor {
             return TaskEvent::Failed { exit: ProcessExit::Unknown, reason: SHUT_DOWN.into() };
         }
 
-        // The task is marked on disk as possibly ended by a shutdown. Remove that mark, unless the
+        // When the task exited, the runner wrote a marker file that makes the task start again
+        // after a reboot. No shutdown has been noticed, so delete the file. But keep it if the
         // daemon has only just disconnected, which may be the first sign of a shutdown.
         let has_daemon_just_left = self.daemon.is_none()
             && self
@@ -493,7 +512,8 @@ impl Supervisor {
         let on_write = async move { _ = messages.send(Message::VolumeWritten(number)).await };
         running.first_start = NewVolumeWatch::open(&folder, on_write, &self.spawner).await;
 
-        // Some first starts require a delay before the first health check.
+        // Database images initialize a new volume with a temporary server. A health check could
+        // pass on that server too early, so delay the first check.
         if let Some(watch) = &running.first_start
             && let Some((delay, started_at)) = watch.check_delay()
             && let Some(checks) = &mut running.checks
@@ -561,6 +581,7 @@ impl Supervisor {
         image: Option<Box<ImageConfig>>,
     ) -> bool {
         match call {
+            // `restarts` counts how often the task has been restarted so far.
             TaskCall::Start { order, restarts, secrets } => {
                 return self
                     .start(StartRequest { order: *order, restarts, secrets, call: id, image })
@@ -580,36 +601,41 @@ impl Supervisor {
                     running.pause(number, on).await;
                 }
             }
-            // After a restart, the runner lacks the secrets of the tasks that were already running,
-            // and their health checks may be waiting for them.
-            TaskCall::Secrets { number, secrets } => {
-                if let Some(running) = self.running.get_mut(&number)
-                    && let Some(checks) = &mut running.checks
-                {
-                    checks.take_secrets(secrets);
-                    checks.start_or_resume();
-                }
-            }
-            // On its first start with new volumes, a task is watched while it initializes them, as
-            // a database does. The daemon says that this phase is over.
-            TaskCall::EndFirstStart { number } => {
-                if let Some(running) = self.running.get_mut(&number)
-                    && let Some(watch) = running.first_start.take()
-                {
-                    watch.end(&self.context.tasks.folder(number)).await;
-                }
-            }
+            TaskCall::Secrets { number, secrets } => self.give_secrets_to_checks(number, secrets),
+            TaskCall::EndFirstStart { number } => self.stop_watching_new_volumes(number).await,
             TaskCall::Forget { number } => self.forget(number).await,
-            // The tasks' time-limited permission to run was already renewed when the call arrived.
-            // Save it for the next runner.
-            TaskCall::Lease { .. } => {
-                self.spawner.spawn(self.context.lease.clone().record()).detach()
-            }
+            TaskCall::Lease { .. } => self.save_lease_to_disk(),
             // The daemon uses the same type for its calls to fetch images, but carries those out
             // itself.
             TaskCall::Fetch { .. } | TaskCall::FetchNext { .. } => {}
         }
         true
+    }
+
+    /// Passes a task's `secrets` to its health checks, which may be waiting for them. Secrets are
+    /// not stored on disk, so the daemon sends them again after the runner has restarted.
+    fn give_secrets_to_checks(&mut self, number: TaskNumber, secrets: TaskSecrets) {
+        if let Some(running) = self.running.get_mut(&number)
+            && let Some(checks) = &mut running.checks
+        {
+            checks.take_secrets(secrets);
+            checks.start_or_resume();
+        }
+    }
+
+    /// Stops watching a task's new volumes, once the daemon says that their initialization is over.
+    async fn stop_watching_new_volumes(&mut self, number: TaskNumber) {
+        if let Some(running) = self.running.get_mut(&number)
+            && let Some(watch) = running.first_start.take()
+        {
+            watch.end(&self.context.tasks.folder(number)).await;
+        }
+    }
+
+    /// Saves the lease, the tasks' time-limited permission to run, for the next runner. The
+    /// daemon's connection has already renewed the lease in memory.
+    fn save_lease_to_disk(&self) {
+        self.spawner.spawn(self.context.lease.clone().record()).detach()
     }
 
     /// Returns what `disco exec` needs to run a program in the task `number`. Fails with a message

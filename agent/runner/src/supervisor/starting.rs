@@ -6,6 +6,7 @@
 use super::Supervisor;
 use crate::{
     health::check::Checks,
+    running_task::WithoutHealthCheck,
     setup::context::{StartRequest, StartedTask},
     share,
     tasks::{pending::PendingTask, start},
@@ -58,8 +59,7 @@ impl Supervisor {
     fn start_checks_and_report(&mut self, number: TaskNumber) {
         let Some(running) = self.running.get_mut(&number) else { return };
         running.resume_health_checks();
-        let is_ready_without_check = false;
-        let event = running.status_event(is_ready_without_check);
+        let event = running.status_event(WithoutHealthCheck::NotReadyYet);
         self.report_event(number, event);
     }
 
@@ -108,8 +108,7 @@ impl Supervisor {
     /// started it before, reports the task's state to the daemon and returns `true`.
     async fn report_if_already_started(&self, number: TaskNumber, call_id: u64) -> bool {
         if let Some(running) = self.running.get(&number) {
-            let is_ready_without_check = true;
-            self.report_event(number, running.status_event(is_ready_without_check));
+            self.report_event(number, running.status_event(WithoutHealthCheck::Ready));
             return true;
         }
         if let Some(task) = self.read_task_record(number).await

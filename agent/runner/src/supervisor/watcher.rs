@@ -11,7 +11,11 @@ use crate::{
     setup::ports::ReservedPorts,
     shutdown,
     task_logs::{self, output::TaskOutput},
-    tasks::{open_ports, pending::PendingTask, watch::WatchedTask},
+    tasks::{
+        open_ports,
+        pending::PendingTask,
+        watch::{TaskEnd, WatchedTask},
+    },
 };
 use async_channel::{Receiver, Sender};
 use disco_model::services::{
@@ -32,7 +36,7 @@ const UNUSED_RUN_TASK_TIMEOUT: Duration = Duration::from_secs(60);
 /// service then asks systemd, and tells the main loop if a shutdown has begun.
 async fn wait_for_signs_of_shutdown(is_system_service: bool, messages: &Sender<Message>) {
     async_io::Timer::after(shutdown::SIGNAL_SPREAD_MAX).await;
-    if is_system_service && shutdown::has_begun().await {
+    if is_system_service && shutdown::is_machine_shutting_down().await {
         let _ = messages.send(Message::ShutDown(Shutdown::Noticed)).await;
     }
 }
@@ -145,7 +149,7 @@ impl Supervisor {
                 }
                 std::future::pending().await
             };
-            let (event, may_be_shutdown) =
+            let TaskEnd { event, may_be_shutdown } =
                 watched.until_ended(process, on_exit).or(shorten_log).or(watch_ports).await;
 
             let message = if may_be_shutdown {

@@ -1,9 +1,8 @@
 //! One task's log. The task's output is appended to the file `log`, whose oldest part is deleted by
 //! punching a hole when it grows too large.
 //!
-//! Lines have no timestamps of their own. Instead, the log's length and the current time are added
-//! to the file `times` shortly after the log has grown; such a pair is called a mark. A line gets
-//! the time of the first mark at which the log contained the complete line.
+//! Lines have no timestamps of their own. Instead, the file `times` has *marks*, each of which says
+//! "at this time, the log was this long".
 
 use super::times::{TimeMark, TimeMarks};
 use disco_model::base::limits;
@@ -33,6 +32,8 @@ impl LogFile {
     /// Records the log's current length with the time `now_ms`, which gives the newest lines their
     /// timestamp. If the log exceeds its size limit, cuts it to half of that limit. Returns whether
     /// the length has changed since the last call.
+    ///
+    /// A line gets the time of the first mark at which the log contained the complete line.
     pub fn timestamp_and_trim(&self, now_ms: u64) -> io::Result<bool> {
         let length = self.length()?;
         if length == 0 {
@@ -98,17 +99,19 @@ impl LogFile {
     pub(super) fn shorten(&self, bytes_max: u64, bytes_left: u64) -> io::Result<()> {
         let file = plain_file::open_with(OpenOptions::new().read(true).write(true), &self.log)?;
         let length = file.metadata()?.len();
+        // This opens the file with the marks, and creates it only if it is missing.
         let marks = TimeMarks::create(&self.times)?;
 
-        // Measure from the first byte that still takes disk space. Readers may start later than
-        // that (see `begin`).
+        // Earlier calls have left a hole at the start of the file, which takes no disk space.
         let hole_end = syscall::data_from(&file, 0)?.unwrap_or(length).min(length);
         let stored_bytes = length - hole_end;
         if stored_bytes + marks.bytes() <= bytes_max {
             return Ok(());
         }
 
-        let cut = next_line_start(&file, marks.offset_that_leaves(bytes_left, length)?)?;
+        // Cut where the rest of the log and its marks fit into `bytes_left`, but not inside a line.
+        let earliest_cut = marks.offset_that_leaves(bytes_left, length)?;
+        let cut = next_line_start(&file, earliest_cut)?;
         match syscall::punch(&file, cut) {
             Ok(()) => marks.free_before(cut),
             // This file system cannot punch holes, so empty the whole log. Also delete the marks,

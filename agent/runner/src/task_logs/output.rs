@@ -1,11 +1,9 @@
 //! Keeps the log writer running: the child process that moves the tasks' output from their pipes
 //! into their logs. This code runs in the runner, the process that supervises the tasks.
 //!
-//! The runner keeps every pipe's reading end open, so a pipe's content is not lost when the log
-//! writer dies. If the log writer waits too long for the disk, the runner itself reads from any
-//! pipe that is getting full, discards the output and counts the bytes. Otherwise a service would
-//! block when it writes to its full pipe. When the disk works again, the log says how much is
-//! missing.
+//! The runner keeps every pipe open, so no output is lost when the log writer dies. If the disk
+//! hangs, the runner discards output from pipes that are getting full, so that no service blocks.
+//! When the disk works again, the log says how much is missing.
 
 use super::{
     alarm::{STALL_TIMEOUT, StallAlarm},
@@ -175,7 +173,7 @@ impl LogWriterHandle {
     pub async fn scope(&self) -> Option<&Path> {
         let scope = self.scope.as_ref()?;
         while !scope.is_populated() {
-            if scope.is_refused() {
+            if scope.is_given_up() {
                 return None;
             }
             async_io::Timer::after(SCOPE_POLL_INTERVAL).await;
@@ -223,11 +221,12 @@ impl LogWriterHandle {
         let mut scope_failures = 0;
         let mut early_failures = 0;
         loop {
-            // A systemd scope needs a process to start with. So if the tasks' scope is still
-            // missing, the log writer is started in a way that creates it.
+            // Under systemd, all tasks run in one scope unit. A scope can only be created together
+            // with a first process, so the log writer serves as that process.
             let missing_scope =
-                self.scope.as_ref().filter(|scope| !scope.is_refused() && !scope.exists());
+                self.scope.as_ref().filter(|scope| !scope.is_given_up() && !scope.exists());
             let reason = self.run_one_writer(&transit_file, &alarm, missing_scope, &woken).await;
+            // Whether the log writer had reported that it is ready before it exited.
             let was_ready = self.has_writer_reported.load(Ordering::Relaxed);
 
             // Creating the scope seems to have failed. systemd briefly refuses while it removes an
@@ -237,8 +236,7 @@ impl LogWriterHandle {
             {
                 scope_failures += 1;
                 if scope_failures == SCOPE_TRIES {
-                    // Give up, and run without a scope from now on.
-                    scope.refuse(&reason);
+                    scope.give_up(&reason);
                 }
                 async_io::Timer::after(SCOPE_RETRY_DELAY).await;
                 continue;

@@ -24,6 +24,17 @@ pub enum Ending {
     Failed,
 }
 
+impl Ending {
+    /// A log with a higher importance is kept longer when space is short.
+    fn importance(self) -> u8 {
+        match self {
+            Ending::Succeeded => 0,
+            Ending::Stopped => 1,
+            Ending::Failed => 2,
+        }
+    }
+}
+
 pub(super) struct EndedLog<'a> {
     pub service: &'a str,
     pub ending: Ending,
@@ -45,7 +56,7 @@ impl<'a> EndedLog<'a> {
 
     /// Returns the disk space charged to this log. There is a minimum, because even an empty log
     /// needs a folder and files.
-    fn cost(&self) -> u64 {
+    fn charged_bytes(&self) -> u64 {
         self.bytes.max(TASK_LOG_BYTES_MIN)
     }
 }
@@ -81,7 +92,7 @@ pub(super) fn decide_retention(logs: &[EndedLog<'_>], bytes_max: u64) -> Vec<Ver
     let mut excess_bytes = total_bytes.saturating_sub(bytes_max);
     while excess_bytes > 0 {
         let Some(index) = take_least_valuable(&mut groups, logs) else { break };
-        let log_bytes = logs[index].cost();
+        let log_bytes = logs[index].charged_bytes();
 
         // Shorten the log instead of deleting it, if that frees enough and leaves a useful rest.
         let remaining_bytes = log_bytes.saturating_sub(excess_bytes);
@@ -107,30 +118,38 @@ struct LogGroup {
 type LogGroups<'a> = BTreeMap<(bool, (&'a str, bool)), LogGroup>;
 
 /// Selects each service's newest few logs for each way in which a task can end, except logs that
-/// are too old. Groups them by service, with a separate group for its successful tasks.
+/// are too old.
+///
+/// Returns them in two groups for each service: the logs of successful tasks, and all others. They
+/// are separate because the logs of successful tasks are deleted first when space is short.
 fn retain_newest<'a>(logs: &[EndedLog<'a>]) -> LogGroups<'a> {
-    let mut newest_first: Vec<usize> = (0..logs.len()).rev().collect();
-    newest_first.sort_by_key(|index| logs[*index].age_ms);
-
     let mut groups = LogGroups::new();
-    for index in newest_first {
+    for index in indexes_newest_first(logs) {
         let log = &logs[index];
         let is_success = log.ending == Ending::Succeeded;
         let group = groups.entry((is_success, log.owner())).or_default();
         let newer_with_same_ending =
             group.indexes.iter().filter(|newer| logs[**newer].ending == log.ending).count();
         if log.age_ms <= TASK_LOGS_KEPT_MS && newer_with_same_ending < TASK_LOGS_KEPT {
-            group.bytes += log.cost();
+            group.bytes += log.charged_bytes();
             group.indexes.push(index);
         }
     }
 
-    // Space is freed from the end of each list, so put failures first. The sort is stable, so among
-    // logs with the same ending, the newest stays first.
+    // Space is freed from the end of each list, so put the failures first. The sort is stable, so
+    // among logs with the same ending, the newest stays first.
     for group in groups.values_mut() {
-        group.indexes.sort_by_key(|index| Reverse(logs[*index].ending));
+        group.indexes.sort_by_key(|index| Reverse(logs[*index].ending.importance()));
     }
     groups
+}
+
+/// Returns the indexes of `logs`, sorted by age. Of two logs of the same age, the later one in
+/// `logs` comes first, because it belongs to the newer task.
+fn indexes_newest_first(logs: &[EndedLog<'_>]) -> Vec<usize> {
+    let mut indexes: Vec<usize> = (0..logs.len()).rev().collect();
+    indexes.sort_by_key(|index| logs[*index].age_ms);
+    indexes
 }
 
 /// Removes from `groups` the log that should give up its disk space next, and returns its index in
@@ -144,7 +163,7 @@ fn take_least_valuable(groups: &mut LogGroups<'_>, logs: &[EndedLog<'_>]) -> Opt
     });
     let (_, group) = candidates.max_by_key(|(priority, _)| *priority)?;
     let index = group.indexes.pop()?;
-    group.bytes -= logs[index].cost();
+    group.bytes -= logs[index].charged_bytes();
     Some(index)
 }
 

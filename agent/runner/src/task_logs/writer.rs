@@ -1,13 +1,8 @@
-//! The log writer: the only process that moves the tasks' output from their pipes to their logs. It
-//! is a child of the runner, which supervises the tasks, and runs as the user who owns the logs. A
-//! process that waits for a hanging disk cannot even be killed, so the runner does not write logs.
+//! The log writer: the process that moves the tasks' output from their pipes to their logs. It is a
+//! child of the runner, which supervises the tasks.
 //!
-//! Output passes through an in-memory *transit file*, which the runner keeps open and which records
-//! its log offset. So if the log writer is killed, the next one loses and repeats no line.
-//!
-//! A timer, the *stall alarm*, runs during each disk access. If it expires, the runner discards
-//! output so that no task blocks. `stop_stall_alarm` must then wait for the runner to stop
-//! discarding, and so notices if the runner has exited.
+//! Output passes through an in-memory *transit file*, so that it survives if this process is
+//! killed. A timer, the *stall alarm*, tells the runner when a disk access takes too long.
 
 use super::{
     alarm::StallAlarm,
@@ -38,8 +33,16 @@ const SMALL_PASS_BYTES: usize = 16 * 1024;
 const PAUSE_AFTER_SMALL_PASS: Duration = Duration::from_millis(1);
 /// How long after new output arrives the log writer records the time and the log's new length.
 const TIMESTAMP_DELAY: Duration = Duration::from_millis(200);
+/// After this long without work, the log writer returns its unused memory to the kernel.
+const IDLE_BEFORE_MEMORY_RELEASE: Duration = syscall::CODE_KEPT;
+/// The file in the folder of the logs that the current log writer keeps locked.
+const WRITER_LOCK_FILE: &str = ".mover";
 
-/// The hidden command `discod __mover`. Descriptor 3 is the socket to the runner.
+/// Runs the log writer process, as the user who owns the logs. The runner starts it with the hidden
+/// command `discod __mover`, and passes a socket as descriptor 3.
+///
+/// The runner does not write logs itself, because a process that waits for a hanging disk cannot
+/// even be killed.
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     let Some(socket) = syscall::take_descriptor_3() else { return ExitCode::FAILURE };
@@ -100,7 +103,7 @@ impl LogWriter {
             .truncate(false)
             .write(true)
             .mode(0o600)
-            .open(logs.join(".mover"))?;
+            .open(logs.join(WRITER_LOCK_FILE))?;
         lock.lock()?;
         let mut writer = LogWriter {
             runner,
@@ -108,11 +111,12 @@ impl LogWriter {
             alarm: StallAlarm::of(alarm),
             logs,
             sources: Vec::new(),
+            // Set after the first work, so that unused memory is freed once this process is idle.
             release_memory_at: None,
             queued_messages: VecDeque::new(),
             _lock: lock,
         };
-        // The runner set the alarm when it started this process.
+        // The runner has started the stall alarm, in case the disk accesses above hang.
         writer.alarm.stop()?;
         // If the runner is gone by now, `work` notices it too.
         writer.report_ready()?;
@@ -134,13 +138,21 @@ impl LogWriter {
         // The next runner opens the pipes of running tasks again. But if a task has ended, only
         // this process still has its pipe open, and the last output would be lost.
         for index in 0..self.sources.len() {
-            // One call moves up to `BATCH_BYTES`, the capacity of a pipe. After a full batch, move
-            // one more, but no further: the next log writer cannot start before this one has ended.
-            if self.move_from(index)? == BATCH_BYTES {
-                self.move_from(index)?;
-            }
-            self.sources[index].record_timestamp();
+            self.save_last_output(index)?;
         }
+        Ok(())
+    }
+
+    /// Moves what is left in the pipe `index` to its log, and gives those lines their timestamp.
+    ///
+    /// This moves at most two batches, each as large as a full pipe. A running task could keep
+    /// writing for ever, and the next log writer cannot start before this one has ended.
+    fn save_last_output(&mut self, index: usize) -> io::Result<()> {
+        let may_have_more = self.move_from(index)? == BATCH_BYTES;
+        if may_have_more {
+            self.move_from(index)?;
+        }
+        self.sources[index].timestamp_and_trim_log();
         Ok(())
     }
 
@@ -194,6 +206,7 @@ impl LogWriter {
         let watched: Vec<_> = [self.runner.as_fd()].into_iter().chain(pipes).collect();
         let until_memory_release =
             self.release_memory_at.map(|at| at.saturating_duration_since(Instant::now()));
+        // Do not block if messages have been received but not handled yet.
         let has_queued_messages = !self.queued_messages.is_empty();
         let timeout = if has_queued_messages {
             Some(Duration::ZERO)
@@ -204,8 +217,7 @@ impl LogWriter {
 
         // Once this process has been idle for a while, return its unused memory to the kernel.
         if ready.contains(&true) || has_queued_messages {
-            let idle_period = syscall::CODE_KEPT;
-            self.release_memory_at = Some(Instant::now() + idle_period);
+            self.release_memory_at = Some(Instant::now() + IDLE_BEFORE_MEMORY_RELEASE);
         } else if until_memory_release == Some(Duration::ZERO) {
             syscall::give_back_memory();
             self.release_memory_at = None;
@@ -231,8 +243,7 @@ impl LogWriter {
                         source.write_loss_notice();
                     }
                 }
-                // These only let a waiting log writer continue, at startup or after a stall. The
-                // code that waits for them handles them.
+                // These matter only as the answers that `begin` and `report_ready` wait for.
                 ToLogWriter::Begin { .. } | ToLogWriter::Resume => {}
             }
             // This returns false if the alarm had expired, and the runner has exited since.
@@ -243,8 +254,9 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Takes on the output pipe `number`, which is in `descriptors`. Its output goes to the log in
-    /// the folder `log`, whose size limit is `bytes_max`.
+    /// Starts to log a task's output pipe. `descriptors` contains the pipe's reading end, and
+    /// `number` is the runner's id for the pipe. The output goes to the log in the folder `log`,
+    /// whose size limit is `bytes_max`.
     fn add_pipe(
         &mut self,
         number: u64,
@@ -257,7 +269,7 @@ impl LogWriter {
         let mut source = LoggedPipe::new(number, pipe, log, bytes_max);
 
         // An earlier log writer may have died after taking output from this pipe. That output is
-        // still in the shared in-memory file, with its offset, so write it again.
+        // still in the transit file, with its offset in the log, so write it again.
         if let Some((offset, output)) = self.transit_file.content_of(number)? {
             source.write(&output, offset);
             self.transit_file.clear()?;
@@ -266,15 +278,12 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Moves one batch of output from the pipe `index` to its log, and returns the number of bytes.
-    /// The output passes through the transit file, so that it survives if this process
-    /// is killed.
-    ///
-    /// Starts the timer that detects a hanging disk, which the caller must stop.
+    /// Moves one batch of output from the pipe `index` through the transit file to its log, and
+    /// returns the number of bytes. Starts the stall alarm, which the caller must stop.
     fn move_from(&mut self, index: usize) -> io::Result<usize> {
         let source = &mut self.sources[index];
         self.alarm.set()?;
-        source.open();
+        source.open_log_if_closed();
         let output = match self.transit_file.fill(source)? {
             PipeRead::Some(bytes) => self.transit_file.read(bytes)?,
             PipeRead::Nothing => return Ok(0),
@@ -283,8 +292,10 @@ impl LogWriter {
                 return Ok(0);
             }
         };
-        source.write(&output, source.length);
+        let end_of_log = source.length;
+        source.write(&output, end_of_log);
         self.transit_file.clear()?;
+        // If earlier output was dropped, for example on a full disk, say so in the log.
         source.write_loss_notice();
         Ok(output.len())
     }
@@ -310,7 +321,7 @@ impl LogWriter {
         }
         self.alarm.set()?;
         for source in self.sources.iter_mut().filter(|source| is_due(source)) {
-            source.record_timestamp();
+            source.timestamp_and_trim_log();
             if let Some(loss_report) = source.take_loss_report() {
                 // Ignore a full or closed socket here: sending the next message finds the same
                 // error.
@@ -334,9 +345,10 @@ impl LogWriter {
         Ok(true)
     }
 
-    /// Stops the timer that detects a hanging disk, after a disk access. If the timer has expired,
-    /// the runner is discarding output, so this waits until the runner has stopped doing that.
-    /// Returns whether the runner is still alive.
+    /// Stops the stall alarm after a disk access, and returns whether the runner is still alive.
+    ///
+    /// If the alarm has expired, the runner is discarding output so that no task blocks. This
+    /// function then waits until the runner has stopped doing that.
     fn stop_stall_alarm(&mut self) -> io::Result<IsRunnerAlive> {
         if self.alarm.stop()? { self.report_ready() } else { Ok(true) }
     }
@@ -357,7 +369,8 @@ impl LogWriter {
 }
 
 /// Output that the log writer has taken out of a pipe, and perhaps not written to the log yet. The
-/// file begins with the pipe's number and the offset in the log.
+/// file begins with the pipe's number and the offset in the log. The runner keeps it open, so if
+/// the log writer is killed, the next one loses and repeats no line.
 struct TransitFile(File);
 
 impl TransitFile {
@@ -381,9 +394,9 @@ impl TransitFile {
         Ok(piece)
     }
 
-    /// Returns the output that an earlier log writer took out of this pipe, together with its
-    /// offset in the log.
-    fn content_of(&self, number: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+    /// Returns the output that a killed log writer has left in this transit file, together with its
+    /// offset in the log. Returns `None` if the file holds no output of the pipe `expected_pipe`.
+    fn content_of(&self, expected_pipe: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let bytes = (self.0.metadata()?.len() as usize).saturating_sub(Self::HEADER);
         if bytes == 0 {
             return Ok(None);
@@ -395,7 +408,7 @@ impl TransitFile {
         // The header has two numbers: the pipe that the output came from, and its offset in the
         // log.
         let pipe_number = read_u64_at(0)?;
-        if pipe_number != number {
+        if pipe_number != expected_pipe {
             return Ok(None);
         }
         let log_offset = read_u64_at(8)?;
@@ -419,7 +432,7 @@ struct LoggedPipe {
     /// When the log first grew after its length was last recorded. `None`: it has not grown since.
     grown_at: Option<Instant>,
     /// Output that is missing from the log, and has not been noted there yet.
-    lost: LostOutput,
+    lost_unnoted_in_log: LostOutput,
     /// All output that is missing from the log, and how much of it was reported to the runner.
     lost_in_total: LostOutput,
     lost_reported: LostOutput,
@@ -427,6 +440,8 @@ struct LoggedPipe {
 }
 
 impl LoggedPipe {
+    /// Connects a task's output `pipe` to its `log`, and tries to open that log. `number` is the
+    /// runner's id for the pipe, and `bytes_max` is the log's size limit.
     fn new(number: u64, pipe: OwnedFd, log: LogFile, bytes_max: Option<u64>) -> LoggedPipe {
         let mut source = LoggedPipe {
             number,
@@ -436,16 +451,18 @@ impl LoggedPipe {
             file: None,
             length: 0,
             grown_at: None,
-            lost: Default::default(),
+            // These count output that is missing from the log, for example because of a full disk.
+            lost_unnoted_in_log: Default::default(),
             lost_in_total: Default::default(),
             lost_reported: Default::default(),
             ended: false,
         };
-        source.open();
+        source.open_log_if_closed();
         source
     }
 
-    fn open(&mut self) {
+    /// Opens the log file, unless it is open already. If that fails, it stays closed.
+    fn open_log_if_closed(&mut self) {
         if self.file.is_none()
             && let Ok(file) = self.log.create(self.bytes_max)
         {
@@ -468,7 +485,7 @@ impl LoggedPipe {
     }
 
     fn count_lost(&mut self, lost: LostOutput) {
-        self.lost.add(lost);
+        self.lost_unnoted_in_log.add(lost);
         self.lost_in_total.add(lost);
     }
 
@@ -488,7 +505,7 @@ impl LoggedPipe {
     /// Writes a line into the log that says how much output is missing, if any is. If that fails,
     /// it is tried again at the next output.
     fn write_loss_notice(&mut self) {
-        let LostOutput { lines, bytes } = self.lost;
+        let LostOutput { lines, bytes } = self.lost_unnoted_in_log;
         if bytes == 0 {
             return;
         }
@@ -506,14 +523,14 @@ impl LoggedPipe {
         );
         if file.write_all_at(notice.as_bytes(), self.length).is_ok() {
             self.length += notice.len() as u64;
-            self.lost = LostOutput::default();
+            self.lost_unnoted_in_log = LostOutput::default();
             self.grown_at.get_or_insert_with(Instant::now);
         }
     }
 
     /// Gives the log's new lines their timestamp, and shortens the log if it is too long. If that
     /// fails, these lines get the time of the next successful call.
-    fn record_timestamp(&mut self) {
+    fn timestamp_and_trim_log(&mut self) {
         self.grown_at = None;
         if self.log.timestamp_and_trim(wall_ms()).is_err() {
             return;

@@ -156,6 +156,17 @@ pub(crate) fn signal_each(processes: &[(u32, u64)], signal: i32, excluded_group:
     }
 }
 
+/// Detaches by force the mirrored volumes (DRBD) that block writes, and kills their tasks, which
+/// could otherwise never exit. Leaves the other mirrored volumes alone.
+pub(crate) fn detach_blocked_mirrors(runner_folder: &Path) {
+    crate::mirror::stop_all(runner_folder, true, kill_without_waiting);
+}
+
+/// Stops all of this node's mirrored volumes (DRBD). Call this once no task runs any more.
+pub(crate) fn stop_all_mirrors(runner_folder: &Path) {
+    crate::mirror::stop_all(runner_folder, false, kill_without_waiting);
+}
+
 fn cgroup_of(task: &TaskFile) -> Option<&Path> {
     task.cgroup.as_deref().map(Path::new).filter(|group| group.is_dir())
 }

@@ -2,7 +2,7 @@
 //! found through the records that the runner, their parent process, keeps on disk.
 
 use super::kill;
-use crate::{cgroups::groups, container, mirror, record};
+use crate::{cgroups::groups, container, record};
 use disco_model::services::runner::RUNNER_PID;
 use disco_os::{
     process::ProcessRecord,
@@ -30,19 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// SIGKILL.
 pub fn end_recorded(folder: &Path, timeout: Duration) -> io::Result<()> {
     let tasks = record::all_in(folder)?;
-    // Find the cgroups that contain the tasks' own. Include tasks that have ended, because the
-    // runner may have died before it removed their cgroups.
+    // Find the parent cgroups of the tasks, to remove them later. Include tasks that have ended,
+    // because the runner may have died before it removed their cgroups.
     let node_cgroups: BTreeSet<PathBuf> = tasks.iter().filter_map(node_cgroup_of).collect();
 
     let running = tasks.into_iter().filter(|task| task.exit.is_none());
     let stopping = running.map(StoppingTask::begin).collect::<io::Result<Vec<_>>>()?;
     wait_for_exits(&stopping, timeout);
 
-    // A mirrored volume (DRBD) that blocks writes would keep its tasks from exiting, so detach such
-    // volumes first. The other mirrored volumes are stopped at the end.
-    let stop_mirrors =
-        |are_tasks_running| mirror::stop_all(folder, are_tasks_running, kill::kill_without_waiting);
-    stop_mirrors(true);
+    // A mirrored volume (DRBD) that blocks writes would keep its tasks from exiting.
+    kill::detach_blocked_mirrors(folder);
     let mut result = Ok(());
     for task in stopping {
         // If one task cannot be killed, still kill the others.
@@ -56,7 +53,7 @@ pub fn end_recorded(folder: &Path, timeout: Duration) -> io::Result<()> {
         runner.end(RUNNER_EXIT_TIMEOUT)?;
     }
     container::network::switch::remove(folder);
-    stop_mirrors(false);
+    kill::stop_all_mirrors(folder);
     result
 }
 
@@ -95,7 +92,9 @@ impl StoppingTask {
         let declared_signal = i32::try_from(task.order.spec.stop_signal).unwrap_or(SIGTERM);
         // The image's `STOPSIGNAL` may replace the default signal.
         let signal = container::stop_signal_of(&task, declared_signal);
-        let mut processes = kill::running_processes(&task, first_process.is_some())?;
+        // While the first process exists, its pid can be used to find the task's other processes.
+        let has_first_process = first_process.is_some();
+        let mut processes = kill::running_processes(&task, has_first_process)?;
 
         // In a container, only the first process gets the signal, as with Docker. But if that
         // process would ignore the signal, the container's other processes get it instead.
@@ -132,19 +131,22 @@ impl StoppingTask {
     /// process if that process ignores the stop signal and no other process is left.
     fn poll_is_running(&self) -> bool {
         let first_is_running = self.is_first_process_running();
-        // The kernel cannot reuse a pid until its process is reaped. We are not the parent of the
-        // task's first process, so it may have been reaped already. Tell the search that it cannot
-        // rely on that pid alone to identify the task's session.
-        let is_pid_reserved = false;
-        let Ok(remaining) = kill::running_processes(&self.task, is_pid_reserved) else {
-            return first_is_running;
-        };
-        if let Some(first) = self.first.as_ref()
-            && self.ignores_stop_signal
-            && remaining.iter().all(|(pid, _)| *pid == self.task.pid)
+        let Ok(remaining) = self.remaining_processes() else { return first_is_running };
+
+        let are_others_gone = remaining.iter().all(|(pid, _started)| *pid == self.task.pid);
+        if self.ignores_stop_signal
+            && are_others_gone
+            && let Some(first) = &self.first
         {
             let _ = first.signal(SIGKILL);
         }
         first_is_running || !remaining.is_empty()
+    }
+
+    /// Returns the pids and start times of the task's running processes.
+    fn remaining_processes(&self) -> io::Result<Vec<(u32, u64)>> {
+        // The task's first process may have been reaped by now, and another program may have got
+        // its pid. `false` says that this pid is no proof that a process belongs to the task.
+        kill::running_processes(&self.task, false)
     }
 }

@@ -51,8 +51,8 @@ const DEFAULT_PATH_VARIABLE: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/u
 /// Starts a task's program, in a container or directly on the node, after killing whatever is left
 /// of its last run. `taken_ports` are the node's ports that must not be assigned to it.
 ///
-/// This blocks the calling thread. If the result contains a `PendingTask`, the program is not
-/// running yet, and the caller starts it with `PendingTask::finish`.
+/// This blocks the calling thread, and returns the forked process. If it also returns a
+/// `PendingTask`, that process executes the program only after a call of `PendingTask::finish`.
 ///
 /// # Errors
 /// The program could not be started. The error is a message for the user. No process of the task is
@@ -75,10 +75,12 @@ pub(crate) fn start(
         })?;
     }
 
+    // The request itself says if one of the task's public ports is already known to be taken.
     if let Some(conflict) = &request.order.port_in_use {
         return Err(ports::port_in_use_message(conflict.port.public, &conflict.holder).into());
     }
-    // If the disk is full, release some reserved space, so that the task's files can be written.
+    // Disco keeps a placeholder file on the disk. If the disk is full, shrink that file, so that
+    // the task's record can be written.
     DiskReserve::of(context.tasks.runner_folder()).make_way();
     // Some tasks may run only while the node has a lease, which the cluster's leader renews.
     context.lease.check(&request.order.spec)?;
@@ -88,13 +90,14 @@ pub(crate) fn start(
         return start_without_container(node, context, request, &last_ports, taken_ports);
     }
     let (started, setup) = container::start(node, context, switch, request, last_run, taken_ports)?;
-    let blocked_ports = blocked_host_ports(node, &started.task);
-    Ok((started, Some(PendingTask::Container(setup, blocked_ports))))
+    // The container's program must wait for the rest of its setup, and for its ports to be free.
+    let ports_to_await = host_ports_in_time_wait(node, &started.task);
+    Ok((started, Some(PendingTask::Container(setup, ports_to_await))))
 }
 
 /// Returns the ports for which a container must wait, because recently closed connections
 /// (TIME_WAIT) block them. This concerns only a container that uses the host's network.
-fn blocked_host_ports(node: &NodeInfo, task: &TaskFile) -> Vec<SocketAddr> {
+fn host_ports_in_time_wait(node: &NodeInfo, task: &TaskFile) -> Vec<SocketAddr> {
     match &task.order.spec.container {
         Some(container) if container.host_network => {
             ports::ports_in_time_wait(task, own_address(&node.host))

@@ -1,11 +1,6 @@
 //! Watches one running task (a replica of a service) until the last of its processes has exited,
 //! and carries out requests to stop it. This runs in the runner, the tasks' parent process. The
 //! runner can be restarted or upgraded at any time, so progress is saved in the task's record.
-//!
-//! A task has ended when none of its processes is left, not when its first one has exited. For
-//! example, with `sh -c "server; true"`, the shell exits as soon as it gets the stop signal, but
-//! the server may still have to save its data. So every process gets the stop signal once, and then
-//! has time to exit. But if a container's first process handles the signal, only that one gets it.
 
 use super::{kill, kill::kill_remaining, open_ports};
 use crate::{
@@ -139,20 +134,28 @@ pub(crate) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
     all
 }
 
+/// How a task has ended.
+pub(crate) struct TaskEnd {
+    /// What to report to the daemon.
+    pub event: TaskEvent,
+    /// Whether a shutdown of the machine may have caused the exit.
+    pub may_be_shutdown: bool,
+}
+
 impl WatchedTask {
-    /// Waits until all processes of the task have exited. `process` is its first process, or `None`
-    /// if that has already exited. Calls `on_exit` as soon as it sees the first process exit.
+    /// Waits until all processes of the task have exited, and returns how the task has ended.
     ///
-    /// Returns the event to report, and whether a shutdown of the machine may have caused the exit.
+    /// `first_process` is `None` if that process was gone before this runner could watch it.
+    /// Otherwise `on_exit` is called as soon as it exits.
     pub(crate) async fn until_ended(
         mut self: Box<Self>,
-        process: Option<ProcessHandle>,
+        first_process: Option<ProcessHandle>,
         on_exit: impl FnOnce(),
-    ) -> (TaskEvent, bool) {
-        let has_run = process.is_some();
+    ) -> TaskEnd {
+        let was_alive_at_start = first_process.is_some();
         let mut stop = StopProgress::resume(self.task.stopping, self.task.failure.clone());
         let mut exit = None;
-        if let Some(process) = process {
+        if let Some(process) = first_process {
             match Async::new_nonblocking(process) {
                 Ok(process) => {
                     self.wait_for_first_process(&process, &mut stop).await;
@@ -162,41 +165,47 @@ impl WatchedTask {
                         exit = exit_of_non_child(process.get_ref()).await;
                     }
                 }
-                Err(error) => {
-                    // This can happen if no file descriptor is free. A task that we cannot watch
-                    // must not keep running.
-                    let failure = format!("killed: the runner cannot watch it: {error}");
-                    log::error!("task {} is {failure}", self.task.id());
-                    stop.apply_request(&StopRequest {
-                        failure: Some(failure),
-                        ..StopRequest::KILL
-                    });
-                }
+                Err(error) => self.kill_unwatchable(&error, &mut stop),
             }
         }
 
-        // A task that exits without being asked to may have been ended by the machine's shutdown.
-        // If its restart policy might not bring it back, mark it on disk, so that it starts after a
-        // reboot.
-        let has_exited_unasked = has_run && self.task.stopping.is_none();
+        // If nobody has asked the task to stop, a shutdown of the machine may have ended it.
+        let has_exited_unasked = was_alive_at_start && self.task.stopping.is_none();
         let may_be_shutdown = has_exited_unasked && self.task.needs_shutdown_marker();
         if may_be_shutdown {
-            let tasks = self.tasks.clone();
-            let number = self.task.number();
-            run_blocking(move || tasks.set_maybe_shut_down(number, true)).await;
+            self.mark_for_restart_after_boot().await;
         }
+
         self.stop_other_processes(&mut stop).await;
         self.task.failure = stop.failure;
         let event = self.finish(exit).await;
         if let Some(output) = self.output.take() {
             output.ended(LAST_OUTPUT_TIMEOUT).await;
         }
-        (event, may_be_shutdown)
+        TaskEnd { event, may_be_shutdown }
+    }
+
+    /// Arranges for the task to be killed, because it cannot be watched and so must not keep
+    /// running. This can happen if no file descriptor is free.
+    fn kill_unwatchable(&self, error: &std::io::Error, stop: &mut StopProgress) {
+        let failure = format!("killed: the runner cannot watch it: {error}");
+        log::error!("task {} is {failure}", self.task.id());
+        stop.apply_request(&StopRequest { failure: Some(failure), ..StopRequest::KILL });
+    }
+
+    /// Writes the marker file that makes the task start again after a reboot, whatever its restart
+    /// policy.
+    async fn mark_for_restart_after_boot(&self) {
+        let tasks = self.tasks.clone();
+        let number = self.task.number();
+        run_blocking(move || tasks.set_maybe_shut_down(number, true)).await;
     }
 
     /// Waits until the task's first `process` has exited. Meanwhile handles stop requests: waits
     /// for clients to disconnect if a request asks for draining, sends the stop signal, and kills
     /// the task at the deadline. `stop` tracks that progress.
+    ///
+    /// If a container's first process handles the stop signal, only that process gets it here.
     async fn wait_for_first_process(
         &mut self,
         process: &Async<ProcessHandle>,
@@ -398,6 +407,9 @@ impl WatchedTask {
 
     /// After the task's first process has exited, sends the stop signal to its other processes, and
     /// waits until they have exited or the deadline in `stop` has passed.
+    ///
+    /// For example, with `sh -c "server; true"`, the shell exits as soon as it gets the stop
+    /// signal, but the server may still have to save its data.
     async fn stop_other_processes(&self, stop: &mut StopProgress) {
         let mut request = self.task.declared_stop();
         let mut signalled = BTreeSet::new();
@@ -412,14 +424,14 @@ impl WatchedTask {
                 stop.apply_request(&request);
             }
 
-            // Signal each process once. If the task's process group has had the signal, skip its
-            // members.
-            let unsignalled: Vec<(u32, u64)> =
+            // Signal each process only once. So skip the members of the task's process group too,
+            // if that whole group has had the signal.
+            let unsignalled: Vec<_> =
                 remaining.into_iter().filter(|process| signalled.insert(*process)).collect();
             let signal = i32::try_from(request.signal).unwrap_or(SIGTERM);
-            let signalled_group =
+            let group_to_skip =
                 if stop.group_signal.is_some() { Some(self.task.pid) } else { None };
-            kill::signal_each(&unsignalled, signal, signalled_group);
+            kill::signal_each(&unsignalled, signal, group_to_skip);
 
             let next_search = async {
                 async_io::Timer::after(pause).await;
@@ -459,8 +471,8 @@ impl WatchedTask {
     }
 }
 
-/// Runs blocking `work` on a helper thread. At most `BLOCKING_WORK_MAX` such calls run at once, and none
-/// starts while `pause_reaping` is in effect.
+/// Runs blocking `work` on a helper thread. At most `BLOCKING_WORK_MAX` such calls run at once, and
+/// none starts while `pause_reaping` is in effect.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let _permit = BLOCKING_WORK_PERMITS.acquire().await;
     helpers::unblock(work).await

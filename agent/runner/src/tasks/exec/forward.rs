@@ -67,16 +67,13 @@ pub(super) async fn forward_output(
     mut wait_budget: Duration,
 ) {
     let mut chunk = vec![0; chunk_bytes];
-    let has_exited = || process.get_ref().wait(Duration::ZERO).unwrap_or(false);
-
-    // How much more to forward, or `None` until the program's exit is seen. The exit is checked
-    // before a read, so all of the program's remaining output is then in the pipe. The limit
-    // includes the pipe's actual size, because a program may have enlarged it.
-    let mut bytes_left: Option<usize> = None;
+    let mut has_exited = false;
+    // There is no limit on the amount of output until the program has exited.
+    let mut bytes_left = 0;
     loop {
-        if bytes_left.is_none() && has_exited() {
-            let pipe_capacity = rustix::pipe::fcntl_getpipe_size(from).unwrap_or(0);
-            bytes_left = Some(pipe_capacity + BYTES_AFTER_EXIT_MAX);
+        if !has_exited && process.get_ref().wait(Duration::ZERO).unwrap_or(false) {
+            has_exited = true;
+            bytes_left = output_limit_after_exit(from);
         }
 
         let read_started = Instant::now();
@@ -89,15 +86,15 @@ pub(super) async fn forward_output(
             0
         };
         let bytes = read.or(timeout).await;
-        if bytes_left.is_some() {
+        if has_exited {
             wait_budget = wait_budget.saturating_sub(read_started.elapsed());
         }
 
         if bytes == 0 || to.send(message(chunk[..bytes].to_vec())).await.is_err() {
             return;
         }
-        bytes_left = bytes_left.map(|bytes_left| bytes_left.saturating_sub(bytes));
-        if bytes_left == Some(0) {
+        bytes_left = bytes_left.saturating_sub(bytes);
+        if has_exited && bytes_left == 0 {
             let note =
                 b"disco: the program has exited; further output of its background processes is not \
                     shown\n";
@@ -105,6 +102,14 @@ pub(super) async fn forward_output(
             return;
         }
     }
+}
+
+/// Returns how many more bytes to forward from `pipe` once the program has exited. The program's
+/// own last output may fill the whole pipe, and must not be cut off. Ask for the pipe's capacity,
+/// because a program can enlarge it.
+fn output_limit_after_exit(pipe: &Async<File>) -> usize {
+    let pipe_capacity = rustix::pipe::fcntl_getpipe_size(pipe).unwrap_or(0);
+    pipe_capacity + BYTES_AFTER_EXIT_MAX
 }
 
 /// Reads a program's output and drops it, until it is closed.

@@ -1,11 +1,6 @@
 //! Runs an extra program in the environment of a running task, as `docker exec` does: with the
 //! task's user, working directory, variables and container. This is for `disco exec` and for health
 //! checks. The runner, which is the tasks' parent process, does this on behalf of Disco's daemon.
-//!
-//! The program is not part of the task, so a task without a container may end while it runs. When
-//! the connection to the daemon closes, the runner kills the program and its descendants, unless it
-//! was started with `--detach`. If a program of `disco exec` ends by itself, its background
-//! processes keep running as part of the task.
 
 mod forward;
 mod stdio;
@@ -116,7 +111,7 @@ impl ExecTarget {
 
     /// If this task builds images and has no memory limit, limits the program to the memory that is
     /// free now, and tells it that through its environment.
-    fn with_free_memory(mut self) -> ExecTarget {
+    fn limit_image_build_to_free_memory(mut self) -> ExecTarget {
         let spec = &mut self.task.order.spec;
         let is_image_builder = spec.builds_on.is_some();
         if is_image_builder && spec.memory.is_none() {
@@ -135,7 +130,8 @@ impl ExecTarget {
 /// ended or the connection is closed. If `target` is an error, the request is refused with that
 /// message.
 ///
-/// A detached program is reported as finished at once, but this function still waits for it.
+/// Closing the connection kills the program and its descendants, unless the program is detached. A
+/// detached program is reported as finished at once, but this function still waits for it.
 pub(crate) async fn serve(
     stream: &Async<UnixStream>,
     target: Result<ExecTarget, String>,
@@ -168,7 +164,7 @@ pub(crate) async fn serve(
     let logged_as = order.logged_as.clone();
     let started = match target.and_then(|target| target.with_user(user)) {
         Ok(target) => {
-            let target = target.with_free_memory();
+            let target = target.limit_image_build_to_free_memory();
             let start_program =
                 move || start(&target, &order).map(|running| (running, Box::new(target)));
             helpers::unblock(start_program).await.map_err(String::from)
@@ -181,6 +177,7 @@ pub(crate) async fn serve(
     };
     frame::send(&mut &*stream, &ExecOutput::Started).await?;
 
+    // Disco's own OOM killer, the memory guard, may ask to stop the program if memory runs out.
     let stop_requests = running.register_with_memory_guard(&target);
     if is_detached {
         frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await?;
@@ -200,6 +197,8 @@ fn signal_task(task: &TaskFile, signal: i32) -> Result<(), String> {
 }
 
 /// A running program. Dropping this value kills the program and all processes that it has started.
+///
+/// The program is not part of the task, so a task without a container may end while it runs.
 pub(crate) struct ExecProcess {
     pid: u32,
     group: Option<PathBuf>,
@@ -247,11 +246,10 @@ impl ExecProcess {
             if !are_descendants_adopted {
                 process::end_session(pid);
             }
-            // Tell the memory guard, Disco's own OOM killer, to stop tracking the program, and give
-            // it the cgroup's final OOM counters.
+            // Tell the memory guard, Disco's own OOM killer, to stop tracking the program. It reads
+            // from the cgroup's final counters whether the kernel has killed any process.
             if let Some(guard) = guard {
-                let is_killed_by_kernel = false;
-                guard.ended(pid, OomCounts::of(cgroup.as_deref()), is_killed_by_kernel);
+                guard.extra_program_ended(pid, OomCounts::of(cgroup.as_deref()));
             }
             reap_and_remove_cgroup(pid, cgroup)
         });
