@@ -1,0 +1,318 @@
+//! Tracks the variables of one Compose file against those that the cluster has stored.
+//!
+//! Suppose that Ann deploys a new `PASSWORD`, and Bob's `.env` has the old one, or none. Bob's next
+//! deploy must keep Ann's value. The cluster never reveals it, so Bob sends a *placeholder*: a
+//! marker text that the cluster fills in.
+
+mod choice;
+mod edits;
+mod missing;
+mod ranges;
+
+use super::{Entry, Findings, Known, Obstacle, Place, Verdict};
+use disco_model::projects::variables::{KeptValue, VariableUse};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+/// Takes the place of an `env_file`'s name for the variables that the Compose file uses as
+/// `${NAME}`.
+pub(crate) const COMPOSE_INTERPOLATION: &str = "";
+/// The variable that names a stack. Compose also sets it, and files use it to build names.
+pub const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
+// A placeholder is a number between these two Unicode noncharacters. It passes through defaults,
+// merges and the splitting of commands like any other text.
+const OPEN: char = '\u{fdd0}';
+const CLOSE: char = '\u{fdd1}';
+
+type ByNameAndFile = BTreeMap<String, BTreeMap<String, (Entry, String)>>;
+
+/// Resolves the variables of one stack against those that the cluster stores, and records how they
+/// are used.
+#[derive(Debug, Default)]
+pub(crate) struct VariableTracker {
+    known: Known,
+    stack: String,
+    shell_names: BTreeSet<String>,
+    /// What each placeholder stands for, by its number.
+    placeholders: Vec<(String, KeptValue)>,
+    /// What the cluster has, with its placeholder.
+    stored: ByNameAndFile,
+    /// The values that were used.
+    used_values: RefCell<ByNameAndFile>,
+    /// The variables that no placeholder can stand for, like one that makes several words.
+    unrecoverable_names: RefCell<BTreeSet<String>>,
+    /// The placeholders that stand for held-back values inside other lines, with those values.
+    local_values_by_placeholder: RefCell<BTreeMap<String, String>>,
+    findings: RefCell<Findings>,
+}
+
+pub(crate) fn has_placeholder(text: &str) -> bool {
+    text.contains(OPEN)
+}
+
+impl VariableTracker {
+    /// Creates the tracker for one stack, with a placeholder for each variable that the cluster
+    /// stores for it.
+    ///
+    /// `stack` is the stack's name, or its file's if the user has given it none. `shell_names`
+    /// lists the variables of the user's shell.
+    pub(crate) fn new(
+        known: &Known,
+        stack: &str,
+        shell_names: BTreeSet<String>,
+    ) -> VariableTracker {
+        let mut tracker = VariableTracker {
+            known: known.clone(),
+            stack: stack.into(),
+            shell_names,
+            ..VariableTracker::default()
+        };
+
+        // Overrides are available as `${NAME}` in every stack.
+        let overrides = tracker.override_entries();
+
+        // Earlier deploys have stored these variables for this stack.
+        let applied = known.manifest.entries.iter().filter(|entry| entry.stack == stack);
+
+        // Compose also reads `.env` for `${NAME}`. So if `.env` was stored as a service's
+        // `env_file`, list its variables again under the pseudo file name that stands for
+        // `${NAME}`.
+        let from_dot_env: Vec<_> = applied
+            .clone()
+            .filter(|entry| entry.file == ".env")
+            .map(|entry| Entry { file: COMPOSE_INTERPOLATION.into(), ..entry.clone() })
+            .collect();
+
+        tracker.assign_placeholders(overrides.iter().chain(&from_dot_env).chain(applied));
+        tracker
+    }
+
+    /// Returns an entry for each variable that `disco secret set` currently overrides.
+    fn override_entries(&self) -> Vec<Entry> {
+        let names = self.known.cluster.by_hand.keys();
+        names
+            .filter(|name| self.secret_set_override_ms(name).is_some())
+            .map(|name| Entry { stack: self.stack.clone(), name: name.clone(), ..Entry::default() })
+            .collect()
+    }
+
+    /// Assigns a placeholder to each of the cluster's variables in `entries`, and saves both in
+    /// `self.stored`, by variable name and env file. A later entry replaces an earlier one there.
+    fn assign_placeholders<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
+        // Placeholders are numbered. Suppose that two env files set `PASSWORD`, and the cluster
+        // keeps both values in the same secret. They then get the same number, and so still share a
+        // secret.
+        let mut numbers = BTreeMap::new();
+        for entry in entries {
+            let name_and_secret = (&entry.name, entry.secret());
+            let number =
+                *numbers.entry(name_and_secret).or_insert_with(|| self.add_placeholder(entry));
+
+            // The cluster does reveal that a deployed value is empty (`Place::Empty`). Such a value
+            // needs no placeholder, unless it has an override. (`secret_set_override_ms` returns
+            // the time of the override, if there is one.)
+            let is_empty =
+                entry.place == Place::Empty && self.secret_set_override_ms(&entry.name).is_none();
+            let text = if is_empty { String::new() } else { format!("{OPEN}{number}{CLOSE}") };
+            let by_file = self.stored.entry(entry.name.clone()).or_default();
+            by_file.insert(entry.file.clone(), (entry.clone(), text));
+        }
+    }
+
+    /// Registers a new placeholder for the stored variable `entry`, and returns its number.
+    fn add_placeholder(&mut self, entry: &Entry) -> usize {
+        // The value is either a whole secret, or part of one, like a password in a URL.
+        let is_whole = matches!(entry.place, Place::Secret(_));
+        let stored_value = KeptValue { secret: entry.secret().cloned(), is_whole };
+        self.placeholders.push((entry.name.clone(), stored_value));
+        self.placeholders.len() - 1
+    }
+
+    pub(crate) fn reads_only_names(&self) -> bool {
+        self.known.is_outline
+    }
+
+    pub(crate) fn can_fill_unset_later(&self) -> bool {
+        self.known.manifest.fills_unset
+    }
+
+    /// Whether a folder has ended an override of this variable.
+    pub(crate) fn has_replaced_override(&self, name: &str) -> bool {
+        self.known.manifest.replaced.contains_key(name)
+    }
+
+    /// Returns whether the env file `file` may be missing: either another project folder has stored
+    /// its variables in the cluster, or only the stack's names are being read.
+    pub(crate) fn knows_file(&self, file: &str) -> bool {
+        let mut entries = self.stored.values().filter_map(|files| files.get(file));
+        self.reads_only_names()
+            || entries
+                .any(|(entry, _)| !entry.giver.is_empty() && entry.giver != self.known.checkout_id)
+    }
+
+    pub(crate) fn record_secret_set_obstacle(&self, name: &str, obstacle: Obstacle) {
+        self.findings.borrow_mut().unreached.insert((name.into(), obstacle));
+    }
+
+    /// Checks text that will not be stored as a secret. The cluster fills in its stored values only
+    /// inside secrets, so such text must not depend on them.
+    ///
+    /// # Errors
+    /// The text has a placeholder for a stored value. The message tells the user to set the
+    /// variable.
+    pub(crate) fn reject_cluster_only_values(&self, text: &str) -> Result<(), String> {
+        let Some((_, (name, _))) = self.placeholders_in(text).next() else { return Ok(()) };
+        if self.findings.borrow().has(name, Verdict::LocalIsOutdated) {
+            return Err(cannot_hold_back(name));
+        }
+        Err(format!(
+            "the variable {name} is not set here, and the project's value cannot be kept in a \
+             field that does not support secrets: set {name} in the shell or in .env; `{name}=` \
+             clears it"
+        ))
+    }
+
+    /// Checks that the cluster can supply the value for one use of a variable in a secret.
+    ///
+    /// # Errors
+    /// The local value is outdated, but the cluster has the newer value in none of its secrets.
+    pub(crate) fn check_stored(&self, used: &VariableUse) -> Result<(), String> {
+        let is_lost = used.kept.as_ref().is_some_and(|kept| kept.secret.is_none());
+        if is_lost && self.findings.borrow().has(&used.name, Verdict::LocalIsOutdated) {
+            return Err(cannot_hold_back(&used.name));
+        }
+        Ok(())
+    }
+
+    /// Returns the tracker's output, completed with the list of all variables that the Compose file
+    /// uses. Call this after the whole file has been read.
+    ///
+    /// By then, the values have been put into secrets. `locations` says into which: for example, it
+    /// maps `("PASSWORD", "abc")` to the secret that holds the URL with this password.
+    pub(crate) fn finish(&self, locations: &BTreeMap<(String, String), Place>) -> Findings {
+        // Delete the stored variables that the user has named with the flag `--remove-var`.
+        for name in &self.known.flags.remove {
+            self.apply_remove_var(name);
+        }
+
+        // List each used variable with the secret that holds it, so that a checkout which lacks the
+        // value can reuse it later.
+        let mut findings = self.findings.borrow().clone();
+        // `used_values` is a map by name of maps by file. Flatten it.
+        let used_variables = self.used_values.take().into_values().flat_map(BTreeMap::into_values);
+        for (mut entry, value) in used_variables {
+            // An empty value needs no secret.
+            let is_empty = entry.place == Place::Empty;
+            if !is_empty {
+                entry.place = self.location_of(&entry, value, locations);
+            }
+            findings.entries.push(entry);
+        }
+        findings
+    }
+
+    /// Returns which secret holds this `value` of the variable `entry`, according to `locations`.
+    /// If a later deploy lacks the variable, the cluster reads the value back from that secret.
+    /// Returns `Place::Nowhere` if that will not be possible.
+    fn location_of(
+        &self,
+        entry: &Entry,
+        value: String,
+        locations: &BTreeMap<(String, String), Place>,
+    ) -> Place {
+        // Some uses of `${NAME}` in the Compose file leave no single value to read back. For
+        // example, `run $ARGS` with `ARGS="-a -b"` becomes separate words, none of which holds the
+        // whole value. A variable may also have different values in different included files.
+        if entry.file == COMPOSE_INTERPOLATION
+            && self.unrecoverable_names.borrow().contains(&entry.name)
+        {
+            return Place::Nowhere;
+        }
+        locations.get(&(entry.name.clone(), value)).cloned().unwrap_or(Place::Nowhere)
+    }
+
+    fn record_verdict(&self, name: &str, verdict: Verdict) {
+        self.findings.borrow_mut().verdicts.insert((name.into(), verdict));
+    }
+
+    /// See `Findings::plain_text_uses`.
+    pub(crate) fn record_plain_text_use(&self, name: &str, service: &str) {
+        self.findings.borrow_mut().plain_text_uses.insert((name.into(), service.into()));
+    }
+
+    pub(crate) fn record_unset_in_secret_field(&self, name: &str) {
+        self.findings.borrow_mut().gaps.insert(name.into());
+    }
+
+    /// See `Findings::unknown`.
+    pub(crate) fn record_missing_locally(&self, name: &str) {
+        let manifest = &self.known.manifest;
+        let may_be_renamed = !manifest.entries.is_empty()
+            && manifest.entries.iter().all(|entry| entry.stack != self.stack);
+        if !name.starts_with("COMPOSE_") && (!manifest.is_complete || may_be_renamed) {
+            self.findings.borrow_mut().unknown.insert(name.into());
+        }
+    }
+
+    /// Records that the stack uses `value` for the variable in `entry`.
+    fn record_use(&self, entry: Entry, value: &str) {
+        let mut used_values = self.used_values.borrow_mut();
+        let files = used_values.entry(entry.name.clone()).or_default();
+
+        // Each included file has its own `.env`, so one `${NAME}` can have several values. A single
+        // placeholder cannot stand for them.
+        if let Some((previous_entry, previous_value)) =
+            files.insert(entry.file.clone(), (entry, value.into()))
+            && previous_value != value
+            && previous_entry.file == COMPOSE_INTERPOLATION
+        {
+            self.unrecoverable_names.borrow_mut().insert(previous_entry.name);
+        }
+    }
+
+    /// Returns the stored entry that a local value would replace, with its placeholder. A variable
+    /// of `.env` also matches the entry for `${NAME}`, so that it keeps its history when `.env`
+    /// becomes an `env_file`.
+    fn stored_to_replace(&self, file: &str, name: &str) -> Option<&(Entry, String)> {
+        match self.stored(file, name) {
+            None if file == ".env" => self.stored(COMPOSE_INTERPOLATION, name),
+            stored => stored,
+        }
+    }
+
+    /// When `disco secret set` has set the variable, unless a folder has replaced that value.
+    fn secret_set_override_ms(&self, name: &str) -> Option<u64> {
+        let set_ms = self.known.cluster.by_hand.get(name)?;
+        (self.known.manifest.replaced.get(name) < Some(set_ms)).then_some(*set_ms)
+    }
+
+    fn stored(&self, file: &str, name: &str) -> Option<&(Entry, String)> {
+        self.stored.get(name)?.get(file)
+    }
+
+    /// Returns the byte range of each placeholder in `text`, with the name of its variable and
+    /// where the cluster stores the value.
+    fn placeholders_in(
+        &self,
+        text: &str,
+    ) -> impl Iterator<Item = (Range<usize>, &(String, KeptValue))> {
+        text.match_indices(OPEN).filter_map(|(start, open)| {
+            let rest = &text[start + open.len()..];
+            let after = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+            let number: usize = rest[..rest.len() - after.len()].parse().ok()?;
+            let end = text.len() - after.strip_prefix(CLOSE)?.len();
+            Some((start..end, self.placeholders.get(number)?))
+        })
+    }
+}
+
+fn cannot_hold_back(name: &str) -> String {
+    format!(
+        "the line {name} is held back, because the project has a newer value, but the cluster \
+         cannot use its stored value in this field: write the new value into the line, or set \
+         {name} in the shell; `disco up --send-var {name}` deploys your older value"
+    )
+}
