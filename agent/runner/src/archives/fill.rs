@@ -59,13 +59,15 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// size limit `size`. The archive may be hostile, so a confined child process reads it. The files
 /// get the volume's name only once all are on the disk, and are deleted if unpacking fails.
 fn import_volume(volume: &Path, size: Option<u64>, daemon: &UnixStream) -> io::Result<()> {
-    // The child needs a descriptor on the node's disk to check the free space. Give it a plain
-    // file, because the descriptor of a folder would give the child access to the other volumes.
+    // The child needs a descriptor on the node's disk to check the free space. A folder's
+    // descriptor would give it access to the other volumes, so use a plain file: the volume's lock
+    // file. Create that file, and then reopen it read-only.
     let disk = File::create(auxiliary_path(volume, BACKUP_LOCK))
         .and_then(|_| File::open(auxiliary_path(volume, BACKUP_LOCK)))?;
-    // Create and mount the volume's file system if it has a size limit. On a node without root,
-    // enter a user namespace, so that the files' owners can be set.
+    // `path` is where the data goes: `volume` itself, or for a volume with a size limit, a folder
+    // in its mounted file system.
     let path = &loop_volume::mount_if_needed(volume, size)?;
+    // A rootless node needs a user namespace to set the files' owners.
     owners::enter_namespace_for_restore(volume, IdMap::Root)?;
 
     // A child process unpacks the archive into a temporary folder.
@@ -123,7 +125,7 @@ fn read_archive(
         // Only the free disk space limits the size of the archive.
         let archive =
             BufReader::with_capacity(64 * 1024, LimitedReader::new(daemon, disk, u64::MAX));
-        // Only image layers need the parent process to finish their folders.
+        // Folder actions relate a folder to the lower layers of an image. A volume has no layers.
         let mut ignore_folder_actions = |_| Ok(());
         TarExtractor::of_volume(OwnedFd::from(root), &mut ignore_folder_actions).extract(archive)
     });

@@ -312,8 +312,10 @@ impl Layer {
     }
 
     /// Runs in the child process: confines itself to the folder `unfinished`, and unpacks the layer
-    /// from `daemon` into it. Over `sender`, it asks the parent to finish certain folders, and at
-    /// last reports the layer's digest or the error.
+    /// from `daemon` into it. The last message on `sender` is the layer's digest or the error.
+    ///
+    /// Earlier messages ask the parent to change a folder: to mark it as opaque for overlayfs, or
+    /// to give it the owner and mode that it has in a lower layer.
     fn read_archive(
         &self,
         unfinished: UnfinishedFolder,
@@ -335,8 +337,10 @@ impl Layer {
     }
 
     /// Decompresses and unpacks the layer that `daemon` sends into the folder `root`, and returns
-    /// the digest of the uncompressed archive. `report` gets the work on folders that the parent
-    /// process must do.
+    /// the digest of the uncompressed archive.
+    ///
+    /// `report` is called for each folder that must be marked as opaque for overlayfs, or must get
+    /// its owner and mode from a lower layer. The parent process makes these changes.
     fn extract_into(
         &self,
         root: File,
