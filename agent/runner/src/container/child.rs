@@ -195,10 +195,9 @@ fn configure_network(plan: &ContainerPlan) -> Result<(), RunnerError> {
         veth::configure(address.into(), veth::Subnet::None, address_6.map(Into::into))
             .map_err(cannot("set up its network"))?;
     }
-    // Two kinds of container have no address in the cluster's network: one with a veth pair as
-    // above, and one that gets a spare local address instead because the node is rootless. If it
-    // declares links (services that it may call), firewall rules must redirect those connections to
-    // a proxy.
+    // Links are the services that a container may call. A container without an address in the
+    // cluster's network reaches them through a proxy, so firewall rules must redirect its
+    // connections. `RootlessSpare` is what a rootless node uses in place of `Veth`.
     let lacks_cluster_address = matches!(network, Network::Veth { .. } | Network::RootlessSpare(_));
     if plan.root.has_links && lacks_cluster_address {
         link_rules::make().map_err(cannot("create the firewall rules for its links (nftables)"))?;

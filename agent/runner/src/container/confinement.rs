@@ -60,7 +60,9 @@ pub(crate) fn exec_confined(process: &ProcessPlan) -> RunnerError {
     // The container of `disco run` has no main program. It idles, and the user's command is started
     // in it later.
     if process.is_idle {
-        return cannot("wait")(become_init(NO_CHILD));
+        // Like exec(2), `become_init` returns only if it fails.
+        let error = become_init(NO_CHILD);
+        return cannot("wait")(error);
     }
 
     // With `init`, this process stays as the parent that forwards signals and reaps orphans.
@@ -68,7 +70,8 @@ pub(crate) fn exec_confined(process: &ProcessPlan) -> RunnerError {
         match syscall::fork() {
             Ok(Fork::Child) => {}
             Ok(Fork::Parent { child }) => {
-                return cannot("start its first process")(become_init(child));
+                let error = become_init(child);
+                return cannot("start its first process")(error);
             }
             Err(error) => return cannot("start a process")(error),
         }

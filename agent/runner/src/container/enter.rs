@@ -4,7 +4,7 @@ use super::{
     cdi,
     channel::{self, ChildCommand},
     helper,
-    plan::{ContainerPlan, single_command},
+    plan::{ContainerPlan, ProcessPlan, single_command},
 };
 use crate::{
     error::{RunnerError, cannot},
@@ -12,6 +12,7 @@ use crate::{
     setup::{context, context::EXEC_VARIABLE},
 };
 use disco_model::services::{
+    container::{ContainerSpec, ImageConfig},
     migration::awaits_program,
     runner::{ExecOrder, NodeInfo},
 };
@@ -48,6 +49,36 @@ pub(crate) fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((ours, theirs))
 }
 
+/// Plans the process for the command of `order`, with the settings of the main program of `task`.
+/// `container` and `image` are the task's. `terminal` is the value for `TERM`, if any.
+fn plan_exec_process(
+    node: &NodeInfo,
+    task: &TaskFile,
+    order: &ExecOrder,
+    container: &ContainerSpec,
+    image: &ImageConfig,
+    terminal: Option<&str>,
+) -> Result<Box<ProcessPlan>, RunnerError> {
+    // Plan the container again, to get the settings of its main program.
+    let machine = rustix::system::uname();
+    let host_name = machine.nodename().to_string_lossy();
+    let mut process =
+        ContainerPlan::new(image, &task.order, &order.secrets, container, node, &host_name)?
+            .process;
+    // A running container keeps its devices, even if their CDI file has become outdated.
+    if let Ok(edits) = cdi::resolve(&Vec::from_iter(task.order.spec.cdi_devices())) {
+        process.add_cdi_edits(&edits);
+    }
+
+    // The container of `disco run` has no main program, so the image's entrypoint applies to this
+    // command. `disco exec` runs its command as given.
+    let command = match awaits_program(&task.order.service) {
+        true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
+        false => order.command.clone(),
+    };
+    Ok(Box::new(process.for_exec(&command, terminal, EXEC_VARIABLE)))
+}
+
 /// Starts the program of `order` in the running container of `task`, and returns its process id.
 /// The program gets the same user, working directory, environment and capabilities that the
 /// container's main program started with.
@@ -66,28 +97,7 @@ pub(crate) fn start_exec(
         return Err("it is not a container".into());
     };
 
-    // Plan the container again, to get the settings of its main program.
-    let mut process = ContainerPlan::new(
-        image,
-        &task.order,
-        &order.secrets,
-        container,
-        node,
-        &rustix::system::uname().nodename().to_string_lossy(),
-    )?
-    .process;
-    // A running container keeps its devices, even if their CDI file has become outdated.
-    if let Ok(edits) = cdi::resolve(&Vec::from_iter(task.order.spec.cdi_devices())) {
-        process.add_cdi_edits(&edits);
-    }
-
-    // The container of `disco run` has no main program, so the image's entrypoint applies to this
-    // command. `disco exec` runs its command as given.
-    let command = match awaits_program(&task.order.service) {
-        true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
-        false => order.command.clone(),
-    };
-    let process = Box::new(process.for_exec(&command, terminal, EXEC_VARIABLE));
+    let process = plan_exec_process(node, task, order, container, image, terminal)?;
 
     let first_process =
         task.process().open_handle().map_err(cannot("find it"))?.ok_or("it has ended")?;

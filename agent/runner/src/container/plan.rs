@@ -260,6 +260,35 @@ impl RootPlan {
     }
 }
 
+/// Returns the container's extra options, or the defaults. Fails if a sysctl is not allowed.
+fn checked_options(container: &ContainerSpec) -> Result<ContainerOptions, String> {
+    let options = container.extra_options.as_deref().cloned().unwrap_or_default();
+    for name in options.sysctls.keys() {
+        check_sysctl(name, container.host_network)
+            .map_err(|reason| format!("cannot set {name}: {reason}"))?;
+    }
+    Ok(options)
+}
+
+/// Returns the container's ulimits by name. They always include a limit for open files.
+fn resource_limits(
+    container: &ContainerSpec,
+    options: &ContainerOptions,
+) -> BTreeMap<String, Ulimit> {
+    let mut limits = options.limits.clone();
+    let open_files = Some(container.files_max.unwrap_or(FILES_MAX));
+    limits.entry("nofile".into()).or_insert(Ulimit { soft: open_files, hard: open_files });
+    limits
+}
+
+/// Returns the capabilities of the container's program, as a bit set.
+fn capabilities_of(container: &ContainerSpec) -> Result<u64, String> {
+    if container.privileged {
+        return Ok(capabilities::ALL);
+    }
+    capabilities::set(&container.capabilities_added, &container.capabilities_dropped)
+}
+
 impl ContainerPlan {
     /// Plans a container's file system and process from its image and its service's declaration.
     /// `host_name` is the name of the node's machine.
@@ -281,17 +310,9 @@ impl ContainerPlan {
         // The container of `disco run` starts without a main program, and waits for the user's
         // command. That command gets the user's terminal, so the container needs none.
         let waits = awaits_program(&order.service);
-        let mut surroundings = container.extra_options.as_deref().cloned().unwrap_or_default();
-
-        surroundings.tty &= !waits;
-        for name in surroundings.sysctls.keys() {
-            check_sysctl(name, container.host_network)
-                .map_err(|reason| format!("cannot set {name}: {reason}"))?;
-        }
-
-        let mut limits = surroundings.limits.clone();
-        let open_files = Some(container.files_max.unwrap_or(FILES_MAX));
-        limits.entry("nofile".into()).or_insert(Ulimit { soft: open_files, hard: open_files });
+        let mut options = checked_options(container)?;
+        options.tty &= !waits;
+        let limits = resource_limits(container, &options);
 
         let process = ProcessPlan {
             is_idle: waits,
@@ -303,17 +324,11 @@ impl ContainerPlan {
             environment: environment(image, order, secrets, node, &host_name),
             cwd: absolute(spec.cwd.as_ref().unwrap_or(&image.cwd)),
             user: spec.user.as_ref().unwrap_or(&image.user).clone(),
-            capabilities: match container.privileged {
-                true => capabilities::ALL,
-                false => capabilities::set(
-                    &container.capabilities_added,
-                    &container.capabilities_dropped,
-                )?,
-            },
-            uses_seccomp: !container.privileged && !surroundings.unconfined,
+            capabilities: capabilities_of(container)?,
+            uses_seccomp: !container.privileged && !options.unconfined,
             limits,
-            groups: surroundings.groups.clone(),
-            no_new_privileges: surroundings.no_new_privileges,
+            groups: options.groups.clone(),
+            no_new_privileges: options.no_new_privileges,
             nice: 0,
             init: container.init,
         };
@@ -339,9 +354,9 @@ impl ContainerPlan {
             files: container
                 .files
                 .iter()
-                .map(|(path, content)| plan_declared_file(path, content, secrets, &surroundings))
+                .map(|(path, content)| plan_declared_file(path, content, secrets, &options))
                 .collect::<Result<_, _>>()?,
-            options: surroundings,
+            options,
             ..RootPlan::for_file_access(image, order, container)?
         };
         if root.layers.is_empty() {

@@ -9,8 +9,8 @@ use disco_model::{
     projects::{builds::CACHE, key_socket},
     services::{
         container::{
-            ContainerSpec, ImageConfig, LocationInVolume, Mount, MountContent, MountSource,
-            contains,
+            ContainerSpec, ImageConfig, LocalFiles, LocationInVolume, Mount, MountContent,
+            MountSource, contains,
         },
         service::service_of_one_off,
         task::TaskOrder,
@@ -44,13 +44,12 @@ pub(super) struct PlannedMount {
 }
 
 impl PlannedMount {
-    pub(super) fn new(source: MountOrigin, path: String, read_only: bool) -> PlannedMount {
-        let content = VolumeContent::Nothing;
+    pub(super) fn new(source: MountOrigin, path: String) -> PlannedMount {
         PlannedMount {
             source,
             path,
-            read_only,
-            content,
+            read_only: false,
+            content: VolumeContent::Nothing,
             merges: Vec::new(),
             subpath: None,
             tmpfs: None,
@@ -146,13 +145,13 @@ pub(super) fn mounts(
     order: &TaskOrder,
 ) -> Result<Vec<PlannedMount>, String> {
     let mut planned = Vec::new();
-    // These `VOLUME`s have no entry in `container.mounts`, and so get no persistent volume.
+    // A `VOLUME` with nothing mounted at or above it stays a folder of the container.
     for path in uncovered(&image.volumes, container) {
-        planned.push(PlannedMount::new(MountOrigin::Image, path, false));
+        planned.push(PlannedMount::new(MountOrigin::Image, path));
     }
-    // For other `VOLUME`s, Disco has added a persistent volume to `container.mounts` (`implicit`).
-    // Put those before the user's own mounts. If a symbolic link gives two the same location, the
-    // user's mount is then on top.
+    // Where a `VOLUME` must persist, Disco has already added an `implicit` volume to
+    // `container.mounts`. Put those before the user's own mounts. If a symbolic link gives two the
+    // same location, the user's mount is then on top.
     let (implicit, declared): (Vec<_>, Vec<_>) = container
         .mounts
         .iter()
@@ -167,13 +166,16 @@ pub(super) fn mounts(
             project: build_cache::PROJECT.into(),
             name: build_cache::VOLUME.into(),
         };
-        planned.push(PlannedMount::new(source, CACHE.into(), false));
+        planned.push(PlannedMount::new(source, CACHE.into()));
     }
     // A task that uses its project's key-value store or the Docker API gets a read-only folder with
     // the Unix sockets for them.
     if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {
         let source = MountOrigin::DaemonSockets(order.number.0);
-        planned.push(PlannedMount::new(source, key_socket::INSIDE.into(), true));
+        planned.push(PlannedMount {
+            read_only: true,
+            ..PlannedMount::new(source, key_socket::INSIDE.into())
+        });
     }
     planned.sort_by_key(|planned_mount| planned_mount.path.split('/').count());
     Ok(planned)
@@ -194,9 +196,58 @@ pub(super) fn share_resolver(
     let mut owner_mounts = owner.spec.container.iter().flat_map(|container| &container.mounts);
     mounts.push(match owner_mounts.find(|mount| mount.path == PATH) {
         Some(mount) => PlannedMount { read_only: true, ..plan_mount(mount, owner)? },
-        None => PlannedMount::new(MountOrigin::Task(owner.number.0), PATH.into(), read_only),
+        None => PlannedMount {
+            read_only,
+            ..PlannedMount::new(MountOrigin::Task(owner.number.0), PATH.into())
+        },
     });
     Ok(())
+}
+
+/// Returns the source for a mount of the volume `full_name` with this `number`.
+fn volume_origin(full_name: &str, number: Option<u64>) -> Result<MountOrigin, String> {
+    names_of(full_name, number).map(|(project, name)| MountOrigin::Volume { project, name })
+}
+
+/// Returns the unique number of the task's volume `full_name`.
+fn volume_number(order: &TaskOrder, full_name: &str) -> Option<u64> {
+    let mut names_and_numbers = order.spec.stateful_mounts().zip(&order.volumes);
+    names_and_numbers.find(|(name, _)| *name == full_name).map(|(_, number)| *number)
+}
+
+/// Returns the source for a mount of the task's volume `full_name`.
+fn task_volume(order: &TaskOrder, full_name: &str) -> Result<MountOrigin, String> {
+    volume_origin(full_name, volume_number(order, full_name))
+}
+
+/// Plans the source and the content of a mount of uploaded `files`. The files are either mounted
+/// straight from their layer, or copied into a volume.
+fn plan_upload(
+    files: &LocalFiles,
+    order: &TaskOrder,
+) -> Result<(MountOrigin, VolumeContent), String> {
+    let layer = files.packed.map(|packed| packed.layer.hex());
+    let Some(full_name) = &files.volume else {
+        let layer = layer.ok_or_else(|| format!("the content of {} is missing", files.path))?;
+        return Ok((MountOrigin::Layer(layer), VolumeContent::Nothing));
+    };
+    let Some(location) = &files.location_in_volume else {
+        // Earlier releases declare that the files fill a whole new volume, once.
+        let content = layer.map_or(VolumeContent::ImageOnce, VolumeContent::Once);
+        return Ok((task_volume(order, full_name)?, content));
+    };
+
+    // The user's consent to overwrite files does not extend to a volume that was created
+    // afterwards, which has a higher number.
+    let overwrite = location
+        .overwrite
+        .filter(|consent| volume_number(order, full_name) <= Some(consent.newest_volume));
+    let service = service_of_one_off(&order.service).unwrap_or(&order.service).to_owned();
+    let subpath = check_volume_path(&location.subpath)?;
+    let part = LocationInVolume { subpath, overwrite, ..(**location).clone() };
+    let source = task_volume(order, full_name)?;
+    let written = files.declared_path().to_owned();
+    Ok((source, VolumeContent::UploadedFiles { part, written, layer, service }))
 }
 
 /// Plans one declared mount of a task: where its files come from, and what its volume is filled
@@ -205,24 +256,11 @@ pub(super) fn share_resolver(
 /// # Errors
 /// A path or a volume name is invalid, or uploaded content is missing.
 fn plan_mount(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> {
-    let origin_of = |full_name: &str, number| {
-        names_of(full_name, number).map(|(project, name)| MountOrigin::Volume { project, name })
-    };
-    let number = |full_name: &str| {
-        order
-            .spec
-            .stateful_mounts()
-            .zip(&order.volumes)
-            .find(|(name, _)| *name == full_name)
-            .map(|(_, number)| *number)
-    };
-    let mounted_volume = |full_name: &str| origin_of(full_name, number(full_name));
-
     let (source, content) = match &mount.source {
         MountSource::Volume(full_name) if mount.initial_content == Some(MountContent::Nothing) => {
-            (mounted_volume(full_name)?, VolumeContent::Nothing)
+            (task_volume(order, full_name)?, VolumeContent::Nothing)
         }
-        MountSource::Volume(full_name) => (mounted_volume(full_name)?, VolumeContent::Image),
+        MountSource::Volume(full_name) => (task_volume(order, full_name)?, VolumeContent::Image),
         MountSource::Node(path) if path.starts_with('/') => {
             (MountOrigin::Node(path.clone()), VolumeContent::Nothing)
         }
@@ -230,46 +268,7 @@ fn plan_mount(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> 
             return Err(format!("`{path}` is not a path on the node: it must begin with `/`"));
         }
         MountSource::Nfs(share) => (MountOrigin::Nfs(share.clone()), VolumeContent::Nothing),
-        // Files that were uploaded from the project folder, packed as a layer. They are copied into
-        // a part of a volume, fill a new volume once (as earlier releases declare it), or are
-        // mounted straight from the layer.
-        MountSource::Local(files) => {
-            match (
-                &files.volume,
-                &files.location_in_volume,
-                files.packed.map(|packed| packed.layer.hex()),
-            ) {
-                (Some(full_name), Some(part), layer) => {
-                    // The user's consent to overwrite files does not extend to a volume that was
-                    // created afterwards, which has a higher number.
-                    let overwrite = part
-                        .overwrite
-                        .filter(|consent| number(full_name) <= Some(consent.newest_volume));
-                    let service =
-                        service_of_one_off(&order.service).unwrap_or(&order.service).to_owned();
-                    let part = LocationInVolume {
-                        subpath: check_volume_path(&part.subpath)?,
-                        overwrite,
-                        ..(**part).clone()
-                    };
-                    (
-                        mounted_volume(full_name)?,
-                        VolumeContent::UploadedFiles {
-                            part,
-                            written: files.declared_path().to_owned(),
-                            layer,
-                            service,
-                        },
-                    )
-                }
-                (Some(full_name), None, layer) => (
-                    mounted_volume(full_name)?,
-                    layer.map_or(VolumeContent::ImageOnce, VolumeContent::Once),
-                ),
-                (None, _, Some(layer)) => (MountOrigin::Layer(layer), VolumeContent::Nothing),
-                (None, _, None) => return Err(format!("the content of {} is missing", files.path)),
-            }
-        }
+        MountSource::Local(files) => plan_upload(files, order)?,
     };
 
     // Other volumes may have to be copied into subfolders of this one before the task starts.
@@ -277,7 +276,7 @@ fn plan_mount(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> 
     let merges = merges
         .map(|merge| {
             Ok((
-                origin_of(&merge.from, Some(merge.from_number))?,
+                volume_origin(&merge.from, Some(merge.from_number))?,
                 check_volume_path(&merge.subpath)?,
             ))
         })

@@ -25,20 +25,21 @@ use super::{
 };
 use crate::{
     error::{RunnerError, cannot},
-    record::{COPYING_FILES_MARKER, TaskFile, TaskNetwork},
+    record::{COPYING_FILES_MARKER, SwitchAttachment, TaskFile, TaskNetwork},
     setup::{
         context::{RunnerContext, StartRequest, StartedTask, TaskResources, record_write_error},
         first_start,
         link_wait::{record_failed_start, until_open},
-        ports,
+        ports::{self, ReservedPorts},
     },
     storage,
 };
 use async_channel::Receiver;
 use disco_model::{
     base::{error_chain::with_causes, ids::ClusterId, units},
+    network::table::Ipv4Address,
     services::{
-        container::ContainerSpec,
+        container::{ContainerSpec, ImageConfig},
         runner::{NodeInfo, VOLUMES},
         service::{PortSpec, ServiceSpec},
         task::TaskOrder,
@@ -69,6 +70,17 @@ const BASE_NAMESPACES: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLON
 /// A child process that builds a container. Dropping this value kills the child.
 struct ChildGuard(Option<u32>);
 
+impl ChildGuard {
+    /// Lets the child live on when this guard is dropped.
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+
+    fn pid(&self) -> u32 {
+        self.0.unwrap_or_default()
+    }
+}
+
 impl Drop for ChildGuard {
     fn drop(&mut self) {
         if let Some(pid) = self.0 {
@@ -97,8 +109,9 @@ pub(crate) struct PendingContainer {
 
 impl PendingContainer {
     /// Completes the start: prepares the volumes, and waits until the image's program runs. This
-    /// can take seconds, for example if a large volume is being filled. `opened` gets a message
-    /// once the network is open for the task, so that it can reach the services that it depends on.
+    /// can take seconds, for example if a large volume is being filled.
+    ///
+    /// `network_ready` gets a message once the task can reach the services that it depends on.
     /// `must_stop` says whether a stop was requested.
     ///
     /// # Errors
@@ -106,7 +119,7 @@ impl PendingContainer {
     /// task's record remains.
     pub(crate) async fn finish(
         mut self,
-        opened: Receiver<()>,
+        network_ready: Receiver<()>,
         must_stop: impl Fn() -> bool,
     ) -> Result<(), RunnerError> {
         let result = match self.prepare_volumes().await {
@@ -115,7 +128,7 @@ impl PendingContainer {
                     &self.task,
                     &self.context.tasks.folder(self.task.number()),
                     self.control,
-                    opened,
+                    network_ready,
                     must_stop,
                 )
                 .await
@@ -126,9 +139,9 @@ impl PendingContainer {
         match result {
             Ok(()) => {
                 // The child is now the task's process, so dropping `self` must not kill it.
-                self.child.0 = None;
-                // Record the inodes of the task's bind mounts. After a reboot, they reveal a disk
-                // that is not mounted.
+                self.child.disarm();
+                // Record the inode numbers of the task's bind mounts. If a disk is not mounted
+                // after a reboot, the next start finds another inode there, and refuses to use it.
                 if let Some(folders) =
                     HostFolders::of(&self.task, &self.context.tasks.folder(self.task.number()))
                 {
@@ -158,35 +171,10 @@ impl PendingContainer {
     /// The checks keep a service from starting on an empty folder when its disk is not mounted.
     async fn prepare_volumes(&mut self) -> Result<(), RunnerError> {
         let Some(build_command) = self.build_command.take() else { return Ok(()) };
-        let order = &self.task.order;
-        // First check the bind mounts, whose names are absolute paths. `order.volumes` has the
-        // number of each mount, in the same order. `had_data` has an entry only if the last backup
-        // was not empty.
-        for (path, number) in order.spec.stateful_mounts().zip(&order.volumes) {
-            if path.starts_with('/')
-                && let Some(had_much_data) = order.had_data.get(number)
-            {
-                // The entry says whether that backup had much data. If so, an empty folder is
-                // always an error. If not, the check is more lenient, because the service may have
-                // deleted its few files itself.
-                storage::check_present(path.to_owned(), path.into(), Some(*had_much_data)).await?;
-            }
-        }
-        // The second check needs no backup. After a reboot, it looks for a bind mount that is
-        // missing, or that was replaced by an empty folder with another inode than at the task's
-        // last start.
+        check_bind_mounts_against_backups(&self.task.order).await?;
         let folder = self.context.tasks.folder(self.task.number());
-        if let Some(folders) = HostFolders::of(&self.task, &folder)
-            && let Some(path) = helpers::unblock(move || folders.replaced()).await
-        {
-            let service = &order.service;
-            return Err(format!(
-                "{path} is missing or empty since the boot: mount its disk or put it back, or run \
-                 `disco service restart {service}` to start with it empty"
-            )
-            .into());
-        }
-        // Check who else on this machine writes to the task's bind mounts.
+        check_bind_mounts_after_reboot(&self.task, &folder).await?;
+        // Check that no other container on this machine writes to the task's bind mounts.
         Box::pin(storage::neighbours::check(runner_folder_of(&folder), self.cluster, &self.task))
             .await?;
 
@@ -202,8 +190,35 @@ impl PendingContainer {
     }
 }
 
-/// Makes one volume of the task `order` ready for use: checks its storage and its data, and applies
-/// its size limit. The volume has this `name` and unique `number`, and is stored at `path`.
+/// Fails if a bind mount of the task is missing or empty, although its last backup had data.
+async fn check_bind_mounts_against_backups(order: &TaskOrder) -> Result<(), RunnerError> {
+    // `order.volumes` has a unique number for each volume and bind mount, in the same order.
+    for (path, number) in order.spec.stateful_mounts().zip(&order.volumes) {
+        let is_bind_mount = path.starts_with('/');
+        // `had_data` lists the backups that were not empty, and says whether each had much data.
+        if is_bind_mount && let Some(had_much_data) = order.had_data.get(number) {
+            storage::check_present(path.to_owned(), path.into(), Some(*had_much_data)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a reboot has left a bind mount of `task` missing, or has replaced it by an empty folder
+/// with another inode than at the task's last start. `folder` is the task's folder.
+async fn check_bind_mounts_after_reboot(task: &TaskFile, folder: &Path) -> Result<(), RunnerError> {
+    let Some(folders) = HostFolders::of(task, folder) else { return Ok(()) };
+    let Some(path) = helpers::unblock(move || folders.replaced()).await else { return Ok(()) };
+    let service = &task.order.service;
+    Err(format!(
+        "{path} is missing or empty since the boot: mount its disk or put it back, or run \
+         `disco service restart {service}` to start with it empty"
+    )
+    .into())
+}
+
+/// Makes one of a task's volumes ready for use: checks its storage and its data, and applies its
+/// size limit. `order` describes the task. The volume has this `name` and unique `number`, and is
+/// stored at `path`.
 async fn prepare_volume(
     order: &TaskOrder,
     runner_folder: &Path,
@@ -227,11 +242,12 @@ async fn prepare_volume(
     }
     // A volume that is known to have content must not be silently recreated empty.
     if order.filled_volumes.contains(&number) {
+        // Whether the last backup had much data or little. `None` if no backup shows any data.
         let had_much_data = order.had_data.get(&number).copied();
         storage::check_present(name.to_owned(), path.clone(), had_much_data).await?;
     }
 
-    // Such a volume has a file system of its own, so no size limit is applied here.
+    // A dedicated disk or a mirrored volume has its own file system, which limits its size.
     if has_dedicated_disk || is_mirrored {
         return Ok(());
     }
@@ -250,13 +266,13 @@ fn send_command(control: &UnixStream, command: &ChildCommand) -> Result<(), Runn
 }
 
 /// Waits until the child has built the container and the task can reach its linked services
-/// (`opened`), and then lets the child execute the image's program. Returns the child's error, if
-/// any. `folder` is the task's folder, and `control` is the connection to the child.
+/// (`network_ready`), and then lets the child execute the image's program. Returns the child's
+/// error, if any. `folder` is the task's folder, and `control` is the connection to the child.
 async fn wait_and_start_program(
     task: &TaskFile,
     folder: &Path,
     control: UnixStream,
-    opened: Receiver<()>,
+    network_ready: Receiver<()>,
     must_stop: impl Fn() -> bool,
 ) -> Result<(), RunnerError> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
@@ -278,8 +294,7 @@ async fn wait_and_start_program(
     // file tells a restarted runner that this is still in progress, so remove it now.
     let marker = folder.join(COPYING_FILES_MARKER);
     let _ = disco_os::helpers::unblock(move || std::fs::remove_file(marker)).await;
-    // Wait for the message on `opened` that the task's network is ready.
-    until_open(task, opened).await;
+    until_open(task, network_ready).await;
     // Save a summary of the files in any new volumes. A later difference shows that the program has
     // begun to initialize them, as a database does, which the daemon is then told.
     first_start::save_baseline(task, folder).await;
@@ -310,10 +325,7 @@ pub(crate) fn start(
     let (Some(container), Some(image)) = (&order.spec.container, &request.image) else {
         return Err("the configuration of its image is missing".into());
     };
-    let preferred_link = last_run.as_ref().and_then(|task| task.network.as_ref()).map_or_else(
-        || preferred_interface_number(order.number.0, node.node),
-        |network| network.link,
-    );
+    let preferred_link = interface_number_for(node, order, last_run.as_ref());
     if let Some(last_run) = &mut last_run {
         // Clean up after the last run, in case the runner was killed before it could do so.
         cleanup::clean(last_run);
@@ -321,6 +333,100 @@ pub(crate) fn start(
     let host = own_address(&node.host);
     let earlier_ports = last_run.map(|task| task.ports).unwrap_or_default();
     let ports = assign_ports(&order.spec, container, host, &earlier_ports, used_ports)?;
+    let mut plan = plan_container(node, &request, container, image, &ports)?;
+    let mut switch_address = order.address;
+    if plan.root.is_rootless {
+        refuse_options(&order.spec, container, context.cgroups.is_some())?;
+        switch_address = replace_veth_by_spare_address(&mut plan, switch, host)?.or(order.address);
+    }
+    let (shared_network, mut switched) = match order.shares_network_with {
+        Some(owner) => {
+            let (network, switched) = attachment::join(&mut plan, &context.tasks, owner)?;
+            (Some(network), switched)
+        }
+        None => (None, None),
+    };
+    let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
+    plan.resolve_host_gateway(&gateway.to_string());
+
+    let folder = context.tasks.folder(order.number);
+    let volumes = locate_volumes(node, order, runner_folder_of(&folder))?;
+
+    plan.root.previous_container = hand_over::previous_container(&context.tasks, order)?;
+    let mut resources = TaskResources::create(context, order, request.restarts, None)?;
+    plan.process.nice = resources.nice(&order.spec);
+    limit_processes(&mut resources, context, container, request.restarts);
+    plan.root.host_paths = host_paths_of(context, &resources.folder, node);
+    let namespaces = new_namespaces(container, shared_network.as_ref());
+    if plan.root.is_rootless {
+        id_map::choose(&mut plan, order, image, &context.tasks)
+            .inspect_err(|_| resources.remove_cgroup(context))?;
+    }
+    let has_tmpfs = acquire_shared_tmpfs(node, order, &mut plan)
+        .inspect_err(|_| resources.remove_cgroup(context))?;
+    let tmpfs_holder = has_tmpfs.then(|| order.clone());
+
+    let mappings = mappings_of(&order.spec, &ports, host);
+    let forked =
+        fork_builder(&mut resources, &mut plan, namespaces, host, preferred_link, shared_network);
+    let result = forked.and_then(|builder| {
+        if let Some(address) = switch_address {
+            let plug = ConnectedContainer { pid: builder.child.pid(), address, mappings };
+            switched = Some(attachment::plug_in(switch, &resources, &request.order, plug, host)?);
+        }
+        let setup = TaskSetup { request, plan, ports, volumes, host, switched };
+        record_and_connect(node, context, &resources, builder, setup)
+    });
+    match result {
+        Ok((pending, process, reserved)) => {
+            let task = pending.task.clone();
+            Ok((StartedTask { task, process, output: resources.output, reserved }, pending))
+        }
+        Err(error) => {
+            if let Some(order) = tmpfs_holder {
+                shared_tmpfs::release(node.node, &order);
+            }
+            resources.remove_cgroup(context);
+            Err(error)
+        }
+    }
+}
+
+/// Returns the number that the task's network interface on the machine should get if it is free.
+/// A restarted task keeps the number of its `last_run`.
+fn interface_number_for(node: &NodeInfo, order: &TaskOrder, last_run: Option<&TaskFile>) -> u16 {
+    match last_run.and_then(|task| task.network.as_ref()) {
+        Some(network) => network.link,
+        None => preferred_interface_number(order.number.0, node.node),
+    }
+}
+
+/// Applies the container's limit on the number of processes, if it has one. If this node cannot do
+/// that, writes a warning to the task's log, but not again after `restarts`.
+fn limit_processes(
+    resources: &mut TaskResources,
+    context: &RunnerContext,
+    container: &ContainerSpec,
+    restarts: u32,
+) {
+    let Some(max) = container.pids_max else { return };
+    let is_enforced = resources.limit_processes(context, max);
+    if !is_enforced && restarts == 0 {
+        resources
+            .write_to_log("this node cannot limit the number of processes: `pids` is not enforced");
+    }
+}
+
+/// Plans the container of `request`, as far as that needs no network and no folders of the node.
+/// `ports` has the node's port for each declared port.
+fn plan_container(
+    node: &NodeInfo,
+    request: &StartRequest,
+    container: &ContainerSpec,
+    image: &ImageConfig,
+    ports: &BTreeMap<u16, u16>,
+) -> Result<ContainerPlan, RunnerError> {
+    let order = &request.order;
     let machine = rustix::system::uname();
     // The tasks of several deploys share the node's network, so each is told a free port.
     let with_free_ports = order.spec.deploy.as_ref().map(|_| {
@@ -341,127 +447,126 @@ pub(crate) fn start(
     plan.root.is_rootless = is_rootless();
     plan.root.service_label =
         storage::neighbours::container_label(node.cluster, &order.service, &container.image.name);
-    let mut switch_address = order.address;
-    if plan.root.is_rootless {
-        refuse_options(&order.spec, container, context.cgroups.is_some())?;
-        if let Network::Veth { .. } = plan.root.network {
-            let spare = switch.lock().spare_address(host).map_err(cannot("connect its network"))?;
-            plan.root.network = Network::RootlessSpare(spare);
-            switch_address = Some(spare);
-        }
-    }
-    let (shared_network, mut switched) = order
-        .shares_network_with
-        .map(|owner| attachment::join(&mut plan, &context.tasks, owner))
-        .transpose()?
-        .map_or((None, None), |(network, switched)| (Some(network), switched));
-    let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
-    plan.resolve_host_gateway(&gateway.to_string());
+    Ok(plan)
+}
 
-    let folder = context.tasks.folder(order.number);
-    let volumes = locate_volumes(node, order, runner_folder_of(&folder))?;
-
-    plan.root.previous_container = hand_over::previous_container(&context.tasks, order)?;
-    let mut resources = TaskResources::create(context, order, request.restarts, None)?;
-    plan.process.nice = resources.nice(&order.spec);
-    if let Some(max) = container.pids_max
-        && !resources.limit_processes(context, max)
-        && request.restarts == 0
-    {
-        resources
-            .write_to_log("this node cannot limit the number of processes: `pids` is not enforced");
+/// A rootless node cannot create a veth pair to the machine. So if `plan` has one, gives the
+/// container a spare address at the `switch` instead, and returns that address. The switch is the
+/// network namespace that routes between containers, and `host` is the node's IP address.
+fn replace_veth_by_spare_address(
+    plan: &mut ContainerPlan,
+    switch: &SharedSwitch,
+    host: IpAddr,
+) -> Result<Option<Ipv4Address>, RunnerError> {
+    if !matches!(plan.root.network, Network::Veth { .. }) {
+        return Ok(None);
     }
-    plan.root.host_paths = host_paths_of(context, &resources.folder, node);
+    let spare = switch.lock().spare_address(host).map_err(cannot("connect its network"))?;
+    plan.root.network = Network::RootlessSpare(spare);
+    Ok(Some(spare))
+}
+
+/// Returns the clone(2) flags for the namespaces that `container` gets for itself.
+fn new_namespaces(container: &ContainerSpec, shared_network: Option<&File>) -> i32 {
     let mut namespaces = BASE_NAMESPACES;
-    namespaces |= if container.host_pids { 0 } else { libc::CLONE_NEWPID };
-    namespaces |=
-        if container.host_network || shared_network.is_some() { 0 } else { libc::CLONE_NEWNET };
-    if plan.root.is_rootless {
-        id_map::choose(&mut plan, order, image, &context.tasks)
-            .inspect_err(|_| resources.remove_cgroup(context))?;
+    if !container.host_pids {
+        namespaces |= libc::CLONE_NEWPID;
     }
+    if !container.host_network && shared_network.is_none() {
+        namespaces |= libc::CLONE_NEWNET;
+    }
+    namespaces
+}
+
+/// Acquires the tmpfs of each in-memory volume of the task, and adds it to the volume's mount in
+/// `plan`. Returns whether there is any, which must then be released if the start fails.
+fn acquire_shared_tmpfs(
+    node: &NodeInfo,
+    order: &TaskOrder,
+    plan: &mut ContainerPlan,
+) -> Result<bool, RunnerError> {
     let mut tmpfs_by_path = shared_tmpfs::acquire(node.node, order)
         .map_err(cannot("make its shared tmpfs"))
-        .inspect_err(|_| {
-            shared_tmpfs::release(node.node, order);
-            resources.remove_cgroup(context);
-        })?;
-    let acquired = (!tmpfs_by_path.is_empty()).then(|| order.clone());
+        .inspect_err(|_| shared_tmpfs::release(node.node, order))?;
+    let has_tmpfs = !tmpfs_by_path.is_empty();
     for mount in &mut plan.root.mounts {
         mount.tmpfs = tmpfs_by_path.remove(&mount.path);
     }
-    let mappings = mappings_of(&order.spec, &ports, host);
-    let result =
-        fork_builder(&mut resources, &mut plan, namespaces, (host, preferred_link), shared_network)
-            .and_then(|(child, control, link)| {
-                if let Some(address) = switch_address {
-                    let plug =
-                        ConnectedContainer { pid: child.0.unwrap_or_default(), address, mappings };
-                    switched =
-                        Some(attachment::plug_in(switch, &resources, &request.order, plug, host)?);
-                }
-                let mut build_command = Some(ChildCommand::Build(Box::new(plan)));
+    Ok(has_tmpfs)
+}
 
-                // The child may build at once only if there is no data to check and none to take
-                // over from earlier tasks. Files are taken over only after the record is written,
-                // because the next runner would delete a folder without one.
-                let has_data = !volumes.is_empty()
-                    || !request.order.had_data.is_empty()
-                    || request.order.spec.host_paths().next().is_some();
-                let is_ready = !has_data && request.order.inherits_files_from.is_empty();
+/// The forked child that will build a container.
+struct Builder {
+    /// The machine's end of the container's veth pair, if it has one.
+    interface: Option<HostInterface>,
+    control: UnixStream,
+    child: ChildGuard,
+}
 
-                // Inspect the child before it gets its command, because it exits at once if that
-                // fails.
-                let (mut task, process) =
-                    resources.build_record(node, request, child.0.unwrap_or_default(), ports)?;
-                if let Some(build_command) = build_command.take_if(|_| is_ready) {
-                    send_command(&control, &build_command)?;
-                }
-                task.switch_attachment = switched;
-                task.network = link.as_ref().map(|link| TaskNetwork {
-                    link: link.number,
-                    address: host.to_string(),
-                    own: Some(link.address.to_string()),
-                });
-                if task.order.inherits_data() {
-                    std::fs::write(resources.folder.join(COPYING_FILES_MARKER), [])
-                        .map_err(record_write_error)?;
-                }
-                context.tasks.write(&task).map_err(record_write_error)?;
-                let reserved = reserve(&task);
-                if let Err(error) = hand_over::take_files(&context.tasks, &task.order)
-                    .and_then(|()| connect(&resources, &task, link))
-                {
-                    cleanup::clean(&mut task);
-                    return Err(error);
-                }
-                Ok((
-                    task.clone(),
-                    process,
-                    reserved,
-                    PendingContainer {
-                        child,
-                        control,
-                        task,
-                        context: context.clone(),
-                        build_command,
-                        volumes,
-                        cluster: node.cluster,
-                    },
-                ))
-            });
-    match result {
-        Ok((task, process, reserved, building)) => {
-            Ok((StartedTask { task, process, output: resources.output, reserved }, building))
-        }
-        Err(error) => {
-            if let Some(order) = acquired {
-                shared_tmpfs::release(node.node, &order);
-            }
-            resources.remove_cgroup(context);
-            Err(error)
-        }
+/// What the runner has decided about a task by the time that its child is forked.
+struct TaskSetup {
+    request: StartRequest,
+    plan: ContainerPlan,
+    /// The node's port for each declared port.
+    ports: BTreeMap<u16, u16>,
+    /// The full name, the number and the path of each volume.
+    volumes: Vec<(String, u64, PathBuf)>,
+    /// The node's IP address.
+    host: IpAddr,
+    /// The container's connection to the namespace that routes between containers, if any.
+    switched: Option<SwitchAttachment>,
+}
+
+/// Writes the task's record, gives the task the files of those that it replaces, and connects its
+/// network. Also returns a handle for its process, and the ports that are reserved for it.
+fn record_and_connect(
+    node: &NodeInfo,
+    context: &RunnerContext,
+    resources: &TaskResources,
+    builder: Builder,
+    setup: TaskSetup,
+) -> Result<(PendingContainer, ProcessHandle, ReservedPorts), RunnerError> {
+    let Builder { child, control, interface } = builder;
+    let TaskSetup { request, plan, ports, volumes, host, switched } = setup;
+    let mut build_command = Some(ChildCommand::Build(Box::new(plan)));
+
+    // The child may build at once only if there is no data to check, and none to take over.
+    let order = &request.order;
+    let has_data = !volumes.is_empty()
+        || !order.had_data.is_empty()
+        || order.spec.host_paths().next().is_some();
+    let is_ready = !has_data && order.inherits_files_from.is_empty();
+    // Inspect the child before it gets its command, because it exits at once if that fails.
+    let (mut task, process) = resources.build_record(node, request, child.pid(), ports)?;
+    if is_ready && let Some(build_command) = build_command.take() {
+        send_command(&control, &build_command)?;
     }
+
+    task.switch_attachment = switched;
+    task.network = interface.as_ref().map(|interface| TaskNetwork {
+        link: interface.number,
+        address: host.to_string(),
+        own: Some(interface.address.to_string()),
+    });
+    if task.order.inherits_data() {
+        std::fs::write(resources.folder.join(COPYING_FILES_MARKER), [])
+            .map_err(record_write_error)?;
+    }
+    context.tasks.write(&task).map_err(record_write_error)?;
+
+    // Take over files only now, because the next runner would delete a folder without a record.
+    let reserved = reserve(&task);
+    if let Err(error) = hand_over::take_files(&context.tasks, &task.order)
+        .and_then(|()| connect(resources, &task, interface))
+    {
+        cleanup::clean(&mut task);
+        return Err(error);
+    }
+
+    let (context, cluster) = (context.clone(), node.cluster);
+    let pending =
+        PendingContainer { child, control, task, context, build_command, volumes, cluster };
+    Ok((pending, process, reserved))
 }
 
 /// Chooses a port of the node for each port that the service `spec` declares, and returns them by
@@ -502,9 +607,10 @@ fn assign_ports(
     Ok(spec.ports.iter().map(|port| (port.port, port.port)).collect())
 }
 
-/// Returns the name, the number and the path of each named volume of the task `order`. If there is
-/// one, also mounts the node's disk for volumes, if it has such a disk. Call this before the fork,
-/// because the child cannot see later mounts.
+/// Returns the name, the unique number and the path of each named volume in a task's `order`.
+///
+/// If the task has volumes and the node stores them on a separate disk, also mounts that disk. Call
+/// this before the fork, because the child cannot see later mounts.
 fn locate_volumes(
     node: &NodeInfo,
     order: &TaskOrder,
@@ -528,37 +634,36 @@ fn locate_volumes(
 }
 
 /// Forks the child that will build the container into new `namespaces`, and into `shared_network`
-/// if it uses another task's network. Returns the child and the control connection to it.
+/// if it uses another task's network.
 ///
-/// If the plan connects the container straight to the machine, also creates and returns its network
-/// interface, preferably with the number `preferred_interface`, and adds its addresses to `plan`.
-/// `host` is the node's IP address.
+/// If `plan` has a veth pair between the container and the machine, also creates that pair, and
+/// adds its addresses to `plan`. The machine's end gets the number `preferred_interface` if that is
+/// free. `host` is the node's IP address.
 fn fork_builder(
     resources: &mut TaskResources,
     plan: &mut ContainerPlan,
     namespaces: i32,
-    (host, preferred_interface): (IpAddr, u16),
+    host: IpAddr,
+    preferred_interface: u16,
     shared_network: Option<File>,
-) -> Result<(ChildGuard, UnixStream, Option<HostInterface>), RunnerError> {
+) -> Result<Builder, RunnerError> {
     let tty = plan.root.options.tty;
     if tty {
         terminal::connect(resources)?;
     }
-    // `program` describes the child: a new instance of this executable, not yet the image's
-    // program.
+    // The child runs a new instance of this executable.
     let (mut program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
-    // On a rootless node, `fork_rootless` handles both cases. Otherwise, to share a network, fork
-    // from inside its namespace. Both entering it and forking can fail, hence `??`.
-    let child = match shared_network {
-        _ if plan.root.is_rootless => {
-            fork_rootless(resources, &mut program, plan.root.id_map(), shared_network.as_ref())?
-        }
-        Some(network) => inside(&network, || Ok(resources.fork(&program)))
-            .map_err(cannot("enter the network that it shares"))??,
-        None => resources.fork(&program)?,
+    let child = if plan.root.is_rootless {
+        fork_rootless(resources, &mut program, plan.root.id_map(), shared_network.as_ref())?
+    } else if let Some(network) = shared_network {
+        // To share a network, fork from inside its namespace.
+        let fork_result = inside(&network, || Ok(resources.fork(&program)))
+            .map_err(cannot("enter the network that it shares"))?;
+        fork_result?
+    } else {
+        resources.fork(&program)?
     };
-
-    let builder = ChildGuard(Some(child.pid));
+    let guard = ChildGuard(Some(child.pid));
     let pid = child.pid;
     // The child has paused since the fork. Let it execute.
     child.release().map_err(|failure| {
@@ -571,9 +676,7 @@ fn fork_builder(
     drop(program);
 
     let interface = match &mut plan.root.network {
-        // These need no interface on the machine. `Host` uses the node's own network, and `Off`
-        // none. The other two are connected to the namespace that routes between containers, with
-        // an address of the cluster or, on a rootless node, a spare local one.
+        // These kinds of network need no interface on the machine.
         Network::Host | Network::Off | Network::Cluster(_) | Network::RootlessSpare(_) => None,
         Network::Veth { address, address_6 } => {
             let interface = HostInterface::connect_container(
@@ -586,7 +689,7 @@ fn fork_builder(
             Some(interface)
         }
     };
-    Ok((builder, control, interface))
+    Ok(Builder { interface, control, child: guard })
 }
 
 /// On a node without root, forks the child into a user namespace with the id mapping `map`. The
@@ -616,14 +719,14 @@ fn fork_rootless(
     let cannot_enter = || cannot("enter the network that it shares");
     // `inside` runs a closure in the other container's user and network namespaces. The uid that we
     // have there shows which id mapping that container has.
-    let owner_uid = inside(network, || Ok(syscall::effective_uid())).map_err(cannot_enter())?;
-    let owner_map = if owner_uid == 0 { IdMap::Root } else { IdMap::KeepId };
-    // Without root, `inside` runs its closure in a temporary child process. `CLONE_PARENT` makes
-    // the container a child of the runner anyway.
-    let flags = libc::CLONE_PARENT | if map == owner_map { 0 } else { NEW_USER };
+    let uid_in_other = inside(network, || Ok(syscall::effective_uid())).map_err(cannot_enter())?;
+    let other_map = if uid_in_other == 0 { IdMap::Root } else { IdMap::KeepId };
+    // Here `inside` runs its closure in a temporary child process, and hands the result back.
+    // `CLONE_PARENT` makes the container a child of the runner, and not of that process.
+    let flags = libc::CLONE_PARENT | if map == other_map { 0 } else { NEW_USER };
     let child = inside(network, || Ok(fork(flags))).map_err(cannot_enter())??;
-    if map != owner_map {
-        inside(network, || ranges.write_nested_id_maps(child.pid, map, owner_map))
+    if map != other_map {
+        inside(network, || ranges.write_nested_id_maps(child.pid, map, other_map))
             .map_err(cannot_enter())?;
     }
     Ok(child)

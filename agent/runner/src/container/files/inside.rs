@@ -69,7 +69,7 @@ fn carry_out(request: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
 }
 
 /// Enters the container or volume of `order`, and then sends its files to the `daemon` or writes
-/// the files that the daemon sends. Returns how many files were left out.
+/// the files that the daemon sends. Returns how many entries were skipped.
 fn copy(order: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
     let CopyRequest { root, work, process, .. } = order;
     enter(root, work.action.writes()).map_err(|reason| io::Error::other(String::from(reason)))?;
@@ -81,26 +81,36 @@ fn copy(order: &CopyRequest, daemon: &UnixStream) -> io::Result<u64> {
     }
     let path = Path::new(&work.path);
     if !work.action.writes() {
-        let has_content = work.action == FilesAction::Read;
+        // The other reading actions need only the files' metadata.
+        let includes_content = work.action == FilesAction::Read;
         return transfer::send_files(daemon, work.action, |visit| {
-            pack::walk(path, work.follows_link, has_content, visit)
+            pack::walk(path, work.follows_link, includes_content, visit)
         });
     }
 
-    // Decide who will own the written files.
-    let owners = match (root, process) {
-        // The task is not a container, and this process already runs as its user.
-        (FilesRoot::Node, _) => Owners::CurrentUser,
-        _ if work.keeps_owners => Owners::FromArchive,
-        // Tolerate a failed lookup, because the copy may be meant to repair /etc/passwd.
-        (_, Some((user, _))) => ProcessUser::named(user, &[])
-            .map_or(Owners::OfFolder, |resolved| Owners::User(resolved.uid, resolved.gid)),
-        // A volume has no user, so the files get the owner of their folder.
-        (_, None) => Owners::OfFolder,
-    };
+    let owners = owners_for_written_files(order);
     // An archive may have any entries. Otherwise, expect exactly one file or folder.
     let shape = if work.action == FilesAction::Extract { Shape::Arbitrary } else { Shape::One };
+    // Write the received files at `path`.
     place(transfer::receive_files(daemon)?, path, shape, owners)
+}
+
+/// Decides who will own the files that `order` writes. Call this inside the container or volume.
+fn owners_for_written_files(order: &CopyRequest) -> Owners {
+    if matches!(order.root, FilesRoot::Node) {
+        // The task is not a container, and this process already runs as its user.
+        return Owners::CurrentUser;
+    }
+    if order.work.keeps_owners {
+        return Owners::FromArchive;
+    }
+    // A volume has no process and so no user. Its files get the owner of their folder.
+    let Some((user, _cwd)) = &order.process else { return Owners::OfFolder };
+    match ProcessUser::named(user, &[]) {
+        Ok(user) => Owners::User(user.uid, user.gid),
+        // Tolerate a failed lookup, because the copy may be meant to repair /etc/passwd.
+        Err(_) => Owners::OfFolder,
+    }
 }
 
 /// Makes a volume or a container's file system the root of this process, and drops all privileges

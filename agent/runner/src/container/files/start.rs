@@ -55,11 +55,16 @@ pub(crate) async fn serve(
             (stream.get_ref().try_clone()?, context.clone(), request.clone());
         let started = helpers::unblock(move || {
             let (node, target, work) = request;
-            start(&daemon, &context, is_running, &node, target, work).map_err(|reason| {
-                transfer::finish(&daemon, Err(io::Error::other(String::from(reason))))
-            })
+            match start(&daemon, &context, is_running, &node, target, work) {
+                Ok(pid) => Some(pid),
+                Err(reason) => {
+                    // There is no child to answer the daemon, so send the error from here.
+                    let _ = transfer::finish(&daemon, Err(io::Error::other(String::from(reason))));
+                    None
+                }
+            }
         });
-        let Ok(pid) = started.await else { return Ok(()) };
+        let Some(pid) = started.await else { return Ok(()) };
         // The child's pidfd becomes readable when the child exits.
         Async::new_nonblocking(ProcessHandle::of_child(pid)?)?.readable().await?;
         let container_has_ended =
@@ -68,7 +73,8 @@ pub(crate) async fn serve(
             return Ok(());
         }
 
-        // The container ended before the child could enter it. Retry with its stopped files.
+        // The container exited before the child could enter it. Its files are still on the disk, so
+        // retry as for a stopped container.
         is_running = false;
     }
 }

@@ -144,6 +144,9 @@ pub(in crate::container) fn rules_of_table(family: u8, table: &str) -> io::Resul
     list(NETFILTER, message(GET_RULE, 0, family, |all| all.text(1, table)))
 }
 
+/// The `device` of a base chain that is not attached to one interface.
+pub(in crate::container) const NO_DEVICE: Option<&str> = None;
+
 /// Returns the messages that create the base chain `name` in `table`, with its `rules`. `kind` is
 /// the chain's type, "filter" or "nat". The kernel runs the chain at `hook`, before chains with a
 /// higher `priority` number. `device` is the interface to attach the chain to, and is used only

@@ -15,7 +15,7 @@ const NEW_ELEMENTS: u16 = 12;
 const GET_ELEMENTS: u16 = 13;
 const DELETE_ELEMENTS: u16 = 14;
 /// The first register of four bytes.
-const KEY: u32 = 8;
+const FIRST_KEY_REGISTER: u32 = 8;
 /// An attribute holds at most 64 KB.
 const ELEMENTS_AT_ONCE: usize = 512;
 
@@ -207,13 +207,16 @@ fn element<const N: usize>(key: [u32; N]) -> Attributes {
 
 impl Rule {
     pub(in crate::container) fn require_in_set<const N: usize>(self, set: Set<N>) -> Rule {
-        self.load(&set.key).add("lookup", Attributes::default().text(1, set.name).number(2, KEY))
+        self.load(&set.key)
+            .add("lookup", Attributes::default().text(1, set.name).number(2, FIRST_KEY_REGISTER))
     }
 
     /// Continues in the chain that the map has for the packet, if any.
     pub(in crate::container) fn verdict_map<const N: usize>(self, map: Set<N>) -> Rule {
-        self.load(&map.key)
-            .add("lookup", Attributes::default().text(1, map.name).number(2, KEY).number(3, 0))
+        self.load(&map.key).add(
+            "lookup",
+            Attributes::default().text(1, map.name).number(2, FIRST_KEY_REGISTER).number(3, 0),
+        )
     }
 
     pub(in crate::container) fn update_set<const N: usize>(
@@ -227,7 +230,7 @@ impl Rule {
             Attributes::default()
                 .text(1, set.name)
                 .number(3, note as u32)
-                .number(4, KEY)
+                .number(4, FIRST_KEY_REGISTER)
                 .nest(7, counter),
         )
     }
@@ -238,22 +241,31 @@ impl Rule {
         const IP_HEADER: u32 = 1;
         const TRANSPORT_HEADER: u32 = 2;
         const NFT_META_L4PROTO: u32 = 16;
-        for (field, register) in key.iter().zip(KEY..) {
-            let into_register = Attributes::default().number(1, register);
+        // Attribute types, from linux/netfilter/nf_tables.h.
+        const DESTINATION_REGISTER: u16 = 1;
+        const META_KEY: u16 = 2;
+        const PAYLOAD_BASE: u16 = 2;
+        const PAYLOAD_OFFSET: u16 = 3;
+        const PAYLOAD_LENGTH: u16 = 4;
+        for (field, register) in key.iter().zip(FIRST_KEY_REGISTER..) {
+            let into_register = Attributes::default().number(DESTINATION_REGISTER, register);
             let (header, offset, length, mask) = match *field {
                 KeyField::Source(mask) => (IP_HEADER, 12, 4, mask),
                 KeyField::Destination(mask) => (IP_HEADER, 16, 4, mask),
                 KeyField::SourcePort => (TRANSPORT_HEADER, 0, 2, FULL_MASK),
+                // The destination port.
                 KeyField::Port => (TRANSPORT_HEADER, 2, 2, FULL_MASK),
                 KeyField::Protocol => {
-                    self = self.add("meta", into_register.number(2, NFT_META_L4PROTO));
+                    self = self.add("meta", into_register.number(META_KEY, NFT_META_L4PROTO));
                     continue;
                 }
             };
-            // 2, 3 and 4 are the attribute types `NFTA_PAYLOAD_BASE`, `_OFFSET` and `_LEN`.
             self = self.add(
                 "payload",
-                into_register.number(2, header).number(3, offset).number(4, length),
+                into_register
+                    .number(PAYLOAD_BASE, header)
+                    .number(PAYLOAD_OFFSET, offset)
+                    .number(PAYLOAD_LENGTH, length),
             );
             if mask != FULL_MASK {
                 self = self.masked_in(register, mask.to_be_bytes());

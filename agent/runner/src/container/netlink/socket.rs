@@ -104,27 +104,40 @@ pub(in crate::container) fn send_requests_on(
     socket: OwnedFd,
     messages: &[Message],
 ) -> io::Result<()> {
-    send(socket, messages, messages.len())
+    send(socket, messages, Acknowledge::All)
 }
 
-/// Like [`send_requests`], but the kernel carries out either all of the messages or none. The first message
-/// must begin the batch, and the last one must end it.
+/// Like [`send_requests`], but the kernel carries out either all of the messages or none. The first
+/// message must begin the batch, and the last one must end it.
 ///
 /// # Errors
 /// As [`send_requests`].
 pub(crate) fn send_batch(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
     // Ask for only one answer, because many answers could overflow the socket's buffer.
-    send(open(Some(protocol))?, messages, messages.len() - 2)
+    send(open(Some(protocol))?, messages, Acknowledge::OnlyIndex(messages.len() - 2))
 }
 
-/// Sends the messages to the kernel in one datagram, waits for their acknowledgements, and returns
-/// the first error. Only the message at `acknowledged_index` asks for an acknowledgement. If that
-/// index equals the number of messages, all of them do.
-fn send(socket: OwnedFd, messages: &[Message], acknowledged_index: usize) -> io::Result<()> {
+/// The netlink protocol for interfaces, addresses and routes. Its number is 0, which rustix writes
+/// as `None`.
+pub(in crate::container) const ROUTE_PROTOCOL: Option<Protocol> = None;
+
+/// Which messages of a datagram ask the kernel for an acknowledgement.
+#[derive(Clone, Copy)]
+enum Acknowledge {
+    All,
+    OnlyIndex(usize),
+}
+
+/// Sends the messages to the kernel in one datagram, waits for the requested acknowledgements, and
+/// returns the first error.
+fn send(socket: OwnedFd, messages: &[Message], acknowledge: Acknowledge) -> io::Result<()> {
     let mut bytes = Vec::new();
     let mut pending_acks = 0;
     for (index, message) in messages.iter().enumerate() {
-        let needs_ack = acknowledged_index == messages.len() || index == acknowledged_index;
+        let needs_ack = match acknowledge {
+            Acknowledge::All => true,
+            Acknowledge::OnlyIndex(only) => index == only,
+        };
         pending_acks += usize::from(needs_ack);
         message.encode(needs_ack, &mut bytes);
     }
@@ -213,18 +226,24 @@ fn exchange(
 ) -> io::Result<()> {
     const DONE: u16 = 3;
     let mut bytes = Vec::new();
+    // The answer shows that the request has arrived, so ask for no acknowledgement.
     message.encode(false, &mut bytes);
     net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut buffer = vec![0; 64 * 1024];
     loop {
         let (length, _) = net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = &buffer[..length];
+        // One datagram may hold several answers. `next` is what follows the first one.
         while let Some((kind, error, next)) = parse_reply(rest) {
             match kind {
                 DONE => return Ok(()),
                 NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-error)),
-                _ if take(&rest[HEADER_BYTES..rest.len() - next.len()]) => {}
-                _ => return Ok(()),
+                _ => {}
+            }
+            let payload = &rest[HEADER_BYTES..rest.len() - next.len()];
+            let wants_more = take(payload);
+            if !wants_more {
+                return Ok(());
             }
             rest = next;
         }

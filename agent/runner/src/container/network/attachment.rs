@@ -263,19 +263,20 @@ fn with_gateway_mappings(
     if !host.is_loopback() {
         return container;
     }
-    // A port for which the user has explicitly chosen an address (`at`), like 127.0.0.1, stays at
-    // that address alone. The container option `hairpin` opens such ports to containers too.
+    // If the user has bound a port to an address, as in `127.0.0.1:8080:80`, other containers must
+    // not reach it. The container option `hairpin` lifts that restriction.
     let options = spec.container.as_ref().and_then(|container| container.extra_options.as_ref());
     let has_hairpin = options.is_some_and(|options| options.hairpin.is_some());
-    let unrestricted_ports: BTreeSet<u16> =
+    let ports_without_address: BTreeSet<u16> =
         spec.ports.iter().filter(|port| port.at.is_none()).filter_map(|port| port.public).collect();
+    let is_open_to_containers = |mapping: &PortMapping| {
+        mapping.callers == AllowedSources::Everybody
+            && (has_hairpin || ports_without_address.contains(&mapping.port))
+    };
 
-    // `mapping.address` is where the port is actually open, whether the user chose that or not.
     let mut gateway_mappings = Vec::new();
     for mapping in &container.mappings {
-        let is_public = mapping.callers == AllowedSources::Everybody;
-        let is_allowed = has_hairpin || unrestricted_ports.contains(&mapping.port);
-        if mapping.address.is_loopback() && is_public && is_allowed {
+        if mapping.address.is_loopback() && is_open_to_containers(mapping) {
             gateway_mappings.push(PortMapping { address: GATEWAY.into(), ..*mapping });
         }
     }

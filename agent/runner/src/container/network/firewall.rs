@@ -153,16 +153,21 @@ fn insert_accept_rules(chain: &Chain, interface: &str, comment: &str) -> Option<
     }
 }
 
+/// Returns whether firewalld's table names `interface`, or has a wildcard for all of Disco's
+/// interfaces. Searches the rules as the kernel encodes them, without parsing them.
+fn firewalld_trusts(chain: &Chain, interface: &str) -> bool {
+    // The kernel stores the wildcard `disco*` as a netlink attribute whose value is `disco`. Its
+    // header has the length (9: four bytes of header, and five of value) and the type (1).
+    const ATTRIBUTE_HEADER: &str = "\x09\0\x01\0";
+    chain.table_mentions(interface)
+        || chain.table_mentions(&format!("{ATTRIBUTE_HEADER}{INTERFACE_PREFIX}"))
+}
+
 /// Asks firewalld to trust the interface, and returns advice for the user if that fails. firewalld
 /// forgets the setting when it restarts, but a restart changes its table, which triggers another
 /// request.
 fn ask_firewalld(chain: &Chain, interface: &str) -> Option<String> {
-    let is_trusted = || {
-        // Search the encoded rules for the interface's name, or for the wildcard `disco*`. The
-        // kernel stores that as the bare prefix, after a netlink header with length 9 and type 1.
-        chain.table_mentions(interface)
-            || chain.table_mentions(&format!("\x09\0\x01\0{INTERFACE_PREFIX}"))
-    };
+    let is_trusted = || firewalld_trusts(chain, interface);
     if !is_trusted() {
         let mut command = Command::new("timeout");
         command.args([
@@ -175,6 +180,8 @@ fn ask_firewalld(chain: &Chain, interface: &str) -> Option<String> {
         // Ignore the command's result, because its effect is checked in firewalld's table below.
         let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     }
+    // `firewall-cmd` writes the wildcard as `+`. The advice is shown as part of a warning about
+    // containers, hence "their".
     let remedy = format!(
         "firewall-cmd --permanent --zone=trusted --add-interface='{INTERFACE_PREFIX}+' && firewall-cmd \
          --reload"

@@ -8,8 +8,8 @@ use disco_os::syscall::socket_option;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use std::{fs, io};
 
-const INFORMATION: i32 = 64;
-const ENTRIES: i32 = 65;
+const IPT_SO_GET_INFO: i32 = 64;
+const IPT_SO_GET_ENTRIES: i32 = 65;
 const INFORMATION_BYTES: usize = 84;
 /// The size of the header that precedes the rules. The header has the table's name, the size of the
 /// rules, and four unused bytes.
@@ -17,7 +17,7 @@ const HEADER_BYTES: usize = 40;
 /// The position of a field in the table's information. The field holds the offset of the FORWARD
 /// chain's last rule, whose verdict is the chain's policy.
 const POLICY_OF_FORWARD: usize = 64;
-const SIZE: usize = 80;
+const RULES_SIZE_OFFSET: usize = 80;
 
 /// Whether the chain FORWARD drops packets by default and has no exception for us. Any rule of the
 /// table that mentions our interfaces counts as an exception.
@@ -38,14 +38,17 @@ fn read() -> io::Result<(Vec<u8>, Vec<u8>)> {
         SocketFlags::CLOEXEC,
         Some(ipproto::RAW),
     )?;
+
+    // First ask how many bytes the rules take, and then ask for the rules. Both structs begin with
+    // 32 bytes for the table's name. In the second struct, the size of the rules follows.
     let mut information = vec![0; INFORMATION_BYTES];
     information[..6].copy_from_slice(b"filter");
-    socket_option(&socket, 0, INFORMATION, &mut information)?;
-    let size = number(&information, SIZE).unwrap_or(0);
+    socket_option(&socket, libc::IPPROTO_IP, IPT_SO_GET_INFO, &mut information)?;
+    let size = number(&information, RULES_SIZE_OFFSET).unwrap_or(0);
     let mut entries = vec![0; HEADER_BYTES + size as usize];
     entries[..6].copy_from_slice(b"filter");
     entries[32..36].copy_from_slice(&size.to_ne_bytes());
-    socket_option(&socket, 0, ENTRIES, &mut entries)?;
+    socket_option(&socket, libc::IPPROTO_IP, IPT_SO_GET_ENTRIES, &mut entries)?;
     Ok((information, entries))
 }
 

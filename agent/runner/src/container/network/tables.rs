@@ -151,16 +151,15 @@ impl RuleBuilder<'_> {
             self.add_private_caller_rules(&mut from_outside, nodes);
         }
         // The machine's own programs may use all ports.
-        let from_node = self.dnat_rules(&|_| true);
+        let from_node = self.dnat_rules(&|_any_port| true);
         // When the container exits, its interface disappears shortly before this table does.
         // Meanwhile, packets for its address must not leave the node, because another machine may
         // have the same address.
-        // (`is_inner_ip` extends a rule, here to match packets for the namespace's address.)
-        let to_inner_ip = self.is_inner_ip(Rule::new(self.family).destination());
+        let to_inner_ip = self.match_inner_ip(Rule::new(self.family).destination());
         let leak_guard = vec![to_inner_ip.interface_out().differs_from_name(self.interface).drop()];
 
         let base_chain = |chain, kind, hook, priority, rules| {
-            nft::chain(self.family, name, chain, kind, hook, priority, None, rules)
+            nft::chain(self.family, name, chain, kind, hook, priority, nft::NO_DEVICE, rules)
         };
         changes.extend(nft::fresh_table(self.family, name));
         changes.extend(nft::regular_chain(self.family, name, "private", private_ports));
@@ -219,15 +218,17 @@ impl RuleBuilder<'_> {
     /// way back.
     fn snat_rules(&self) -> Vec<Rule> {
         let into_namespace = || Rule::new(self.family).interface_out().equals_name(self.interface);
-        let from_inner_ip = self.is_inner_ip(Rule::new(self.family).source());
+        let from_inner_ip = self.match_inner_ip(Rule::new(self.family).source());
         let mut rules = vec![
             // A container connects to one of its own ports at the node's address.
-            self.is_inner_ip(into_namespace().source()).masquerade(),
+            self.match_inner_ip(into_namespace().source()).masquerade(),
             // A container connects to the outside.
             from_inner_ip.interface_out().differs_from_name(self.interface).masquerade(),
         ];
         if self.inner_ip.is_ipv4() {
-            // The namespace would route its replies to these callers internally.
+            // Hide callers with a loopback address or an address in the cluster's range. The
+            // namespace has its own routes for those addresses, so its replies would never reach
+            // the machine.
             let masquerade_from = |network: [u8; 4], mask: [u8; 4]| {
                 into_namespace().source().masked(mask).is(&network).masquerade()
             };
@@ -256,7 +257,7 @@ impl RuleBuilder<'_> {
     }
 
     /// Makes `rule` compare the address that it has just loaded with the namespace's address.
-    fn is_inner_ip(&self, rule: Rule) -> Rule {
+    fn match_inner_ip(&self, rule: Rule) -> Rule {
         match self.inner_ip {
             IpAddr::V4(ip) => rule.is(&ip.octets()),
             IpAddr::V6(ip) => rule.is(&ip.octets()),

@@ -1,13 +1,8 @@
-//! Connects a network namespace with its machine: the node's switch, or a container that has no
-//! address in the cluster's network.
+//! Connects a network namespace to its machine with a veth pair: `eth0` inside, and `discoNNNN` on
+//! the machine. There is no bridge. The machine has a route to the namespace's address instead.
+//! The kernel removes the pair together with the namespace.
 //!
-//! The namespace gets a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the machine.
-//! There is no bridge. Instead, the machine has a route to the namespace's address through its end
-//! of the pair. The kernel removes the pair together with the namespace.
-//!
-//! Several runners can work on one machine. The number in the interface's name also forms the last
-//! two bytes of the address. The kernel refuses a second interface with the same name, so no two
-//! namespaces get the same address.
+//! The namespace belongs to one container, or is the one that routes between a node's containers.
 
 use crate::{
     container::netlink::{
@@ -15,7 +10,7 @@ use crate::{
             LOOPBACK, NEW_RULE, address, address_in_subnet, create_veth_pair, index_of,
             prohibit_route, route, route_in, up,
         },
-        socket::{Attributes, Message, NEW, send_requests},
+        socket::{Attributes, Message, NEW, ROUTE_PROTOCOL, send_requests},
     },
     error::{RunnerError, cannot},
 };
@@ -63,7 +58,11 @@ pub(in crate::container) struct HostInterface {
     pub address_6: Option<Ipv6Addr>,
 }
 
-/// The name of the node's end.
+/// Returns the name of the machine's end of a veth pair.
+///
+/// The `number` also forms the last two bytes of the namespace's address. The kernel refuses a
+/// second interface with the same name, so no two namespaces get the same address, even if several
+/// nodes run on one machine.
 pub(super) fn interface_name(number: u16) -> String {
     format!("{INTERFACE_PREFIX}{number:04x}")
 }
@@ -117,7 +116,7 @@ impl HostInterface {
     ) -> Result<HostInterface, RunnerError> {
         for number in numbers.filter(|number| ![0, u16::MAX].contains(number)) {
             match send_requests(
-                None,
+                ROUTE_PROTOCOL,
                 &[create_veth_pair(
                     &interface_name(number),
                     hardware_address(number),
@@ -143,12 +142,12 @@ impl HostInterface {
         // `tables` block the other direction.
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/route_localnet"), "1")?;
         send_requests(
-            None,
+            ROUTE_PROTOCOL,
             &[address(index, GATEWAY.into()), route(index, self.address.into(), None)],
         )?;
         if let Some(address_6) = self.address_6 {
             send_requests(
-                None,
+                ROUTE_PROTOCOL,
                 &[address(index, GATEWAY_6.into()), route(index, address_6.into(), None)],
             )?;
         }
@@ -222,7 +221,7 @@ fn has_ipv6_default_route(routes: &str) -> bool {
 /// # Errors
 /// As netlink(7).
 pub(in crate::container) fn configure_loopback() -> io::Result<()> {
-    send_requests(None, &[up(LOOPBACK)])?;
+    send_requests(ROUTE_PROTOCOL, &[up(LOOPBACK)])?;
     // As with Docker, an ordinary user may listen on port 80 here.
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
 }
@@ -248,22 +247,24 @@ pub(super) fn configure_eth0(
 ) -> io::Result<u32> {
     let index = index_of("eth0")?;
     let anywhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-    let ip = match subnet {
+    let add_address = match subnet {
+        // A /32 address, whose only neighbour is the gateway.
         Subnet::None => address(index, ip.into()),
+        // An address with the prefix length of the cluster's whole network.
         Subnet::Range => address_in_subnet(index, ip, RANGE_MASK.count_ones() as u8),
     };
     send_requests(
-        None,
+        ROUTE_PROTOCOL,
         &[
             up(index),
-            ip,
+            add_address,
             route(index, GATEWAY.into(), None),
             route(index, anywhere, Some(GATEWAY.into())),
         ],
     )?;
     if let Some(ip) = ip_6 {
         send_requests(
-            None,
+            ROUTE_PROTOCOL,
             &[
                 address(index, ip.into()),
                 route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into())),
@@ -295,17 +296,19 @@ pub(in crate::container) fn configure(
         allow_ping(&format!("{} 65534", rustix::process::getegid().as_raw()))?;
     }
     let index = configure_eth0(ip, subnet, ip_6)?;
-    send_requests(None, &[prohibit_route(METADATA.into())])?;
+    send_requests(ROUTE_PROTOCOL, &[prohibit_route(METADATA.into())])?;
     allow_dns_at_metadata_address(index, Some(GATEWAY.into()));
     if ip_6.is_some() {
-        send_requests(None, &METADATA_6.map(|address| prohibit_route(address.into())))?;
+        send_requests(ROUTE_PROTOCOL, &METADATA_6.map(|address| prohibit_route(address.into())))?;
     }
     Ok(index)
 }
 
 /// Keeps DNS working at the cloud metadata service's address, which a route otherwise blocks. Some
-/// clouds run their name server there. A route cannot name a port, so a routing rule sends the DNS
-/// port to a second table, which leads through the interface `index` and `gateway`.
+/// clouds run their name server there.
+///
+/// A route cannot name a port, so a routing rule sends the DNS port to a second routing table. That
+/// table's route uses the interface with this `index`, and has `gateway` as its next hop.
 fn allow_dns_at_metadata_address(index: u32, gateway: Option<IpAddr>) {
     const AF_INET: u8 = 2;
     const PREFIX_LENGTH: u8 = 32;
@@ -321,9 +324,11 @@ fn allow_dns_at_metadata_address(index: u32, gateway: Option<IpAddr>) {
         .with(FRA_DPORT_RANGE, &first_and_last_port);
     // A kernel without routing rules refuses this. The container still works, unless its name
     // server has this address.
-    if send_requests(None, &[Message::new(NEW_RULE, NEW, rule)]).is_ok() {
-        let _ =
-            send_requests(None, &[route_in(DNS_ROUTING_TABLE, index, METADATA.into(), gateway)]);
+    if send_requests(ROUTE_PROTOCOL, &[Message::new(NEW_RULE, NEW, rule)]).is_ok() {
+        let _ = send_requests(
+            ROUTE_PROTOCOL,
+            &[route_in(DNS_ROUTING_TABLE, index, METADATA.into(), gateway)],
+        );
     }
 }
 

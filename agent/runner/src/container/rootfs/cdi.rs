@@ -76,7 +76,8 @@ impl PreparedHooks<'_> {
             return Ok(None);
         }
 
-        // A hook reads the path of the container's files from the config.json of the "bundle".
+        // A hook reads the path of the container's files from the config.json of an OCI "bundle".
+        // The task's folder on the node serves as the bundle.
         let bundle = fs::canonicalize(&root.host_paths.task).map_err(cannot("open its folder"))?;
         let container_root = format!("{}/root", bundle.display());
         let config = json!({ "ociVersion": OCI_VERSION, "root": { "path": container_root } });
@@ -87,6 +88,7 @@ impl PreparedHooks<'_> {
         let pid = fs::read_link("/proc/self").map_err(cannot("read /proc/self"))?;
         let state = json!({
             "ociVersion": OCI_VERSION,
+            // The container's host name serves as its id.
             "id": root.host_name,
             "status": "creating",
             "pid": pid.to_string_lossy().parse::<u32>().ok(),
@@ -95,6 +97,7 @@ impl PreparedHooks<'_> {
 
         Ok(Some(PreparedHooks {
             hooks: &root.cdi.hooks,
+            // Hooks are programs of the node, so keep the node's files for after `pivot_root`.
             node_root: copy_mounts("/")?,
             container_root,
             state: state.to_string(),
@@ -105,10 +108,10 @@ impl PreparedHooks<'_> {
     /// makes the container's files the root again. Call this after /proc is mounted. After an
     /// error, the files of the node may still be visible, so the container must not start.
     pub(super) fn run(self) -> Result<(), RunnerError> {
-        // `pivot_root` needs the new root to be mounted somewhere. Use /proc, because the image
-        // cannot have redirected that path with a symbolic link.
-        // The container's root is then moved to `container_root` within the node's files, which is
-        // where the hooks expect it. The `chdir` makes it the working directory.
+        // `pivot_root` needs the node's files to be mounted somewhere in the container. Mount them
+        // on top of /proc for a moment, because no symbolic link of the image can redirect that
+        // path. `pivot_root` takes them away from there again, and moves the container's files to
+        // `container_root`, where the hooks expect them.
         move_mount(&self.node_root, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
             .and_then(|()| pivot_root("/proc", format!("/proc{}", self.container_root)))
             .and_then(|()| chdir(&self.container_root))

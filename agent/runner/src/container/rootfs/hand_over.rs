@@ -42,6 +42,8 @@ fn move_subfolder(
     if from.exists() {
         owners::copy_marker(&from, &to)?;
     }
+    // On a rootless node, the folder may belong to a container's uid. `with_all_files` runs the
+    // rename in a user namespace that has access to it.
     match with_all_files(|| fs::rename(from, to)) {
         // Make the rename durable, because the old task's folder is deleted soon.
         Ok(()) => fs::File::open(new_task)?.sync_all(),

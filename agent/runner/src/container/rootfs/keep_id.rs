@@ -90,8 +90,9 @@ pub(super) fn layer(root: &RootPlan, name: &str) -> io::Result<PathBuf> {
     Ok(finished)
 }
 
-/// Copies a layer recursively. Unlike `copy::folder`, this keeps the markers of overlayfs. `linked`
-/// records where each file with several hard links was copied to.
+/// Copies an image layer recursively, so that the copy can be given the owners that `KeepId` needs.
+/// Unlike `copy::folder`, this keeps the whiteouts and opaque marks of overlayfs. `linked` records
+/// where each file with several hard links was copied to.
 fn copy_layer(from: &Path, to: &Path, linked: &mut BTreeMap<u64, PathBuf>) -> io::Result<()> {
     let metadata = fs::symlink_metadata(from)?;
     if let Some(first_copy) = linked.get(&metadata.ino()) {
@@ -114,6 +115,7 @@ fn copy_layer(from: &Path, to: &Path, linked: &mut BTreeMap<u64, PathBuf>) -> io
             lsetxattr(to, OPAQUE, &mark, XattrFlags::empty())?;
         }
     } else {
+        // A special file, usually a whiteout: a character device with the number 0.
         mknodat(CWD, to, FileType::from_raw_mode(metadata.mode()), Mode::empty(), 0)?;
     }
     copy::attributes(from, to, &metadata)

@@ -1,16 +1,8 @@
-//! Keeps a file or folder in a volume up to date with the version that the user has uploaded from
-//! the project folder, and lets the container's user write to it. Such a file or folder, for
-//! example `./config`, is called a "part" of the volume.
+//! Keeps a file or folder in a volume up to date with the version that the user has uploaded, such
+//! as `./config`, and lets the container's user write to it.
 //!
-//! An upload is not applied if it would overwrite what a service has written. That is a conflict,
-//! and the changed files are "withheld" and reported to the user.
-//!
-//! Bookkeeping is kept in small files ("notes") in a metadata folder beside the volume. They record
-//! what was copied last.
-//!
-//! The notes cover all parts together, because parts may overlap. A moved or restored volume comes
-//! without notes. So each part also has an extended attribute that names its upload, which is
-//! packed like an image layer, and each folder has short digests of the files copied into it.
+//! Such a file or folder is a "part" of the volume. Small files ("notes") in a metadata folder
+//! beside the volume record what was copied into it.
 
 use crate::container::{
     users::ProcessUser,
@@ -36,8 +28,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The extended attribute of a part that names the layer of its last upload. A moved or restored
+/// volume comes without notes, but keeps this attribute, and the digests that each folder has of
+/// the files that were copied into it.
 const DELIVERED: &str = "user.disco.delivered";
-/// The note with the [`FileListing`] of the whole volume.
+/// The note with the [`FileListing`] of the whole volume. It covers all parts together, because
+/// parts may overlap.
 const LISTING: &str = "listing";
 
 /// What a part needs from the node.
@@ -141,7 +137,7 @@ impl OpenPart<'_> {
         previous_upload: Option<&Path>,
     ) -> io::Result<()> {
         let Some(private_copy) = &self.private_copy else { return Ok(()) };
-        // A marker file (`*.took`) for each service and mount records that the import is done.
+        // An empty file for each service and mount records that the import is done.
         let mount_hash =
             codec::fingerprint(format!("{} {}", self.service, self.declared_path).as_bytes());
         let done_marker = mount_point.metadata_folder.join(format!("{mount_hash:016x}.took"));
@@ -158,11 +154,11 @@ impl OpenPart<'_> {
             }
             None => true,
         };
-        // Several services may share the file, and another one may have imported its edits already.
-        // So an unedited copy is used only if the volume has no such file yet.
+        // An unedited copy must not replace the volume's file, which may hold the edits of another
+        // service.
         if was_modified || fs::symlink_metadata(destination).is_err() {
-            // Clear the destination. A file there is deleted if the private copy has all its
-            // content, and is otherwise kept under another name.
+            // Remove what is at the destination. It is kept under another name if data would be
+            // lost.
             copy::make_way(&private_copy, destination)?;
             copy::copy_file_or_link(&private_copy, destination, &fs::metadata(&*private_copy)?)?;
             copy::sync(destination)?;
@@ -176,7 +172,8 @@ impl OpenPart<'_> {
     ///
     /// Suppose that files were uploaded with uid 1000 (`upload_owner`), and `web` runs as uid 33.
     /// Then `web` takes them over, and writes `web 33` into the file `claim_note`. That keeps a
-    /// second service from taking them away again.
+    /// second service from taking them away again. `is_new` says that `destination` was missing or
+    /// empty until now.
     fn grant_write_access(
         &self,
         mount_point: &PartMountPoint,
@@ -199,9 +196,6 @@ impl OpenPart<'_> {
         } else {
             vec![ROOT]
         };
-        // `is_new` says that `destination` was missing or empty until now. Many images start as
-        // root and then switch to the user who owns the image's folder at `container_path`. So for
-        // a root container, new files are made writable for that user.
         let can_write = make_writable(
             destination,
             mount_point.container_path,
@@ -230,10 +224,8 @@ impl OpenPart<'_> {
     /// were held back. Nothing is copied if that would overwrite the service's own changes without
     /// the user's consent. `disco restart` cannot ask for consent, and also never deletes files.
     ///
-    /// The file `layer_note` names the layer that was delivered last. It is empty if that layer is
-    /// unknown or was not delivered completely, so that the next start compares again.
-    /// `previous_upload` has the files that were delivered last, for a volume that has no record of
-    /// them.
+    /// The file `layer_note` names the layer that was delivered last. `previous_upload` has the
+    /// files that were delivered last, for a volume that has no record of them.
     fn deliver(
         &self,
         layer: &str,
@@ -244,54 +236,26 @@ impl OpenPart<'_> {
     ) -> io::Result<Option<WithheldFiles>> {
         let below = Path::new(&self.part.subpath);
         let last_layer = fs::read_to_string(layer_note).ok();
-        let to = join(mount_point.volume, below);
-        let in_progress_note = layer_note.with_extension("begun");
-        let is_missing = self.part.is_file && fs::symlink_metadata(&to).is_err();
-
-        // The user's consent to overwrite counts only once. This file records that it has been
-        // used.
-        let consent_note = self.part.overwrite.map(|consent| {
-            mount_point.metadata_folder.join(format!(
-                "{:016x}-{layer}.agreed",
-                consent.id ^ codec::fingerprint(self.declared_path.as_bytes())
-            ))
-        });
-        if !is_missing && last_layer.as_deref() == Some(layer) && !in_progress_note.exists() {
+        let to = &join(mount_point.volume, below);
+        let is_missing = self.part.is_file && fs::symlink_metadata(to).is_err();
+        let notes = DeliveryNotes::new(layer_note, self.consent_note(layer, mount_point));
+        if !is_missing && last_layer.as_deref() == Some(layer) && !notes.in_progress.exists() {
             return Ok(None);
         }
-
-        // A volume without notes may be an old backup, which also lacks earlier uploads. This file
-        // remembers that until a delivery succeeds.
-        let restored_note = layer_note.with_extension("restored");
         if last_layer.is_none() {
-            write_note(&restored_note, b"")?;
+            write_note(&notes.restored, b"")?;
         }
-        let limit_of = |limit| if restored_note.exists() { RestartLimit::Restored } else { limit };
 
         // Work out which files were delivered before, including by an interrupted delivery.
         let mut volume_listing = read_listing(&mount_point.metadata_folder.join(LISTING));
         let mut new = FileListing::of(from)?;
         let mut last = volume_listing.subtree(below);
-        // The saved listing is valid if `layer_note` exists. Otherwise rely on the layer's name in
-        // the part's extended attribute, on `previous_upload`, or on the digests stored in each
-        // folder.
-        match (previous_upload, last_delivered_layer(&to)) {
-            _ if is_missing => last = FileListing::default(),
-            _ if last_layer.is_some() || last == new => {}
-            (_, Some(delivered)) if delivered == layer => last = new.clone(),
-            (Some(previous_upload), None) => last = FileListing::of(previous_upload)?,
-            _ => UploadDelivery { from, to: &to, last: &FileListing::default(), new: &new }
-                .rebuild_last_listing(&mut last)?,
+        if is_missing {
+            last = FileListing::default();
+        } else if last_layer.is_none() && last != new {
+            recover_last_listing(&mut last, layer, from, to, &new, previous_upload)?;
         }
-        if in_progress_note.exists() {
-            UploadDelivery {
-                from,
-                to: &to,
-                last: &last.clone(),
-                new: &read_listing(&in_progress_note),
-            }
-            .record_completed_changes(&mut last)?;
-        }
+        notes.add_interrupted_delivery(&mut last, from, to)?;
 
         // Save that result, and mark the delivery as incomplete.
         let mut write_listing = |listing: &FileListing| {
@@ -307,10 +271,10 @@ impl OpenPart<'_> {
         let is_restart = self.part.is_from_restart.is_some() && !is_missing;
         let mut undeleted = Vec::new();
         if is_restart {
-            let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
+            let delivery = UploadDelivery { from, to, last: &last, new: &new };
             match delivery.plan_restart(&mount_point.paths_of_node(below))? {
                 RestartPlan::Hold(limit, files) => {
-                    return Ok(Some(self.conflict_report(&files, Some(limit_of(limit)))));
+                    return Ok(Some(self.conflict_report(&files, Some(notes.reason(limit)))));
                 }
                 RestartPlan::Deliver { target, left_files } => {
                     (new, undeleted) = (target, left_files)
@@ -318,56 +282,63 @@ impl OpenPart<'_> {
             }
         }
 
-        let delivery = UploadDelivery { from, to: &to, last: &last, new: &new };
-
-        // Stop if data of the service would be lost. The empty path stands for the part itself.
-        let mut conflicts = delivery.conflicts()?;
-        if conflicts.is_empty()
-            && delivery.replaces_file_with_journal(mount_point.container_path)?
-        {
-            conflicts.push(PathBuf::new());
-        }
-        let has_consent =
-            !is_restart && consent_note.as_ref().is_some_and(|consent_note| !consent_note.exists());
-        if !conflicts.is_empty() && !has_consent {
-            return Ok(Some(self.conflict_report(
-                &conflicts,
-                is_restart.then(|| limit_of(RestartLimit::Conflict)),
-            )));
+        // Stop if data of the service would be lost.
+        let delivery = UploadDelivery { from, to, last: &last, new: &new };
+        let conflicts = find_conflicts(&delivery, mount_point.container_path)?;
+        let may_overwrite = !is_restart && notes.has_unused_consent();
+        if !conflicts.is_empty() && !may_overwrite {
+            let reason = is_restart.then(|| notes.reason(RestartLimit::Conflict));
+            return Ok(Some(self.conflict_report(&conflicts, reason)));
         }
 
-        // Keep the files that will be replaced or deleted, and then deliver the new files.
-        let mut adjusted = last.clone();
-        let replaced = delivery.replace_whole_databases(&conflicts, &mut adjusted)?;
+        self.back_up_and_apply(delivery, &conflicts, mount_point, &notes, &mut write_listing)?;
+        // Without extended attributes, the user is asked more often after a move.
+        let _ = lsetxattr(to, DELIVERED, layer.as_bytes(), XattrFlags::empty());
+        write_listing(&new)?;
+        if undeleted.is_empty() {
+            return notes.finish(Some(layer)).map(|()| None);
+        }
+        notes.finish(None)?;
+        Ok(Some(self.conflict_report(&undeleted, Some(RestartLimit::LeavesFiles))))
+    }
+
+    /// Returns the path of the note that marks the user's consent to overwrite files with `layer`
+    /// as used. Returns `None` if the user has not consented.
+    fn consent_note(&self, layer: &str, mount_point: &PartMountPoint) -> Option<PathBuf> {
+        let consent = self.part.overwrite?;
+        let id = consent.id ^ codec::fingerprint(self.declared_path.as_bytes());
+        Some(mount_point.metadata_folder.join(format!("{id:016x}-{layer}.agreed")))
+    }
+
+    /// Backs up the volume's files that `delivery` replaces or deletes, and then copies the new
+    /// files. `conflicts` are the files of the service that the user has agreed to overwrite.
+    /// `write_listing` saves a listing as that of the last delivery.
+    fn back_up_and_apply(
+        &self,
+        delivery: UploadDelivery,
+        conflicts: &[PathBuf],
+        mount_point: &PartMountPoint,
+        notes: &DeliveryNotes,
+        mut write_listing: impl FnMut(&FileListing) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let below = Path::new(&self.part.subpath);
+        // A SQLite database is replaced together with its journals, which changes the listing.
+        let mut adjusted = delivery.last.clone();
+        let replaced = delivery.replace_whole_databases(conflicts, &mut adjusted)?;
         delivery.set_aside(&replaced, mount_point.volume, mount_point.metadata_folder, below)?;
         if !replaced.is_empty() {
             write_listing(&adjusted)?;
         }
-        write_note(&in_progress_note, &codec::encode(&new))?;
-        UploadDelivery { last: &adjusted, ..delivery }.apply()?;
-        // Without extended attributes, the user is asked more often after a move.
-        let _ = lsetxattr(&to, DELIVERED, layer.as_bytes(), XattrFlags::empty());
-
-        // Record the completed delivery.
-        write_listing(&new)?;
-        if restored_note.exists() {
-            fs::remove_file(&restored_note)?;
-        }
-        consent_note.map_or(Ok(()), |consent_note| write_note(&consent_note, b""))?;
-        if undeleted.is_empty() {
-            write_note(layer_note, layer.as_bytes())?;
-        }
-        fs::remove_file(in_progress_note)?;
-        Ok((!undeleted.is_empty())
-            .then(|| self.conflict_report(&undeleted, Some(RestartLimit::LeavesFiles))))
+        write_note(&notes.in_progress, &codec::encode(delivery.new))?;
+        UploadDelivery { last: &adjusted, ..delivery }.apply()
     }
 
     /// Builds the report that tells the user which uploaded `files` were not copied into the
     /// volume. It has their count, and the paths of the first few as they appear in the project
     /// folder. The paths in `files` are relative to the uploaded folder.
     ///
-    /// `restart_limit` is set if the upload came from `disco restart`, which applies only harmless
-    /// changes. It says why these changes were not among those.
+    /// `disco restart` applies only harmless changes. If the upload came from that command,
+    /// `restart_limit` names the rule that has held these files back.
     fn conflict_report(
         &self,
         files: &[PathBuf],
@@ -383,6 +354,102 @@ impl OpenPart<'_> {
             restart_limit,
         }
     }
+}
+
+/// The paths of the notes that track the delivery of an upload into one part.
+struct DeliveryNotes<'a> {
+    /// Names the layer that was delivered last. It is empty if that layer is unknown or was not
+    /// delivered completely, so that the next start compares the files again.
+    layer: &'a Path,
+    /// Has the listing of the new upload while its files are being copied.
+    in_progress: PathBuf,
+    /// Exists from the moment that a volume is found without notes, until a delivery succeeds. Such
+    /// a volume may be an old backup, which also lacks earlier uploads.
+    restored: PathBuf,
+    /// Exists once the user's consent to overwrite files has been used, because consent counts only
+    /// once. `None` if the user has not consented.
+    consent: Option<PathBuf>,
+}
+
+impl<'a> DeliveryNotes<'a> {
+    fn new(layer: &'a Path, consent: Option<PathBuf>) -> Self {
+        DeliveryNotes {
+            layer,
+            in_progress: layer.with_extension("begun"),
+            restored: layer.with_extension("restored"),
+            consent,
+        }
+    }
+
+    fn has_unused_consent(&self) -> bool {
+        self.consent.as_ref().is_some_and(|note| !note.exists())
+    }
+
+    /// Returns the reason to report when a restart holds files back because of `limit`.
+    fn reason(&self, limit: RestartLimit) -> RestartLimit {
+        if self.restored.exists() { RestartLimit::Restored } else { limit }
+    }
+
+    /// If a delivery into `to` was interrupted, adds the changes that it has completed to the
+    /// listing `last`. `from` has the files of the current upload.
+    fn add_interrupted_delivery(
+        &self,
+        last: &mut FileListing,
+        from: &Path,
+        to: &Path,
+    ) -> io::Result<()> {
+        if !self.in_progress.exists() {
+            return Ok(());
+        }
+        UploadDelivery { from, to, last: &last.clone(), new: &read_listing(&self.in_progress) }
+            .record_completed_changes(last)
+    }
+
+    /// Records that the delivery has ended. `complete_layer` is the delivered layer, or `None` if
+    /// some of its changes were held back.
+    fn finish(&self, complete_layer: Option<&str>) -> io::Result<()> {
+        if self.restored.exists() {
+            fs::remove_file(&self.restored)?;
+        }
+        if let Some(consent) = &self.consent {
+            write_note(consent, b"")?;
+        }
+        if let Some(layer) = complete_layer {
+            write_note(self.layer, layer.as_bytes())?;
+        }
+        fs::remove_file(&self.in_progress)
+    }
+}
+
+/// Works out the listing of the `last` delivery into `to`, for a volume that has no notes. The
+/// current upload is `layer`, with its files at `from` and the listing `new`. `previous_upload` has
+/// the files that were delivered last, if they are known.
+fn recover_last_listing(
+    last: &mut FileListing,
+    layer: &str,
+    from: &Path,
+    to: &Path,
+    new: &FileListing,
+    previous_upload: Option<&Path>,
+) -> io::Result<()> {
+    match (last_delivered_layer(to), previous_upload) {
+        (Some(delivered), _) if delivered == layer => *last = new.clone(),
+        (None, Some(previous_upload)) => *last = FileListing::of(previous_upload)?,
+        // Fall back on the digests that are stored in each folder.
+        _ => UploadDelivery { from, to, last: &FileListing::default(), new }
+            .rebuild_last_listing(last)?,
+    }
+    Ok(())
+}
+
+/// Returns the paths at which `delivery` would destroy data of the service. The empty path stands
+/// for the part itself, which the container mounts at `container_path`.
+fn find_conflicts(delivery: &UploadDelivery, container_path: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut conflicts = delivery.conflicts()?;
+    if conflicts.is_empty() && delivery.replaces_file_with_journal(container_path)? {
+        conflicts.push(PathBuf::new());
+    }
+    Ok(conflicts)
 }
 
 /// A volume whose files become a folder of another one.
@@ -439,8 +506,8 @@ fn make_writable(
 ) -> io::Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let starts_as_root = container_user.uid == 0;
-    // An image that starts as root often switches to another user. So prepare new files for the
-    // owner of what the image has at the same path.
+    // An image that starts as root often switches to another user, who then owns the image's folder
+    // at `container_path`. So make new files writable for that owner.
     let (uid, gid) = if is_new
         && starts_as_root
         && let Ok(in_image) = fs::metadata(container_path)
@@ -452,7 +519,7 @@ fn make_writable(
     let groups = [&container_user.groups[..], &[gid]].concat();
     let writer = ProcessUser { uid, gid, groups, home: String::new() };
 
-    // Both need `rw-`, and a folder also needs `x`.
+    // A file needs `rw-`, and a folder `rwx`.
     let needed_permissions = if metadata.is_dir() { 0o7 } else { 0o6 };
     let owner = metadata.uid();
     if owner == uid
@@ -464,6 +531,7 @@ fn make_writable(
         copy::chown_recursively(path, Some(owner), (uid, gid))?;
         return Ok(true);
     }
+    // The files keep their owner, so only root can write to them.
     Ok(starts_as_root)
 }
 

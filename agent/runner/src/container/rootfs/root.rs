@@ -11,7 +11,7 @@ use super::{
     declared_files, devices,
     etc_files::EtcFiles,
     keep_id, kernel_mounts,
-    mounts::{self, UPPER},
+    mounts::{self, OpenedMounts, UPPER},
 };
 use crate::{
     container::{
@@ -69,30 +69,75 @@ const HIDDEN: [&str; 12] = [
     "/sys/firmware",
 ];
 
+/// Returns whether any bind mount has the option `slave`, and so receives the node's later mounts.
+fn has_slave_mount(root: &RootPlan) -> bool {
+    root.mounts.iter().any(|mount| root.options.binds_with(&mount.path, BindOption::Slave))
+}
+
+/// Sets the propagation type of the mount at `path`, and of all mounts below it.
+fn set_propagation(path: &str, propagation: MountPropagationFlags) -> Result<(), RunnerError> {
+    mount_change(path, MountPropagationFlags::REC | propagation)
+        .map_err(cannot("separate its mounts from the node"))
+}
+
+/// Attaches the detached sysfs mount `sys` at /sys, and mounts the cgroup file system inside it.
+fn mount_sys(root: &RootPlan, sys: &OwnedFd) -> Result<(), RunnerError> {
+    let cgroup_flags =
+        if root.privileged { NO_SUID_DEV_EXEC } else { NO_SUID_DEV_EXEC | MountFlags::RDONLY };
+    attach_kernel("/sys", sys)?;
+    // Ignore an error, because the kernel may not support cgroup v2.
+    let _ = mount_new("/sys/fs/cgroup", "cgroup2", cgroup_flags, "");
+    Ok(())
+}
+
+/// Attaches the `opened` mounts, and mounts the container's tmpfs folders. Outer folders come
+/// first, because a tmpfs may be inside a volume, and a volume may be inside a tmpfs.
+fn attach_mounts_and_tmpfs(root: &RootPlan, opened: OpenedMounts) -> Result<(), RunnerError> {
+    let has_slave_mount = has_slave_mount(root);
+    let mut tmpfs_paths: Vec<&String> = root.tmpfs.iter().collect();
+    tmpfs_paths.sort_by_key(|path| depth(path));
+    let mut tmpfs_paths = tmpfs_paths.into_iter().peekable();
+    for open in opened.mounts {
+        while let Some(path) = tmpfs_paths.next_if(|path| depth(path) <= depth(open.path())) {
+            tmpfs(root, path)?;
+        }
+
+        // If one mount has the option `slave`, all mounts have inherited it. Undo that for the
+        // other bind mounts.
+        let path = open.path().to_owned();
+        let must_be_private = has_slave_mount
+            && open.is_folder_of_node()
+            && !root.options.binds_with(&path, BindOption::Slave);
+        mounts::attach(open, root.privileged)?;
+        if must_be_private {
+            set_propagation(&path, MountPropagationFlags::PRIVATE)?;
+        }
+    }
+    tmpfs_paths.try_for_each(|path| tmpfs(root, path))
+}
+
+/// Creates the program's working directory `cwd`, if the container has none at that path.
+fn create_working_directory(cwd: &str) -> Result<(), RunnerError> {
+    if Path::new(cwd).exists() {
+        return Ok(());
+    }
+    keep_id::make_for_user(Path::new(cwd), || fs::create_dir_all(cwd))
+        .map_err(cannot(format!("make its working folder {cwd}")))
+}
+
 /// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the
 /// node except the attached ones.
 pub(in crate::container) fn build(
     root: &RootPlan,
     process: &ProcessPlan,
 ) -> Result<(), RunnerError> {
-    let cwd = &process.cwd;
-
     // Keep the mounts that this function creates from appearing on the node. If a bind mount has
     // the option `slave`, the node's mounts must still propagate into the container.
-    let follows_node = |path: &str| root.options.binds_with(path, BindOption::Slave);
-    let is_any_slave = root.mounts.iter().any(|mount| follows_node(&mount.path));
-    let separate = |path: &str, propagation| {
-        mount_change(path, MountPropagationFlags::REC | propagation)
-            .map_err(cannot("separate its mounts from the node"))
+    let propagation = match has_slave_mount(root) {
+        true => MountPropagationFlags::DOWNSTREAM,
+        false => MountPropagationFlags::PRIVATE,
     };
-    separate(
-        "/",
-        if is_any_slave {
-            MountPropagationFlags::DOWNSTREAM
-        } else {
-            MountPropagationFlags::PRIVATE
-        },
-    )?;
+    set_propagation("/", propagation)?;
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
 
     // Two overlay mounts must not write to the same files, so wait until a `disco cp` that is
@@ -129,11 +174,7 @@ pub(in crate::container) fn build(
     pivot(root)?;
 
     // The image is now the root. Mount the kernel's file systems and the devices.
-    let cgroup_flags =
-        if root.privileged { NO_SUID_DEV_EXEC } else { NO_SUID_DEV_EXEC | MountFlags::RDONLY };
-    attach_kernel("/sys", &sys)?;
-    // Ignore an error, because the kernel may not support cgroup v2.
-    let _ = mount_new("/sys/fs/cgroup", "cgroup2", cgroup_flags, "");
+    mount_sys(root, &sys)?;
     mount_dev(root, devices, console, nodev)?;
 
     // The lookup fails if the user is only in an /etc/passwd that is mounted later. In that case,
@@ -147,35 +188,11 @@ pub(in crate::container) fn build(
     drop(before);
     etc_files.write()?;
     let _ = fs::File::create_new(CONTAINER_MARK);
-    // Mount in the order of path depth, outer folders first, because a tmpfs may be inside a
-    // volume, and a volume may be inside a tmpfs.
-    let mut tmpfs_paths: Vec<&String> = root.tmpfs.iter().collect();
-    tmpfs_paths.sort_by_key(|path| depth(path));
-    let mut tmpfs_paths = tmpfs_paths.into_iter().peekable();
-    for open in opened_mounts.mounts {
-        while let Some(path) = tmpfs_paths.next_if(|path| depth(path) <= depth(open.path())) {
-            tmpfs(root, path)?;
-        }
-
-        // If one mount has the option `slave`, all mounts have inherited it. Undo that for the
-        // other bind mounts.
-        let path = open.path().to_owned();
-        let must_be_private = is_any_slave && open.is_folder_of_node() && !follows_node(&path);
-        mounts::attach(open, root.privileged)?;
-        if must_be_private {
-            separate(&path, MountPropagationFlags::PRIVATE)?;
-        }
-    }
-    for path in tmpfs_paths {
-        tmpfs(root, path)?;
-    }
+    attach_mounts_and_tmpfs(root, opened_mounts)?;
     devices::uncover(devices_to_uncover, root)?;
     cdi_mounts.into_iter().try_for_each(OpenMount::attach)?;
     declared_files::attach(&root.files, user.as_ref())?;
-    if !Path::new(cwd).exists() {
-        keep_id::make_for_user(Path::new(cwd), || fs::create_dir_all(cwd))
-            .map_err(cannot(format!("make its working folder {cwd}")))?;
-    }
+    create_working_directory(&process.cwd)?;
 
     // Mount /proc last, because its links lead to the node's files that this process has open.
     attach_kernel("/proc", &proc)?;
@@ -394,8 +411,8 @@ fn mount_overlayfs(
     name: &str,
     flags: MountFlags,
 ) -> Result<(), RunnerError> {
-    let HostPaths { task, .. } = &root.host_paths;
-    let mount_point = format!("{task}/{name}");
+    let task_folder = &root.host_paths.task;
+    let mount_point = format!("{task_folder}/{name}");
     fs::create_dir_all(&mount_point).map_err(cannot("make a folder for its files"))?;
     let lower = layers.iter().map(|name| open_layer(root, name)).collect::<Result<Vec<_>, _>>()?;
     let open_folder = |path| folder(path).map_err(cannot("open its folder"));
@@ -408,8 +425,8 @@ fn mount_overlayfs(
     let lower_names =
         lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect::<Vec<_>>().join(":");
     let mut options = match &work {
-        // The kernel may still hold the last mount of these files. With an index, it would refuse a
-        // second one.
+        // The kernel may not have released the previous mount of `upper` yet. With `index=on`, it
+        // would refuse to mount `upper` again.
         Some(work) => format!(
             "lowerdir={lower_names},upperdir={},workdir={},index=off",
             upper.as_raw_fd(),
@@ -423,7 +440,7 @@ fn mount_overlayfs(
         options.push_str(",userxattr");
     }
     mount("overlay", &*mount_point, "overlay", flags, Some(&*to_c_string(options)?))
-        .map_err(|error| explain_overlay_error(error.into(), task))
+        .map_err(|error| explain_overlay_error(error.into(), task_folder))
 }
 
 /// Opens the folder with the unpacked image layer `name`.

@@ -112,20 +112,21 @@ fn check_subordinate_owners(
     ranges: &IdRanges,
 ) -> Result<Option<String>, String> {
     let uid = Owner::current().uid.to_string();
-    // This command runs in a user namespace like the container's. There, `--from=1000` selects the
-    // files of 100999, and `0:0` is the user who runs the node.
+    // The suggested command runs `chown` in a user namespace with a container's ids. In there,
+    // `0:0` is the node's user, and `--from=1000` selects the files that the node sees as 100999.
     let chown_advice = |chown_filter: &str| {
         format!(
             "stop it, and run `unshare --map-auto -r chown -R{chown_filter} 0:0 {}`",
             quoted(path.as_ref())
         )
     };
-    // Look for files that belong to 100999 in the example: the user's "subordinate twin".
+    // The user's "subordinate twin" is the id on the node that has the user's uid inside a
+    // container: 100999 in the example.
     let has_files_of_twin =
         path_and_entries(path).any(|(_, metadata)| is_owned_by_subordinate_twin(&metadata, ranges));
     if has_files_of_twin {
-        // If a service names the user's uid, as in the variable `PUID`, Disco maps that uid to
-        // itself. So suggest that, unless the service does it already.
+        // If a variable like `PUID` has the user's uid, Disco gives the user that same uid inside
+        // the container, so that new files are the user's own. Suggest that if it is not set.
         let option = if declares_node_uid(spec) { "" } else { "set `PUID` to your user id, " };
         return Ok(Some(format!(
             "files of user {uid} in {path} are not yours: {option}{}",
@@ -220,6 +221,17 @@ fn limit_warnings(
     warnings
 }
 
+/// Returns the paths of the node's Docker or Podman sockets that `container` mounts. There are none
+/// if it has the option `docker_api`, with which Disco serves that API itself.
+fn mounted_docker_sockets(container: &ContainerSpec) -> impl Iterator<Item = &String> {
+    let options = container.extra_options.as_deref();
+    let is_emulated = options.is_some_and(|options| options.docker_api.is_some());
+    container.mounts.iter().filter_map(move |mount| match &mount.source {
+        MountSource::Node(path) if is_socket(path) && !is_emulated => Some(path),
+        _ => None,
+    })
+}
+
 /// Returns a warning for each container option that behaves differently without root.
 fn option_warnings(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -239,6 +251,7 @@ fn option_warnings(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String>
         );
     }
 
+    // Do not warn about Disco's own service for deploying from git (`spec.deploy`).
     if container.host_network && spec.deploy.is_none() {
         warnings.push(format!(
             "it can neither change this machine's network, nor open raw sockets or ports \
@@ -247,21 +260,13 @@ fn option_warnings(spec: &ServiceSpec, container: &ContainerSpec) -> Vec<String>
         ));
     }
 
-    // Devices and Docker's real socket are usually opened through a group like `docker`, but the
+    // Devices and Docker's socket are usually opened through a group like `docker`, but the
     // container does not have the user's supplementary groups.
-    let options = container.extra_options.as_deref();
-    let sockets = container.mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::Node(path)
-            if is_socket(path) && options.is_none_or(|it| it.docker_api.is_none()) =>
-        {
-            Some(path)
-        }
-        _ => None,
-    });
-    for path in container.devices.iter().chain(sockets) {
-        if !path_and_entries(path)
-            .all(|(_, metadata)| metadata.is_dir() || mode_allows(&metadata, Access::WRITE_OK))
-        {
+    for path in container.devices.iter().chain(mounted_docker_sockets(container)) {
+        let is_unwritable = |(_, metadata): (_, std::fs::Metadata)| {
+            !metadata.is_dir() && !mode_allows(&metadata, Access::WRITE_OK)
+        };
+        if path_and_entries(path).any(is_unwritable) {
             warnings.push(format!(
                 "it may be unable to open {path}: it has your rights, but not those of your groups"
             ));

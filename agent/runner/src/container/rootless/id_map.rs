@@ -160,10 +160,12 @@ fn folders_of(root: &RootPlan) -> Vec<PathBuf> {
     folders
 }
 
-/// Returns the name of a running service that would lose access to its files if the volumes of the
-/// task `order` were converted to the id map `KeepId`. Such a service shares one of the volumes,
-/// uses the default map, and runs inside its container with the same uid as the node's user has
-/// outside.
+/// Returns the name of a running service that would lose access to its files if the task `order`
+/// converted their shared volume to the map `KeepId`. Converting changes the files' owners.
+///
+/// Suppose that the node's user has uid 1000, and a service runs as uid 1000 under the map `Root`.
+/// Its files then belong to a subordinate id. The conversion gives them to the node's user, whom
+/// that service sees as root.
 fn service_locked_out_by_conversion(
     order: &TaskOrder,
     tasks: &TaskRecords,
@@ -173,11 +175,9 @@ fn service_locked_out_by_conversion(
     let runner_folder = tasks.runner_folder();
     for task in record::all_in(runner_folder)? {
         // A name that starts with `/` is a bind mount, which is never converted.
-        let shares_volume = task
-            .order
-            .spec
-            .stateful_mounts()
-            .zip(&task.order.volumes)
+        let (names, numbers) = (task.order.spec.stateful_mounts(), &task.order.volumes);
+        let shares_volume = names
+            .zip(numbers)
             .any(|(name, number)| !name.starts_with('/') && order.volumes.contains(number));
         if !shares_volume || !task.process().alive().unwrap_or(false) {
             continue;

@@ -68,19 +68,19 @@ impl Drop for AttachedMount {
 /// belong in a volume.
 pub(in crate::container) fn folder(from: &Path, to: &Path) -> io::Result<()> {
     let metadata = fs::metadata(from)?;
-    content(from, to, metadata.dev(), &mut BTreeMap::new())?;
+    copy_content(from, to, metadata.dev(), &mut BTreeMap::new())?;
     attributes(&from.join("."), &to.join("."), &metadata)
 }
 
 /// Like [`folder`], but the folder `to` keeps its own owner and mode.
 pub(in crate::container) fn entries(from: &Path, to: &Path) -> io::Result<()> {
-    content(from, to, fs::metadata(from)?.dev(), &mut BTreeMap::new())
+    copy_content(from, to, fs::metadata(from)?.dev(), &mut BTreeMap::new())
 }
 
 /// Copies the content of the folder `from` into `to`, recursively. Skips special files, and folders
 /// that are not on `device`. `linked` records where each file with several hard links was copied
 /// to, so that the copies are linked too.
-fn content(
+fn copy_content(
     from: &Path,
     to: &Path,
     device: u64,
@@ -93,9 +93,11 @@ fn content(
         let metadata = entry.metadata()?;
         if metadata.is_dir() && metadata.dev() == device {
             make_folder(&to)?;
-            content(&from, &to, device, linked)?;
+            copy_content(&from, &to, device, linked)?;
+            // Copy the folder's owner, mode and times last, because filling it changes its times.
             attributes(&from, &to, &metadata)?;
         } else if metadata.is_file() || metadata.is_symlink() {
+            // Delete what is at `to`, or rename it if deleting would lose data.
             make_way(&from, &to)?;
             match linked.get(&(metadata.dev(), metadata.ino())) {
                 Some(first_copy) => fs::hard_link(first_copy, &to)?,

@@ -1,12 +1,8 @@
-//! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder.
+//! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder. The path
+//! has the cluster's id, because a machine may keep old volumes when it joins another cluster,
+//! which uses the same volume numbers.
 //!
-//! The path contains the cluster's id, because a machine may still have old volumes when it joins
-//! another cluster, and that cluster uses the same volume numbers.
-//!
-//! A new volume is filled from the image: it gets the owner, the mode and the content of the
-//! image's folder at the mount path. cluster.js can name other content instead. The volume has a
-//! temporary name until it is completely filled. Once a volume has its final name, it may be in
-//! use. If it is still empty then, `refill` fills it for a later container.
+//! A new volume has a temporary name until it has been filled with its initial content.
 
 use super::copy::{self, AttachedMount};
 use crate::{
@@ -109,6 +105,7 @@ pub fn open(
     name: &str,
 ) -> Result<(OwnedFd, Option<UnfilledVolume>), RunnerError> {
     let project_folder = format!("{volumes}/{project}");
+    // A renamed volume keeps the folder with its old name.
     let name = &stored_name(Path::new(&project_folder), name);
     let path = Path::new(&project_folder).join(name);
     let opened = match loop_volume::needs_mount(&path) {
@@ -205,6 +202,9 @@ impl UnfilledVolume {
     /// Fills the new volume with its initial `content`, and then gives it its final name, which
     /// marks it as ready. `volume` is where it is attached now, and `container_path` is where the
     /// container will have it.
+    ///
+    /// By default, the volume gets the owner, mode and content of the image's folder at that path.
+    /// If it stays empty, the module `refill` can fill it for a later container.
     pub fn fill(
         self,
         volume: &Path,
@@ -220,6 +220,7 @@ impl UnfilledVolume {
                 copy::folder(container_path, volume)
             }
             InitialContent::Image | InitialContent::Nothing => Ok(()),
+            // The folder that the replaced container had at this path.
             InitialContent::PreviousContainer(files) => {
                 AttachedMount::new(&files).and_then(|files| copy::folder(&files, volume))
             }

@@ -1,11 +1,7 @@
 //! Mounts an NFS share for one container.
 //!
-//! Only the process that builds the container does this, and only the container has the mount. So a
-//! silent server cannot block the runner, and nothing that deletes a folder of the node can reach
-//! the share's files.
-//!
-//! The server sees the node's address. While the server does not respond, a program with unsent
-//! writes cannot even be killed. A deploy certificate needs the permission `node` to mount a share.
+//! The share is mounted only inside the container, and never on the node. So a server that stops
+//! answering cannot block Disco itself, and deleting a folder of the node cannot reach the share.
 
 use crate::{
     container::netlink::namespace::network_of,
@@ -67,15 +63,19 @@ pub(in crate::container) fn is_on_nfs(path: &Path) -> bool {
 
 /// Moves the calling thread into the node's network namespace, which is that of `runner_pid`, and
 /// creates a detached mount of `share` with its declared options.
+///
+/// While the server does not respond, a program with unsent writes cannot even be killed. Whoever
+/// deploys a share needs a certificate with the permission `node`, which is not checked here.
 fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
-    // The server knows the node's address, and the last writes must arrive after the container's
-    // network is gone.
+    // Connect from the node's network, so that the server sees the node's address. The connection
+    // then also outlives the container's network, which the last writes need.
     let network = network_of(runner_pid).map_err(cannot("find the node's network"))?;
     move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
         .map_err(cannot("enter the node's network"))?;
 
     let host = share.host().ok_or("the share has no server name")?;
     let addresses = (host, 0).to_socket_addrs().map_err(cannot(format!("find {host}")))?;
+    // Take the lowest address, which prefers IPv4 and does not depend on the order of the answer.
     let address =
         addresses.map(|address| address.ip()).min().ok_or("the server has no address")?.to_string();
 

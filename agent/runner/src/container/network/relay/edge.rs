@@ -109,10 +109,12 @@ impl Edge {
         self.destination(sender, reply.with(5, &[ECHO_REPLY]).with(6, &[0]))
     }
 
-    /// Returns the address that a container at `sender` originally sent to, before its packet was
-    /// redirected to the relay. The kernel's connection tracking knows it, and finds the entry by
-    /// the direction of the relay's replies. `ports` is the `CTA_TUPLE_PROTO` of those replies
-    /// (linux/netfilter/nfnetlink_conntrack.h).
+    /// Asks the kernel's connection tracking where a container at `sender` originally sent its
+    /// packet, before the packet was redirected to the relay.
+    ///
+    /// The relay listens at `GATEWAY`, so the connection's reply direction is known: from `GATEWAY`
+    /// to `sender`. The kernel finds the connection by that. `ports` has the protocol and ports of
+    /// the reply direction, encoded as `CTA_TUPLE_PROTO` (linux/netfilter/nfnetlink_conntrack.h).
     fn destination(&self, sender: SocketAddr, ports: Attributes) -> io::Result<SocketAddrV4> {
         const GET: u16 = 1 << 8 | 1;
         const ORIGINAL: u16 = 1;

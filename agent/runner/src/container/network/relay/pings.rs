@@ -41,16 +41,18 @@ impl EchoRequest {
     /// Sends this container's ping to `to` from the machine, and waits for a reply. Returns the
     /// reply for the container, which is built from the request so that no outside data can enter.
     pub(super) async fn forward(self, to: SocketAddr) -> io::Result<Vec<u8>> {
+        let Self(packet) = self;
         let socket = Async::new(socket(SocketType::DGRAM)?)?;
-        socket.send_to(&self.0, to).await?;
+        socket.send_to(&packet, to).await?;
         let timeout = async {
             Timer::after(REPLY_TIMEOUT).await;
             Err(ErrorKind::TimedOut.into())
         };
         socket.recv(&mut [0]).or(timeout).await?;
-        let mut reply = self.0;
+        let mut reply = packet;
         reply[0] = ECHO_REPLY;
-        // The checksum grows by what the type has lost, in one's complement (RFC 1624).
+        // Update the checksum (RFC 1624). The type byte has changed from 8 to 0, so add 0x0800, and
+        // add any carry back in.
         let checksum = u16::from_be_bytes([reply[2], reply[3]]);
         let (sum, carry) = checksum.overflowing_add(u16::from(ECHO_REQUEST) << 8);
         reply[2..4].copy_from_slice(&(sum + u16::from(carry)).to_be_bytes());

@@ -1,18 +1,14 @@
 //! The relay: a background process that copies traffic between the containers of a rootless node
-//! and the machine's network. It keeps two network namespaces alive by holding their descriptors as
-//! its standard input and output: the one that routes between the containers, and the "edge", where
-//! it has its sockets.
+//! and the machine's network.
 //!
-//! The runner, which starts containers, sends an `Option<Routes>` to [`SOCKET`]. The answer is an
-//! `Option<String>` that says why a port could not be opened. Sending `None` tells the relay that
-//! it is being replaced: it closes its ports, and exits after its last connection. The runners of
-//! later releases rely on that.
+//! The containers' traffic arrives in a network namespace called the "edge", where the relay has
+//! sockets. [`Routes`] lists the node's published ports, and where each one leads.
 
 use super::{
     connections,
     edge::Edge,
     pings::EchoRequest,
-    routes::{OpenPort, Routes, open_port},
+    routes::{OpenPort, Routes, address_and_protocol},
 };
 use crate::error::{RunnerError, cannot};
 use async_io::Timer;
@@ -53,7 +49,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// In the runner's folder.
+/// The relay's control socket, in the folder of the runner (the process that starts containers).
+///
+/// The runner sends an `Option<Routes>`. The answer is an `Option<String>` that says why a port
+/// could not be opened. Sending `None` tells the relay that it is being replaced: it closes its
+/// ports, and exits after its last connection. Later releases use this protocol to replace a
+/// running relay, so it must not change.
 pub(super) const SOCKET: &str = "relay.sock";
 /// How long to wait after accept(2) has failed, for example because too many files are open.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -69,6 +70,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 ///
 /// The process exits when `folder` is deleted, or after a successor has replaced it and its
 /// connections have ended or have lasted another `DRAIN_TIMEOUT`.
+///
+/// The process keeps two network namespaces alive: the edge, and the one that routes between the
+/// containers. It holds their descriptors as its standard input and output.
 ///
 /// # Errors
 /// It cannot start.
@@ -152,7 +156,7 @@ impl Server {
         routes: Routes,
         ports: &mut BTreeMap<OpenPort, Task<()>>,
     ) -> Option<String> {
-        let desired: BTreeSet<OpenPort> = routes.ports.iter().map(open_port).collect();
+        let desired: BTreeSet<OpenPort> = routes.ports.iter().map(address_and_protocol).collect();
         self.routes.replace(Some(routes));
         for (port, listening) in std::mem::take(ports) {
             if desired.contains(&port) {
@@ -167,8 +171,9 @@ impl Server {
             match self.serve_port(port) {
                 Ok(listening) => _ = slot.insert(listening),
                 Err(error) => {
-                    let error = port_holder::explain(error, port.0.port());
-                    trouble = Some(format!("cannot open {}: {error}", port.0));
+                    let (address, _is_udp) = port;
+                    let error = port_holder::explain(error, address.port());
+                    trouble = Some(format!("cannot open {address}: {error}"));
                 }
             }
         }
@@ -198,6 +203,7 @@ impl Server {
         let tcp_task = self.serve_tcp(tcp_listener, move |caller| {
             let requested = sockopt::ip_original_dst(caller)?;
             let destination = self.outgoing_destination(requested, SocketType::STREAM)?;
+            // Create a socket for the destination's IP family, without the option `IPV6_V6ONLY`.
             let socket = unbound(destination, SocketType::STREAM, false)?;
             Ok((socket, destination))
         })?;
@@ -231,6 +237,7 @@ impl Server {
             let socket = socket.clone();
             let answer = async move {
                 let requested = self.edge.destination_of_ping(sender, &request)?;
+                // The socket type only names the protocol: `RAW` stands for ICMP.
                 let to = self.outgoing_destination(requested, SocketType::RAW)?;
                 let reply = request.forward(to).await?;
                 socket.send_to(&reply, sender).await

@@ -28,7 +28,7 @@ pub(super) struct Routes {
 /// An address of the machine with a port, and whether that is for UDP.
 pub(super) type OpenPort = (SocketAddr, bool);
 
-pub(super) fn open_port(port: &PortMapping) -> OpenPort {
+pub(super) fn address_and_protocol(port: &PortMapping) -> OpenPort {
     (SocketAddr::new(port.address, port.port), port.udp)
 }
 
@@ -36,7 +36,7 @@ impl Routes {
     /// Returns the address in the relay's network to which a connection to the machine's port `at`
     /// is forwarded. Returns `None` if `caller` may not use that port.
     pub(super) fn inward(&self, at: OpenPort, caller: IpAddr) -> Option<SocketAddr> {
-        let port = self.ports.iter().find(|port| open_port(port) == at)?;
+        let port = self.ports.iter().find(|port| address_and_protocol(port) == at)?;
         let is_private_or_node =
             is_private_caller(caller) || self.nodes.iter().any(|node| node.contains(caller));
         let is_allowed = match port.callers {
@@ -49,8 +49,10 @@ impl Routes {
     }
 
     /// Translates the address that a container has `requested` into the destination on the
-    /// machine's network. `GATEWAY` stands for the machine itself, or at the DNS port for the
-    /// server that `name_server` returns. Returns `None` if the destination is forbidden.
+    /// machine's network. Returns `None` if the destination is forbidden.
+    ///
+    /// Containers use `GATEWAY` as the machine's address. They also send DNS queries there, and
+    /// these go to the address that `name_server` returns.
     pub(super) fn outward(
         &self,
         requested: SocketAddrV4,
@@ -69,8 +71,7 @@ impl Routes {
         // relay connects as a local program of the machine, so a container could use them to bypass
         // the rules about which services it may call.
         let is_private = |port: &PortMapping| {
-            let address_and_protocol = open_port(port);
-            address_and_protocol == (to, udp) && port.callers != AllowedSources::Everybody
+            address_and_protocol(port) == (to, udp) && port.callers != AllowedSources::Everybody
         };
         // A call to 0.0.0.0 would reach programs that listen only on 127.0.0.1.
         let is_forbidden = ip.is_unspecified() || self.ports.iter().any(is_private);

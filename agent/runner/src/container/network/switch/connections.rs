@@ -150,13 +150,13 @@ pub(super) fn delete_entries(
 /// Chooses among the tracked connections.
 type Selector<'a> = &'a mut dyn FnMut(&Connection) -> bool;
 
-/// Uses `delete` to remove the tracked connections that `is_selected` chooses. For TCP connections
-/// that have no answer yet, it first calls `wait`, and then asks `is_selected` again.
+/// Uses `delete` to remove the tracked connections that `is_selected` chooses, but first gives
+/// their pending TCP handshakes time to complete, by calling `wait`.
 ///
-/// The kernel lists connections and deletes them in separate steps. A handshake that is under way
-/// could complete between these steps, and its caller would then wait for ever on a connection that
-/// the kernel no longer forwards. That remains possible only for an answer that takes longer than
-/// the wait.
+/// The kernel lists and deletes connections in separate steps. If a handshake completed between
+/// these steps, the client would wait for ever on a connection that is no longer forwarded. After
+/// the wait, `is_selected` sees the connection's new state, and can spare it. The race remains only
+/// for an answer that takes longer than the wait.
 fn forget_after_handshakes(
     mut delete: impl FnMut(Selector) -> io::Result<()>,
     wait: impl FnOnce(),
@@ -235,9 +235,10 @@ pub(super) fn delete_entries_for_ports(
     }
     let ports: BTreeSet<(u16, bool)> = changed_ports.iter().map(|it| (it.port, it.udp)).collect();
     delete_entries(&open_netfilter_socket, |connection| {
-        let [(_source, destination), _reply] = connection.ends;
+        // `ends` has the source and destination of the client's packets, and then of the replies.
+        let [(_client, destination), _reply] = connection.ends;
         let is_udp = connection.tcp_state.is_none();
-        connection.can_move()
+        (is_udp || connection.is_unanswered())
             && ports.contains(&(destination.port(), is_udp))
             && is_local_address(destination.ip())
     })

@@ -1,10 +1,9 @@
 //! Creates the switch, the network namespace that routes between the node's containers, and
-//! connects containers to it.
+//! connects containers to it. Its "uplink" is a veth pair to the machine, or on a rootless node to
+//! the namespace of a relay process, which copies the traffic to the machine.
 //!
 //! The switch outlives the runner, the process that starts containers. A record in the runner's
-//! folder lets the next runner find it again, or remove it. On a rootless node, the switch cannot
-//! be connected to the machine. It is connected to a second namespace instead, the "edge", from
-//! which a relay process copies the traffic to the machine.
+//! folder lets the next runner find it again, or remove it.
 
 use super::{
     super::{
@@ -21,7 +20,7 @@ use crate::container::netlink::{
     namespace::{inside, on_own_thread},
     routes,
     routes::{LOOPBACK, index_of},
-    socket::{self, send_requests, send_requests_on},
+    socket::{self, ROUTE_PROTOCOL, send_requests, send_requests_on},
 };
 use disco_model::{
     base::codec,
@@ -285,7 +284,7 @@ impl SwitchNamespace {
             // Ignore an error: a runner that was killed before it wrote the record has already
             // removed the old address.
             let _ = send_requests(
-                None,
+                ROUTE_PROTOCOL,
                 &[routes::delete_address(LOOPBACK, self.node_address().ip().into())],
             );
             Ok(())
@@ -335,8 +334,9 @@ impl SwitchNamespace {
         }
 
         let unplug = |name| {
-            index_of(name)
-                .map_or(Ok(()), |index| send_requests(None, &[routes::delete_interface(index)]))
+            index_of(name).map_or(Ok(()), |index| {
+                send_requests(ROUTE_PROTOCOL, &[routes::delete_interface(index)])
+            })
         };
         inside(container, || unplug("eth0"))?;
 
@@ -354,12 +354,12 @@ impl SwitchNamespace {
         inside(&self.network, || {
             let index = index_of(&name)?;
             send_requests(
-                None,
+                ROUTE_PROTOCOL,
                 &[routes::disable_arp(index), routes::route(index, address.ip().into(), None)],
             )?;
             let Some(ip_6) = address_6 else { return Ok(()) };
             send_requests(
-                None,
+                ROUTE_PROTOCOL,
                 &[
                     routes::address(index, GATEWAY_6.into()),
                     routes::route(index, ip_6.into(), None),
@@ -370,7 +370,7 @@ impl SwitchNamespace {
         inside(container, || {
             let index = index_of("eth0")?;
             send_requests(
-                None,
+                ROUTE_PROTOCOL,
                 &[routes::hardware_address(index, hardware), routes::disable_arp(index)],
             )?;
             veth::configure(address.ip(), Subnet::Range, address_6)?;
@@ -380,7 +380,7 @@ impl SwitchNamespace {
             set("ipv4/conf/eth0/route_localnet", "1")?;
             let name_server_route =
                 routes::route_in(routes::LOCAL, index, NAME_SERVER.into(), Some(GATEWAY.into()));
-            send_requests(None, &[name_server_route])
+            send_requests(ROUTE_PROTOCOL, &[name_server_route])
         })
     }
 }
@@ -408,22 +408,46 @@ fn hardware_address(address: Ipv4Address) -> [u8; 6] {
     [2, 0xd1, first, second, third, fourth]
 }
 
-/// Removes the switch of a runner's folder, with its rules on the machine.
+/// Removes the switch that is recorded in the runner's `folder`, with its rules on the machine.
+/// Errors are ignored, because a step fails only if its part is gone already.
 pub(crate) fn remove(folder: &Path) {
     let Some(record) = Record::read(folder) else { return };
-    // Each step fails only if its part is gone already.
-    if record.relay_host.is_some() {
+    let uses_relay = record.relay_host.is_some();
+    if uses_relay {
         let _ = relay::end(folder);
     } else {
-        if record.is_connected() {
-            let _ = send_requests(None, &[routes::delete_interface(record.uplink.1)]);
-        }
-        tables::remove(&record.name(), record.uplink().number);
-        firewall::remove_rules(&record.name());
-        let _ = unmount(record.mount(), UnmountFlags::DETACH);
-        let _ = fs::remove_file(record.mount());
+        remove_from_machine(&record);
     }
     let _ = fs::remove_file(folder.join(RECORD));
+}
+
+/// Removes what a node with root has created on the machine for the switch of `record`.
+fn remove_from_machine(record: &Record) {
+    if record.is_connected() {
+        let (_address, interface_index) = record.uplink;
+        let _ = send_requests(ROUTE_PROTOCOL, &[routes::delete_interface(interface_index)]);
+    }
+    // Remove Disco's own nftables tables, and then its rules in the chains of other firewalls.
+    tables::remove(&record.name(), record.uplink().number);
+    firewall::remove_rules(&record.name());
+    // This mount has kept the network namespace alive.
+    let _ = unmount(record.mount(), UnmountFlags::DETACH);
+    let _ = fs::remove_file(record.mount());
+}
+
+/// Sets the sysctls of the switch's network namespace, which this thread must be in.
+fn set_sysctls() -> io::Result<()> {
+    for interface in ["all", "default", "eth0"] {
+        for (name, value) in INTERFACE_SYSCTLS {
+            set(&format!("ipv4/conf/{interface}/{name}"), value)?;
+        }
+    }
+    for (name, value) in NAMESPACE_SYSCTLS {
+        set(name, value)?;
+    }
+    // This fails if the kernel has no IPv6.
+    let _ = set("ipv6/conf/all/disable_ipv6", "1");
+    Ok(())
 }
 
 /// Configures the switch from inside its new network namespace: its rules, sysctls, TUN device and
@@ -440,17 +464,10 @@ fn set_up(
     // Install the rules first, because that loads the connection tracking module, whose sysctls are
     // set below.
     rules::install_deny_all(node_address)?;
-    for interface in ["all", "default", "eth0"] {
-        for (name, value) in INTERFACE_SYSCTLS {
-            set(&format!("ipv4/conf/{interface}/{name}"), value)?;
-        }
-    }
-    for (name, value) in NAMESPACE_SYSCTLS {
-        set(name, value)?;
-    }
-    // This fails if the kernel has no IPv6.
-    let _ = set("ipv6/conf/all/disable_ipv6", "1");
+    set_sysctls()?;
 
+    // `NODES` is the device's name. Without the device, connections between services ("links") go
+    // through a userspace TCP proxy.
     let tun = match (syscall::open_tun(NODES), edge) {
         (Ok(tun), _) => Ok(Some(tun)),
         // A rootless node may have no access to /dev/net/tun, and uses a veth pair instead.
@@ -467,7 +484,8 @@ fn set_up(
         enable_ipv6()?;
     }
 
-    send_requests(None, &[routes::up(LOOPBACK)])?;
+    send_requests(ROUTE_PROTOCOL, &[routes::up(LOOPBACK)])?;
+    // `eth0` is the switch's end of the uplink. It gets a /32 address.
     veth::configure_eth0(uplink.address, Subnet::None, uplink.address_6)?;
     take_address(node_address)?;
     if let Err(error) = traffic::install_counters() {
@@ -481,8 +499,8 @@ fn bring_up_tun() -> io::Result<()> {
     let index = index_of(NODES)?;
     // Turn off queueing disciplines. Otherwise each of the 256 possible queues gets one, and
     // fq_codel takes 64 KB each time.
-    let _ = send_requests(None, &[routes::disable_qdisc(index)]);
-    send_requests(None, &[routes::queue_length(index, WAITING_MAX), routes::up(index)])
+    let _ = send_requests(ROUTE_PROTOCOL, &[routes::disable_qdisc(index)]);
+    send_requests(ROUTE_PROTOCOL, &[routes::queue_length(index, WAITING_MAX), routes::up(index)])
 }
 
 /// Turns on IPv6 and its forwarding in this network namespace. Turns off duplicate address
@@ -504,16 +522,19 @@ fn enable_ipv6() -> io::Result<()> {
 /// Creates a veth pair as a substitute for the TUN device. Some machines keep /dev/net/tun for
 /// root. A veth pair with a packet socket needs no device file.
 fn stand_in_for_tun(edge: &File) -> io::Result<()> {
-    send_requests(None, &[routes::create_veth_pair(NODES, syscall::PACKET_PEER, edge, None)])?;
-    send_requests(None, &[routes::disable_arp(index_of(NODES)?)])?;
-    inside(edge, || send_requests(None, &[routes::up(index_of("eth0")?)]))
+    send_requests(
+        ROUTE_PROTOCOL,
+        &[routes::create_veth_pair(NODES, syscall::PACKET_PEER, edge, None)],
+    )?;
+    send_requests(ROUTE_PROTOCOL, &[routes::disable_arp(index_of(NODES)?)])?;
+    inside(edge, || send_requests(ROUTE_PROTOCOL, &[routes::up(index_of("eth0")?)]))
 }
 
 /// Gives the switch the node's address in the cluster's network, and routes that network's range to
 /// the TUN device. Without such a device, the route refuses packets.
 fn take_address(node_address: Ipv4Address) -> io::Result<()> {
     send_requests(
-        None,
+        ROUTE_PROTOCOL,
         &[
             routes::address(LOOPBACK, node_address.ip().into()),
             routes::route_to_range(index_of(NODES).ok(), node_address.ip()),

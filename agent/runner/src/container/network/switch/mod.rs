@@ -78,12 +78,12 @@ impl SharedSwitch {
     /// Creates the shared handle, adopting an earlier runner's switch if there is one. `folder` is
     /// the runner's folder.
     pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
-        let frame = SwitchNamespace::find(&folder);
+        let namespace = SwitchNamespace::find(&folder);
         let trouble = SwitchProblem::default();
         let switch = Switch {
             folder,
-            is_inherited: frame.is_some(),
-            frame,
+            is_inherited: namespace.is_some(),
+            namespace,
             trouble: trouble.clone(),
             ..Switch::default()
         };
@@ -121,8 +121,8 @@ impl SharedSwitch {
 pub(crate) struct Switch {
     /// The runner's.
     folder: PathBuf,
-    frame: Option<SwitchNamespace>,
-    /// An earlier runner has made the frame, so its containers are connected.
+    namespace: Option<SwitchNamespace>,
+    /// An earlier runner has made the namespace, so its containers are connected.
     is_inherited: bool,
     containers: BTreeMap<TaskNumber, ConnectedContainer>,
     /// The addresses of ended containers. The kernel keeps such a network, with its route, until
@@ -141,19 +141,19 @@ pub(crate) struct Switch {
 
 impl Switch {
     pub(crate) fn exists(&self) -> bool {
-        self.frame.is_some()
+        self.namespace.is_some()
     }
 
     pub(crate) fn has_tun(&self) -> bool {
-        self.frame.as_ref().is_some_and(SwitchNamespace::has_tun)
+        self.namespace.as_ref().is_some_and(SwitchNamespace::has_tun)
     }
 
     pub(super) fn has_ipv6(&self) -> bool {
-        self.frame.as_ref().is_some_and(|frame| frame.uplink().address_6.is_some())
+        self.namespace.as_ref().is_some_and(|namespace| namespace.uplink().address_6.is_some())
     }
 
     pub(crate) fn relay_process(&self) -> Option<ProcessHandle> {
-        self.frame.as_ref()?.relay.as_ref()?.process().ok()
+        self.namespace.as_ref()?.relay.as_ref()?.process().ok()
     }
 
     /// Finds an unused address for a rootless container that has no address in the cluster's
@@ -247,7 +247,7 @@ impl Switch {
     /// Restores the machine's rules for the switch, if the switch exists. Returns advice for the
     /// user if a problem remains.
     fn restore_machine_rules(&self) -> io::Result<Option<String>> {
-        let Some(namespace) = &self.frame else { return Ok(None) };
+        let Some(namespace) = &self.namespace else { return Ok(None) };
         let forwards = self.installed_forwards.as_deref().unwrap_or_default();
         port_mappings::restore_rules(namespace, forwards, &self.nodes)
     }
@@ -310,17 +310,10 @@ impl Switch {
             self.install_policy(policy)?;
         }
 
-        // These are the ports of each task that other machines must not reach at all.
         self.closed_ports.clone_from(&order.closed_ports);
-        if self.nodes != order.nodes {
-            self.nodes = order.nodes.clone();
-            // The forwarding rules admit the cluster's other nodes to non-public ports by their
-            // addresses, so they are now outdated. `None` makes `open_ports` rebuild them.
-            self.installed_forwards = None;
-        }
-        // Have the kernel forward the public ports that may lead to tasks on other nodes. A
-        // rootless node skips this: there `discod links` listens on those ports and proxies their
-        // connections, so the relay could not bind them.
+        self.set_other_nodes(order);
+        // On a rootless node, `discod links` itself listens on the cluster's public ports, so they
+        // are not forwarded here.
         if !is_rootless() {
             self.requested_forwards = order
                 .forwarded
@@ -331,11 +324,20 @@ impl Switch {
         self.open_ports()
     }
 
-    /// Replaces the switch's routing and filter rules with those for `policy`, and closes the
-    /// connections that the new rules no longer allow.
+    /// Stores the addresses of the cluster's other nodes. The port forwarding rules contain these
+    /// addresses, so a change makes the next `open_ports` reinstall the rules.
+    fn set_other_nodes(&mut self, order: &SwitchOrder) {
+        if self.nodes != order.nodes {
+            self.nodes = order.nodes.clone();
+            self.installed_forwards = None;
+        }
+    }
+
+    /// Replaces the switch's routing and filter rules with those for `policy`. Then closes the
+    /// connections that the new rules forbid, or whose task is gone.
     fn install_policy(&mut self, policy: Policy) -> io::Result<()> {
         let node_address = policy.node_address;
-        let namespace = self.frame.as_mut().ok_or(ErrorKind::NotConnected)?;
+        let namespace = self.namespace.as_mut().ok_or(ErrorKind::NotConnected)?;
         // The port forwarding rules contain the cluster's address range. If the range changes,
         // forget which ones are installed, so that they are rebuilt.
         if namespace.node_address().range() != node_address.range() {
@@ -345,7 +347,7 @@ impl Switch {
         self.inside(|| rules::install(&policy))?;
         self.policy = policy;
         // The new rules are in force even if this fails, so only log the error.
-        if let Err(error) = self.forget_outdated() {
+        if let Err(error) = self.close_outdated_connections() {
             log::warn!("cannot close the connections of tasks that no longer exist: {error}");
         }
         Ok(())
@@ -371,7 +373,7 @@ impl Switch {
     /// which happens when a FIN is retransmitted. The kernel would otherwise forget them after two
     /// minutes, and break the direction that is still open.
     pub(crate) fn keep_half_closed(&self) -> io::Result<()> {
-        /// Each call renews this. It is long so that it outlasts a restart of the runner.
+        /// Each call renews this timeout. It is long enough to outlast a restart of Disco.
         const KEPT_SECONDS: u32 = 3600;
         if !self.exists() {
             return Ok(());
@@ -379,10 +381,10 @@ impl Switch {
         let running = self.pids_by_address();
         let mut half_closed = HalfClosedSockets::of(&self.namespace()?.network, &running);
         let open_socket = || self.inside(connections::open_netfilter_socket);
-        // Select the entries that look closed, but where the socket at one end is only half-closed.
         connections::set_timeout(&open_socket, KEPT_SECONDS, |connection| {
+            // `ends` has the client's and the server's socket, each as a pair of addresses.
             connection.seems_closed()
-                && connection.ends.into_iter().any(|ends| half_closed.contains(ends))
+                && connection.ends.into_iter().any(|socket| half_closed.contains(socket))
         })
     }
 
@@ -391,10 +393,12 @@ impl Switch {
         self.containers.values().map(|plug| (plug.address, plug.pid)).collect()
     }
 
-    /// Deletes the conntrack entries of connections that the current policy no longer permits or
-    /// whose task is gone, and aborts the sockets that still wait on them. Pending SYNs and
-    /// datagrams can reach another task only after their entry is deleted.
-    fn forget_outdated(&mut self) -> io::Result<()> {
+    /// Closes the connections that the current policy forbids, or whose task is gone.
+    ///
+    /// Deletes their conntrack entries, so that a client's next SYN or datagram can be sent to
+    /// another task. Also aborts their TCP sockets in local containers, which would otherwise keep
+    /// waiting for data.
+    fn close_outdated_connections(&mut self) -> io::Result<()> {
         let running = self.pids_by_address();
         self.remove_stale_routes(&running)?;
         let runs_here = |address| running.contains_key(&address);
@@ -408,10 +412,12 @@ impl Switch {
             if !self.policy.is_outdated(addresses, runs_here) {
                 return false;
             }
+            // `ends` has the client's and the server's socket.
             if connection.may_have_waiting_reader() {
                 broken_sockets.extend(connection.ends);
             } else if connection.seems_closed() {
-                // Collect only the half-closed ones: a busy service has very many closed ones.
+                // The kernel has seen two FINs. But one may be a retransmission, and then a socket
+                // is only half-closed and still waits. Skip the very many that are really closed.
                 for socket in connection.ends {
                     if half_closed.contains(socket) {
                         broken_sockets.insert(socket);
@@ -466,26 +472,33 @@ impl Switch {
         self.inside(abort_in_namespace)
     }
 
-    /// Forwards the node's ports to the local containers and to tasks on other nodes. Changes the
-    /// rules only if the list of forwarded ports differs from the installed one.
-    fn open_ports(&mut self) -> io::Result<()> {
+    /// Lists the node's ports that must be forwarded, each with the addresses of its tasks. If a
+    /// port is listed twice, its first entry wins.
+    fn desired_forwards(&self) -> Vec<port_mappings::PortForward> {
         let mut forwards = Vec::new();
-        // If two tasks have the same port, the first entry wins, so put the newest task first.
+        // The containers are sorted by task number. Reverse that, so that the newest task wins.
         for (task, container) in self.containers.iter().rev() {
             for mapping in &container.mappings {
-                // Who may connect to the port can have changed since the task started, so use the
-                // latest setting.
-                forwards.push((self.with_current_access(task, mapping), vec![container.address]));
+                // Who may connect to the port can have changed since the task started.
+                let mapping = self.with_current_access(task, mapping);
+                let task_addresses = vec![container.address];
+                forwards.push((mapping, task_addresses));
             }
         }
         // Add the public ports that may lead to tasks on other nodes.
         forwards.extend(self.requested_forwards.iter().cloned());
-        // Skip the ports that are bound to an IP address which this machine does not currently
-        // have.
+        // Skip the ports that are bound to an IP address which this machine lacks at the moment.
         port_mappings::drop_missing_addresses(&mut forwards);
+        forwards
+    }
+
+    /// Forwards the node's ports to the local containers and to tasks on other nodes. Changes the
+    /// rules only if the list of forwarded ports differs from the installed one.
+    fn open_ports(&mut self) -> io::Result<()> {
+        let forwards = self.desired_forwards();
 
         // There is nothing to install until the switch's network namespace exists.
-        let Some(namespace) = &self.frame else { return Ok(()) };
+        let Some(namespace) = &self.namespace else { return Ok(()) };
         if self.installed_forwards.as_ref() != Some(&forwards) {
             // If the update fails, this field stays `None`, so the next call tries again.
             let previous = self.installed_forwards.take();
@@ -515,11 +528,11 @@ impl Switch {
         node_address: Ipv4Address,
         host: IpAddr,
     ) -> io::Result<&SwitchNamespace> {
-        let frame = self
-            .frame
+        let namespace = self
+            .namespace
             .take()
             .map_or_else(|| SwitchNamespace::make(&self.folder, node_address, host), Ok)?;
-        Ok(self.frame.insert(frame))
+        Ok(self.namespace.insert(namespace))
     }
 
     fn inside<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
@@ -527,6 +540,6 @@ impl Switch {
     }
 
     fn namespace(&self) -> io::Result<&SwitchNamespace> {
-        Ok(self.frame.as_ref().ok_or(ErrorKind::NotConnected)?)
+        Ok(self.namespace.as_ref().ok_or(ErrorKind::NotConnected)?)
     }
 }

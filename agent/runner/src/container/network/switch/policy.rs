@@ -68,6 +68,17 @@ impl Policy {
         Ok(policy)
     }
 
+    /// Records the static addresses at which the service `name` calls other services. The user
+    /// chooses such addresses, as with `ipv4_address` in a Compose file.
+    fn add_static_addresses(&mut self, order: &SwitchOrder, name: &str, service: &NetworkService) {
+        for (static_address, target) in order.table.fixed_addresses_for(name) {
+            // A packet from one of the caller's blocks to `static_address` goes to `target`.
+            for &caller_block in &service.blocks {
+                self.static_addresses.insert((caller_block, static_address), target);
+            }
+        }
+    }
+
     /// Records where the tasks of the service `name` run, and which of them get its new
     /// connections. `order` is the whole configuration for this node.
     fn add_tasks(&mut self, order: &SwitchOrder, name: &str, service: &NetworkService) {
@@ -78,19 +89,15 @@ impl Policy {
             } else {
                 self.remote_tasks.insert(task.address);
             }
-            // Connections to such an address go to exactly this task, without load balancing.
+            // A "direct" task is reached at its own address, without load balancing.
             if task.is_direct {
                 self.single_task_addresses.insert(task.address);
             }
         }
 
-        // A service that runs on this node may also reach others at static, user-chosen addresses.
-        if tasks.iter().any(|task| task.node == order.node) {
-            for (static_address, target) in order.table.fixed_addresses_for(name) {
-                for &caller_block in &service.blocks {
-                    self.static_addresses.insert((caller_block, static_address), target);
-                }
-            }
+        let runs_on_this_node = tasks.iter().any(|task| task.node == order.node);
+        if runs_on_this_node {
+            self.add_static_addresses(order, name, service);
         }
 
         let backends = &service.backends;

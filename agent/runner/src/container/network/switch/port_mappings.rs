@@ -1,12 +1,8 @@
 //! NAT between the outside and the switch, the network namespace that routes between the node's
-//! containers. It covers outgoing connections, and the node's ports that are forwarded to tasks.
+//! containers (tasks). It covers outgoing connections, and the node's forwarded ports.
 //!
 //! A port is forwarded in two steps: the machine sends it to a port of the switch, and the switch
-//! chooses the task. A public port admits everybody. A private port admits only certain sources,
-//! among them the cluster's other nodes, whose addresses are passed around as `nodes`.
-//!
-//! A rootless node cannot install NAT rules on the machine. There a userspace proxy, the relay
-//! process, listens on the ports and takes the first step.
+//! chooses the task. On a rootless node, a userspace proxy called the relay takes the first step.
 
 use super::{
     super::{
@@ -54,8 +50,8 @@ pub(super) fn drop_missing_addresses(forwards: &mut Vec<PortForward>) {
 /// `switch`. If two `forwards` have the same port, the first one is used.
 ///
 /// `before` are the forwards that are installed now, or `None` if they are unknown, as when an
-/// earlier process made them. `nodes` are the addresses of other nodes, which may use private
-/// ports.
+/// earlier process made them. A public port admits everybody. A private port admits only certain
+/// sources, among them the cluster's other nodes, whose addresses are in `nodes`.
 pub(super) fn open(
     switch: &SwitchNamespace,
     forwards: &[PortForward],
@@ -106,15 +102,8 @@ fn install_on_machine(
     nodes: &[AddressRange],
     is_included: &dyn Fn(&PortMapping) -> bool,
 ) -> io::Result<()> {
-    let mut mappings = Vec::new();
-    // Pair each port of the node with the switch's port for it. The second element of each forward
-    // lists its tasks, which only the switch needs.
-    for ((mapping, _), (switch_mapping, _)) in forwards.iter().zip(with_switch_ports(forwards)) {
-        if is_included(mapping) {
-            // `inside` is the port to which the NAT rule redirects.
-            mappings.push(PortMapping { inside: switch_mapping.port, ..*mapping });
-        }
-    }
+    let mappings: Vec<PortMapping> = mappings_to_switch(forwards).filter(is_included).collect();
+    // The first address of the cluster's network, such as 10.200.0.0.
     let cluster_range = switch.node_address().range().ip().octets();
     // Write the nftables tables for the uplink, the veth pair between the machine and the switch.
     tables::make(&switch.name(), switch.uplink(), &mappings, Some(cluster_range), nodes)
@@ -181,17 +170,21 @@ fn open_at_relay(
 /// Returns the mappings from the node's ports to the switch's ports, in two lists: those at the
 /// gateway's address, which only the relay's network has, and those on the machine.
 fn split_for_relay(forwards: &[PortForward]) -> (Vec<PortMapping>, Vec<PortMapping>) {
-    let both = forwards.iter().zip(with_switch_ports(forwards));
-    both.map(|((port, _), (switch_mapping, _))| PortMapping {
-        inside: switch_mapping.port,
-        ..*port
-    })
-    .partition(|port| port.address == GATEWAY)
+    mappings_to_switch(forwards).partition(|port| port.address == GATEWAY)
 }
 
-/// Restores the machine's rules for the `switch` if a reload of the firewall has deleted them. On a
-/// rootless node, makes sure that the relay process runs and has the ports instead. Returns advice
-/// for the user if a problem remains.
+/// Returns the first step of each forward: a mapping from the node's port to a port of the switch.
+/// A mapping's field `inside` is the port to which it redirects.
+fn mappings_to_switch(forwards: &[PortForward]) -> impl Iterator<Item = PortMapping> {
+    let at_node = forwards.iter().map(|(mapping, _tasks)| mapping);
+    let switch_ports = with_switch_ports(forwards).into_iter().map(|(mapping, _)| mapping.port);
+    at_node.zip(switch_ports).map(|(mapping, inside)| PortMapping { inside, ..*mapping })
+}
+
+/// Restores the machine's rules for the `switch` if a reload of the firewall has deleted them.
+/// Returns advice for the user if a problem remains.
+///
+/// A rootless node has no such rules. There, this makes sure that the relay runs and listens.
 pub(super) fn restore_rules(
     switch: &SwitchNamespace,
     forwards: &[PortForward],
@@ -199,19 +192,19 @@ pub(super) fn restore_rules(
 ) -> io::Result<Option<String>> {
     if let Some(relay) = &switch.relay {
         let switch_address = switch.uplink().address;
-        let (_, ports_on_machine) = split_for_relay(forwards);
+        let (_ports_for_containers, ports_on_machine) = split_for_relay(forwards);
         return relay.open(switch_address, ports_on_machine, nodes);
     }
     if !tables::exist(&switch.name(), switch.uplink()) {
         log::info!(
             "the nftables rules for containers are missing on this machine: recreating them"
         );
-        // The rules are gone, so no forwards are installed at the moment.
-        let installed_forwards: &[PortForward] = &[];
-        open(switch, forwards, Some(installed_forwards), nodes)?;
+        // `Some(&[])` says that no forwards are installed now.
+        open(switch, forwards, Some(&[]), nodes)?;
     }
     switch.uplink().enable_forwarding()?;
-    Ok(firewall::allow_interface(&interface_name(switch.uplink().number), &switch.name()))
+    let advice = firewall::allow_interface(&interface_name(switch.uplink().number), &switch.name());
+    Ok(advice)
 }
 
 /// Returns the mappings that were added, were removed, or lead to other tasks.
@@ -270,15 +263,18 @@ fn install_switch_nat(switch: &SwitchNamespace, forwards: &[PortForward]) -> io:
         let destination_nat = destination_nat_rules(switch, forwards, family);
         let mut source_nat = vec![to(Rule::new(family), UPLINK).masquerade()];
         if uplink_address.is_ipv4() {
+            // A task would trust an outside client whose address lies in the task's own subnet.
             source_nat.extend(hide_clients_in_task_subnets(forwards));
         }
 
         let nat_chain = |name, hook, priority, rules| {
-            nft::chain(family, TABLE, name, "nat", hook, priority, None, rules)
+            nft::chain(family, TABLE, name, "nat", hook, priority, nft::NO_DEVICE, rules)
         };
         changes.extend(nft::fresh_table(family, TABLE));
+        // These priorities run the chains before the switch's main NAT chains (-100 and 100).
         changes.extend(nat_chain("inward", nft::PREROUTING, -110, destination_nat));
         changes.extend(nat_chain("outward", nft::POSTROUTING, 90, source_nat));
+        // The switch's main table filters only IPv4.
         if uplink_address.is_ipv6() {
             add_ipv6_filter(&mut changes);
         }
@@ -298,8 +294,10 @@ fn destination_nat_rules(
     let is_ipv6 = family == IPV6;
     let mut nat_rules = Vec::new();
     for (mapping, tasks) in forwards {
-        // The relay of a rootless node passes on connections of both families over IPv4.
-        if switch.relay.is_none() && mapping.address.is_ipv6() != is_ipv6 {
+        // Each port needs rules only in the family of its address. The exception is a rootless
+        // node, whose relay passes on IPv6 connections over IPv4.
+        let is_other_family = mapping.address.is_ipv6() != is_ipv6;
+        if is_other_family && switch.relay.is_none() {
             continue;
         }
         let from_machine = Rule::new(family).interface_in().is(UPLINK.as_bytes());
@@ -311,7 +309,8 @@ fn destination_nat_rules(
                 Some(address) if is_ipv6 => IpAddr::V6(address),
                 _ => task.ip().into(),
             };
-            nat_rules.push(rule.redirect(task_ip, mapping.inside));
+            let container_port = mapping.inside;
+            nat_rules.push(rule.redirect(task_ip, container_port));
         }
     }
     nat_rules
@@ -321,6 +320,8 @@ fn destination_nat_rules(
 /// containers may use IPv6 only for forwarded ports and for outgoing connections.
 fn add_ipv6_filter(changes: &mut Vec<crate::container::netlink::socket::Message>) {
     let rule = || Rule::new(IPV6);
+    // Interfaces are matched by the prefix of their name: `TASKS` for containers, `INTERNAL` for
+    // containers on an `internal` network, and `UPLINK` for the machine.
     let from = |interface_prefix: &str| rule().interface_in().is(interface_prefix.as_bytes());
     let forward = vec![
         rule().connection_is(ESTABLISHED | RELATED).accept(),
@@ -328,15 +329,17 @@ fn add_ipv6_filter(changes: &mut Vec<crate::container::netlink::socket::Message>
         to(rule(), TASKS).connection_was_redirected(true).accept(),
         // Containers on an `internal` network may not connect to the outside.
         from(INTERNAL).reject_with_icmp(),
-        // The cloud's metadata service hands out the machine's credentials.
+        // The cloud's metadata service hands out the machine's credentials. Its second address is
+        // link-local, and so is never forwarded.
         rule().destination().is(&METADATA_6[0].octets()).drop(),
         to(from(TASKS), UPLINK).accept(),
         rule().drop(),
     ];
     let drop_spoofed = vec![from(TASKS).source_is_spoofed().drop()];
     let filter_chain = |name, hook, priority, rules| {
-        nft::chain(IPV6, TABLE, name, "filter", hook, priority, None, rules)
+        nft::chain(IPV6, TABLE, name, "filter", hook, priority, nft::NO_DEVICE, rules)
     };
+    // The priority -300 drops spoofed packets before connection tracking sees them.
     changes.extend(filter_chain("sources", nft::PREROUTING, -300, drop_spoofed));
     changes.extend(filter_chain("forwarded", nft::FORWARD, 0, forward));
 }

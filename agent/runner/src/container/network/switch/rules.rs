@@ -1,17 +1,9 @@
 //! Builds the nftables rules of the switch, the network namespace that routes between the node's
-//! containers (tasks). `from(X)` and `to(rule, X)` match a packet's incoming or outgoing interface:
-//! `TASKS` leads to local containers, `NODES` to other nodes, and `UPLINK` to the machine.
+//! containers (tasks). Its interfaces lead to local `TASKS`, to other `NODES`, and to the machine
+//! (`UPLINK`). Each service owns blocks of 16 addresses, so an address's block names its service.
 //!
-//! Each service owns blocks of 16 IP addresses, so a masked address identifies a service. Only a
-//! connection's first packet is checked. If it is allowed, a conntrack mark records the caller:
-//! - `MARK_LINKED`: a service that may call the target.
-//! - `MARK_EXTERNAL_CLIENT`: a client outside the cluster.
-//! - `MARK_PROXY`: Disco's TCP proxy.
-//! - `MARK_INGRESS`, together with one of the last two: Disco's HTTP reverse proxy (the ingress).
-//!
-//! Both the caller's node and the receiving node check a connection, but only the caller's node
-//! balances it. The table is replaced as a whole, in one step. The TCP proxy and the name server
-//! are in the process `discod links`, and have their sockets in the switch.
+//! NAT rules check a connection's first packet. If it is allowed, they set a conntrack mark
+//! (`MARK_*`) that says who is calling. Filter rules then admit the marked connections.
 
 use super::{
     super::veth::{DNS_PORT, GATEWAY, METADATA},
@@ -38,10 +30,11 @@ use std::{collections::BTreeSet, io};
 const TABLE: &str = "links";
 const LINKS: Set<2> =
     Set { table: TABLE, name: "links", key: [Source(BLOCK_MASK), Destination(BLOCK_MASK)] };
-const PUBLIC: Set<3> =
+const PUBLIC_PORTS: Set<3> =
     Set { table: TABLE, name: "public", key: [Destination(BLOCK_MASK), Protocol, Port] };
-const PROXIED: Set<2> = Set { table: TABLE, name: "proxied", key: [Destination(BLOCK_MASK), Port] };
-const FULLY_PROXIED: Set<1> =
+const PROXIED_PORTS: Set<2> =
+    Set { table: TABLE, name: "proxied", key: [Destination(BLOCK_MASK), Port] };
+const PROXIED_SERVICES: Set<1> =
     Set { table: TABLE, name: "sleepers", key: [Destination(BLOCK_MASK)] };
 const SINGLE_TASK_ADDRESSES: Set<1> =
     Set { table: TABLE, name: "direct", key: [Destination(FULL_MASK)] };
@@ -52,12 +45,14 @@ const STATIC_ADDRESSES: Set<2> =
 const HAIRPIN: Set<2> =
     Set { table: TABLE, name: "itself", key: [Source(FULL_MASK), Destination(FULL_MASK)] };
 
-/// Marks of allowed connections: of a linked task, of a visitor that a node passes on, and of the
-/// proxy. The proxy's sockets have that mark too.
+/// The conntrack mark for a caller that is a service which may call the target.
 const MARK_LINKED: u32 = 1;
+/// The conntrack mark for a client outside the cluster.
 const MARK_EXTERNAL_CLIENT: u32 = 2;
+/// The conntrack mark for Disco's TCP proxy. The proxy's sockets have this value as `SO_MARK`.
 pub(super) const MARK_PROXY: u32 = 4;
-/// Comes with one of the last two.
+/// The conntrack mark for Disco's HTTP reverse proxy (the ingress). It is always combined with
+/// `MARK_EXTERNAL_CLIENT` or `MARK_PROXY`.
 const MARK_INGRESS: u32 = 8;
 
 /// Installs the rules for a new switch, which allow no connection between containers.
@@ -80,16 +75,11 @@ pub(super) fn install(policy: &Policy) -> io::Result<()> {
     let drop_spoofed = vec![rule().source_is_spoofed().drop()];
     changes.extend(chain("sources", "filter", nft::PREROUTING, -300, drop_spoofed));
 
-    changes.extend(first_packets(policy));
+    changes.extend(first_packet_chains(policy));
     changes.extend(forwarding(policy.node_address));
-    changes.extend(own_sockets());
-    changes.extend(chain(
-        "callers",
-        "nat",
-        nft::POSTROUTING,
-        100,
-        source_nat_rules(policy.node_address),
-    ));
+    changes.extend(local_socket_chains());
+    let source_nat = source_nat_rules(policy.node_address);
+    changes.extend(chain("callers", "nat", nft::POSTROUTING, 100, source_nat));
     nft::commit(changes)
 }
 
@@ -103,13 +93,13 @@ fn add_lookup_sets(changes: &mut Vec<Message>, policy: &Policy) {
         .public_ports
         .iter()
         .map(|(block, port)| [block.0, sets::protocol(port.udp), sets::port(port.number)]);
-    changes.extend(PUBLIC.make(public_ports));
+    changes.extend(PUBLIC_PORTS.make(public_ports));
     // The ports whose connections go through the proxy, and the services for which all ports do.
     let proxied_ports =
         policy.proxied_ports.iter().map(|(block, port)| [block.0, sets::port(*port)]);
-    changes.extend(PROXIED.make(proxied_ports));
+    changes.extend(PROXIED_PORTS.make(proxied_ports));
     let fully_proxied = policy.proxied_ports.iter().filter(|(_, port)| *port == EVERY_PORT);
-    changes.extend(FULLY_PROXIED.make(fully_proxied.map(|(block, _)| [block.0])));
+    changes.extend(PROXIED_SERVICES.make(fully_proxied.map(|(block, _)| [block.0])));
     // The addresses that are not load-balanced, and those of tasks on other nodes.
     changes.extend(
         SINGLE_TASK_ADDRESSES.make(policy.single_task_addresses.iter().map(|address| [address.0])),
@@ -124,13 +114,12 @@ fn add_lookup_sets(changes: &mut Vec<Message>, policy: &Policy) {
 fn source_nat_rules(node_address: Ipv4Address) -> Vec<Rule> {
     let to_container = || to(rule(), TASKS);
     vec![
-        // Applications believe `X-Forwarded-For` only from a private address, so the HTTP ingress
-        // appears as the node.
+        // Disco's HTTP ingress appears with the node's private address, because applications
+        // believe `X-Forwarded-For` only from such an address.
         to_container().connection_is_marked(MARK_INGRESS).snat_to(node_address.ip()),
-        // Other connections from outside clients or from the TCP proxy appear to come from
-        // `GATEWAY`, the link-local address that is each container's default gateway. A private or
-        // same-subnet address would be dangerous: a mail server, for example, would trust the
-        // stranger behind it and relay spam.
+        // Raw TCP or UDP from a stranger must not get that trust: a mail server would relay spam.
+        // So a connection with either of these marks appears to come from `GATEWAY`, the link-local
+        // address of each container's default gateway.
         to_container().connection_is_marked(MARK_EXTERNAL_CLIENT | MARK_PROXY).snat_to(GATEWAY),
         // A task may call its own service, and load balancing may pick that same task. `HAIRPIN`
         // matches such packets, whose source and destination are equal. Without a new source, the
@@ -145,32 +134,18 @@ fn source_nat_rules(node_address: Ipv4Address) -> Vec<Rule> {
 /// Returns the netlink messages that create the NAT rules for the first packet of each connection.
 ///
 /// Suppose that `web` connects to `db`. If a rule below allows that, it marks the connection, and
-/// one of `db`'s tasks is chosen. The filter rules later let only marked connections pass.
-fn first_packets(policy: &Policy) -> Vec<Message> {
+/// one of `db`'s tasks is chosen. The filter rules later let only marked connections pass. Both
+/// the caller's node and the receiving node check a connection, but only the first balances it.
+fn first_packet_chains(policy: &Policy) -> Vec<Message> {
     let mut changes = load_balancing_chains(policy);
     // The chain "linked" marks a connection as allowed, and chooses its destination.
     changes.extend(regular_chain("linked", allowed_connection_rules()));
 
     // The set `LINKS` has each pair of services in which the first is declared to call the second.
     let mut first_rules = vec![rule().require_in_set(LINKS).go_to("linked")];
-
-    // Other nodes may forward outside clients to public ports. A node's HTTP ingress identifies
-    // itself by sending with the highest possible TTL.
-    let to_public_port = || from_a_node(policy.node_address).require_in_set(PUBLIC);
-    let from_ingress = to_public_port().ttl().is(&[INGRESS_HOPS]);
-    first_rules.push(from_ingress.mark_connection(MARK_EXTERNAL_CLIENT | MARK_INGRESS).accept());
-    first_rules.push(to_public_port().mark_connection(MARK_EXTERNAL_CLIENT).accept());
-
-    // Services on the same named network may connect to each other. So create one nftables set per
-    // network, with its services' address blocks, and require both ends of a packet to be in it.
+    first_rules.extend(outside_client_rules(policy.node_address));
     for (number, blocks) in policy.networks.iter().enumerate() {
-        let name = format!("network-{number}");
-        // `callers` and `targets` name the same set. `key` says which address is looked up in it.
-        let callers = Set { table: TABLE, name: &name, key: [Source(BLOCK_MASK)] };
-        let targets = Set { key: [Destination(BLOCK_MASK)], ..callers };
-        // Create the set, with one element for each block's address.
-        changes.extend(callers.make(blocks.iter().map(|block| [block.0])));
-        first_rules.push(rule().require_in_set(callers).require_in_set(targets).go_to("linked"));
+        first_rules.push(same_network_rule(&mut changes, number, blocks.iter()));
     }
 
     // Services may also be reachable at static, user-chosen addresses. Each such service gets a
@@ -181,6 +156,32 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
     }
     changes.extend(chain("first", "nat", nft::PREROUTING, -100, first_rules));
     changes
+}
+
+/// Builds the rules that let other nodes forward outside clients to public ports.
+fn outside_client_rules(node_address: Ipv4Address) -> [Rule; 2] {
+    let to_public_port = || from_a_node(node_address).require_in_set(PUBLIC_PORTS);
+    // A node's HTTP ingress identifies itself by sending with the TTL `INGRESS_HOPS`.
+    let from_ingress = to_public_port().ttl().is(&[INGRESS_HOPS]);
+    [
+        from_ingress.mark_connection(MARK_EXTERNAL_CLIENT | MARK_INGRESS).accept(),
+        to_public_port().mark_connection(MARK_EXTERNAL_CLIENT).accept(),
+    ]
+}
+
+/// Builds the rule that lets the services on one named network connect to each other. Adds an
+/// nftables set with their address `blocks` to `changes`. `number` makes the set's name unique.
+fn same_network_rule<'a>(
+    changes: &mut Vec<Message>,
+    number: usize,
+    blocks: impl Iterator<Item = &'a Ipv4Address>,
+) -> Rule {
+    let name = format!("network-{number}");
+    // The same set is used twice: to look up a packet's source, and to look up its destination.
+    let by_source = Set { table: TABLE, name: &name, key: [Source(BLOCK_MASK)] };
+    let by_destination = Set { key: [Destination(BLOCK_MASK)], ..by_source };
+    changes.extend(by_source.make(blocks.map(|block| [block.0])));
+    rule().require_in_set(by_source).require_in_set(by_destination).go_to("linked")
 }
 
 /// Builds a chain for each service that picks one of its tasks, round robin. Also builds the
@@ -204,73 +205,78 @@ fn allowed_connection_rules() -> Vec<Rule> {
     const TCP: u8 = 6;
     vec![
         rule().mark_connection(MARK_LINKED),
-        // Keep the destination if another node has already chosen the task, or if the address
-        // stands for one task.
+        // Keep the destination if the caller's node has already chosen the task, or if the caller
+        // has addressed one particular task and not a service.
         from(NODES).accept(),
         rule().require_in_set(SINGLE_TASK_ADDRESSES).accept(),
-        // Some ports and services go through the proxy, which shares the name server's address.
-        rule().transport_is(TCP).require_in_set(PROXIED).redirect(NAME_SERVER.into(), PROXY_PORT),
+        // Disco's TCP proxy handles some single ports, and all ports of some services. It listens
+        // at the same address as the name server.
         rule()
             .transport_is(TCP)
-            .require_in_set(FULLY_PROXIED)
+            .require_in_set(PROXIED_PORTS)
+            .redirect(NAME_SERVER.into(), PROXY_PORT),
+        rule()
+            .transport_is(TCP)
+            .require_in_set(PROXIED_SERVICES)
             .redirect(NAME_SERVER.into(), PROXY_PORT),
         // Otherwise continue in the service's load-balancing chain.
         rule().verdict_map(SERVICES),
     ]
 }
 
-/// Builds the rules for static, user-chosen addresses of services. Each such service gets a chain,
-/// which marks the connection as allowed and chooses its destination. The verdict map
-/// `STATIC_ADDRESSES` leads from a caller and a static address to that chain.
+/// Builds the rules for services that the user has given a static address, in addition to the
+/// address that Disco assigns. Each such service gets a chain. The verdict map `STATIC_ADDRESSES`
+/// looks up a packet's caller and destination, and jumps to the chain.
 fn static_address_chains(policy: &Policy) -> Vec<Message> {
-    const TCP: u8 = 6;
-    let chain_name = |service_address: &Ipv4Address| format!("fixed-{service_address}");
+    let chain_name = |target: &Ipv4Address| format!("fixed-{target}");
     let mut changes = Vec::new();
-    for service_address in BTreeSet::from_iter(policy.static_addresses.values()) {
-        let block = service_address.block();
-        let mut rules = vec![rule().mark_connection(MARK_LINKED)];
-        // Some ports must go through the TCP proxy, for example to wake a service that sleeps while
-        // idle. The proxy listens at the same address as the name server.
-        for (_, port) in policy.proxied_ports.range((block, 0)..=(block, u16::MAX)) {
-            let tcp = rule().transport_is(TCP);
-            let proxied = if *port == EVERY_PORT {
-                tcp
-            } else {
-                tcp.destination_port().is(&port.to_be_bytes())
-            };
-            rules.push(proxied.redirect(NAME_SERVER.into(), PROXY_PORT));
-        }
-        // Send everything else to the service's load-balancing chain, if it has one.
-        let chain_number =
-            policy.backends_by_service.iter().position(|(blocks, _)| blocks.contains(&block));
-        if let Some(number) = chain_number {
-            rules.push(rule().go_to(&format!("service-{number}")));
-        }
-        changes.extend(regular_chain(&chain_name(service_address), rules));
+    // `target` is the address that Disco has assigned to the called service.
+    for target in BTreeSet::from_iter(policy.static_addresses.values()) {
+        let rules = rules_for_static_target(policy, target.block());
+        changes.extend(regular_chain(&chain_name(target), rules));
     }
 
-    let map_entries =
-        policy.static_addresses.iter().map(|((caller_block, static_address), service_address)| {
-            ([caller_block.0, static_address.0], chain_name(service_address))
-        });
+    let map_entries = policy.static_addresses.iter().map(|(key, target)| {
+        let (caller_block, static_address) = key;
+        ([caller_block.0, static_address.0], chain_name(target))
+    });
     changes.extend(STATIC_ADDRESSES.make_map(map_entries));
     changes
+}
+
+/// Builds the rules that mark a connection as allowed, and send it to the service that owns the
+/// address `block`. They serve callers that have used a static address of that service.
+fn rules_for_static_target(policy: &Policy, block: Ipv4Address) -> Vec<Rule> {
+    const TCP: u8 = 6;
+    let mut rules = vec![rule().mark_connection(MARK_LINKED)];
+
+    // Some ports must go through Disco's TCP proxy, for example to wake a service that sleeps while
+    // idle. The proxy listens at the same address as the name server.
+    for (_, port) in policy.proxied_ports.range((block, 0)..=(block, u16::MAX)) {
+        let tcp = rule().transport_is(TCP);
+        let proxied =
+            if *port == EVERY_PORT { tcp } else { tcp.destination_port().is(&port.to_be_bytes()) };
+        rules.push(proxied.redirect(NAME_SERVER.into(), PROXY_PORT));
+    }
+
+    // Send everything else to the service's load-balancing chain, if it has one.
+    let chain_number =
+        policy.backends_by_service.iter().position(|(blocks, _)| blocks.contains(&block));
+    if let Some(number) = chain_number {
+        rules.push(rule().go_to(&format!("service-{number}")));
+    }
+    rules
 }
 
 /// Builds the filter rules for the packets that the switch forwards. A new connection passes if the
 /// NAT rules have marked it as allowed, if it comes through a forwarded port, or if it leads from a
 /// container to the outside. `node_address` is the node's address in the cluster's network.
 fn forwarding(node_address: Ipv4Address) -> Vec<Message> {
-    const ICMP: u8 = 1;
-    /// Type and code, in the place where other protocols have their source port.
-    const PORT_UNREACHABLE: [u8; 2] = [3, 3];
-    let refusal_by_other_node =
-        from_a_node(node_address).transport_is(ICMP).source_port().is(&PORT_UNREACHABLE);
     let forward = vec![
         rule().connection_is(ESTABLISHED).accept(),
-        // Another node answers like this if the chosen task has just exited. Hide that from a
-        // load-balanced caller, so that it retries and reaches another task.
-        refusal_by_other_node.connection_was_redirected(true).drop(),
+        // If load balancing has chosen a remote task that has just exited, hide the refusal from
+        // the caller. The caller then retries, and reaches another task.
+        port_unreachable_from_node(node_address).connection_was_redirected(true).drop(),
         rule().connection_is(RELATED).accept(),
         rule().connection_is(INVALID).drop(),
         // `UPLINK` is the interface to the machine.
@@ -293,6 +299,15 @@ fn forwarding(node_address: Ipv4Address) -> Vec<Message> {
     .concat()
 }
 
+/// Matches the ICMP error "port unreachable" from another node. A node sends it when a connection
+/// arrives for a task that has exited.
+fn port_unreachable_from_node(node_address: Ipv4Address) -> Rule {
+    const ICMP: u8 = 1;
+    const TYPE_AND_CODE: [u8; 2] = [3, 3];
+    // ICMP has its type and code where TCP and UDP have their source port.
+    from_a_node(node_address).transport_is(ICMP).source_port().is(&TYPE_AND_CODE)
+}
+
 /// Builds the filter rules for new connections that leave the switch towards the machine and the
 /// Internet.
 fn outgoing_rules() -> Vec<Rule> {
@@ -313,72 +328,79 @@ fn outgoing_rules() -> Vec<Rule> {
 /// Builds the filter rules that deliver an allowed connection to its task, and that handle a task
 /// which has just exited and so has no route any more.
 fn delivery_rules() -> Vec<Rule> {
+    let without_syn_flag = |rule: Rule| rule.tcp_flags(nft::SYN).is(&[0]);
     vec![
         // The packet is routed to a local container's interface, so its task still exists.
         to(rule(), TASKS).accept(),
         // Another node has sent this packet to a task that is gone. If it is TCP without the SYN
         // flag, it belongs to an established connection, so reset that.
-        from(NODES).tcp_flags(nft::SYN).is(&[0]).reject_with_reset(),
+        without_syn_flag(from(NODES)).reject_with_reset(),
         // Refuse a new connection with ICMP. A reset would look like a closed port of a running
         // task, and the caller's node must know the difference to retry with another task.
         from(NODES).reject_with_icmp(),
         // The destination address is that of a task on another node.
         rule().require_in_set(REMOTE_TASKS).accept(),
-        // A load-balanced connection should wait instead of failing, because the next update of the
-        // rules leads it to another task.
+        // Load balancing has chosen a task that is gone. Drop the packet silently, so that the
+        // caller retransmits it. The next update of the rules leads it to another task.
         rule().connection_was_redirected(true).drop(),
         rule().go_to("refuse"),
     ]
 }
 
-/// Builds the filter rules for the sockets inside the switch itself: those of the name server, the
-/// proxy and the HTTP ingress.
-fn own_sockets() -> Vec<Message> {
-    let accept_established = || rule().connection_is(ESTABLISHED | RELATED).accept();
+/// Builds the filter chains for the sockets inside the switch itself: those of Disco's HTTP
+/// ingress, and those of the name server and the TCP proxy in the process `discod links`.
+fn local_socket_chains() -> Vec<Message> {
+    [
+        chain("received", "filter", nft::INPUT, 0, input_rules()),
+        chain("sent", "filter", nft::OUTPUT, 0, output_rules()),
+    ]
+    .concat()
+}
+
+fn accept_established() -> Rule {
+    rule().connection_is(ESTABLISHED | RELATED).accept()
+}
+
+/// Builds the filter rules for packets to Disco's name server and TCP proxy in the switch.
+fn input_rules() -> Vec<Rule> {
     // The name server and the proxy listen at the same address.
     let to_switch = || from(TASKS).destination().is(&NAME_SERVER.octets());
-    let input = vec![
+    vec![
         accept_established(),
         rule().connection_is(INVALID).drop(),
         // Every container may use DNS, but only allowed connections may reach the proxy.
         to_switch().destination_port().is(&DNS_PORT.to_be_bytes()).accept(),
         to_switch().connection_is_marked(MARK_LINKED).accept(),
         rule().go_to("refuse"),
-    ];
+    ]
+}
 
-    // Each outgoing connection gets a conntrack mark, by which source NAT later chooses its
-    // address. The proxy's sockets are recognized by their `SO_MARK`, for which the value
-    // `MARK_PROXY` is reused.
-    let proxy_to_local_task = || to(rule(), TASKS).socket_mark_is(MARK_PROXY);
-    // The destination is a task on another node, and the destination port is a public one.
-    let to_remote_public_port = || rule().require_in_set(REMOTE_TASKS).require_in_set(PUBLIC);
-    let output = vec![
+/// Builds the filter rules for the connections that Disco's TCP proxy and HTTP ingress open from
+/// inside the switch. Each allowed connection gets a conntrack mark, by which source NAT later
+/// chooses the client address that the task sees.
+fn output_rules() -> Vec<Rule> {
+    // The proxy sets `SO_MARK` on its sockets, and the ingress does not.
+    let from_proxy = |rule: Rule| rule.socket_mark_is(MARK_PROXY);
+    let to_local_task = || to(rule(), TASKS);
+    let to_remote_public_port = || rule().require_in_set(REMOTE_TASKS).require_in_set(PUBLIC_PORTS);
+    // When the proxy passes on a connection of an ingress, it sends with the TTL `INGRESS_HOPS`.
+    let proxied_for_ingress = from_proxy(to_local_task()).ttl().is(&[INGRESS_HOPS]);
+    vec![
         accept_established(),
-        // The proxy may connect to any port of a local task. Sometimes it does so on behalf of an
-        // HTTP ingress. It signals that with the TTL `INGRESS_HOPS`, so that the task sees the same
-        // source address as if the ingress had connected itself.
-        proxy_to_local_task()
-            .ttl()
-            .is(&[INGRESS_HOPS])
-            .mark_connection(MARK_PROXY | MARK_INGRESS)
-            .accept(),
-        proxy_to_local_task().mark_connection(MARK_PROXY).accept(),
-        // The ingress's own sockets have no `SO_MARK`. They may reach only public ports.
-        to(rule(), TASKS)
-            .require_in_set(PUBLIC)
+        // The proxy may reach any port of a local task.
+        proxied_for_ingress.mark_connection(MARK_PROXY | MARK_INGRESS).accept(),
+        from_proxy(to_local_task()).mark_connection(MARK_PROXY).accept(),
+        // The ingress may reach only public ports of a local task.
+        to_local_task()
+            .require_in_set(PUBLIC_PORTS)
             .mark_connection(MARK_EXTERNAL_CLIENT | MARK_INGRESS)
             .accept(),
-        // On other nodes, both may reach only public ports. There, the receiving node recognizes an
-        // ingress by its TTL, and sets `MARK_INGRESS` itself.
-        to_remote_public_port().socket_mark_is(MARK_PROXY).mark_connection(MARK_PROXY).accept(),
+        // The proxy and the ingress may reach only public ports of a task on another node. That
+        // node sets `MARK_INGRESS` itself, because marks do not travel with packets.
+        from_proxy(to_remote_public_port()).mark_connection(MARK_PROXY).accept(),
         to_remote_public_port().mark_connection(MARK_EXTERNAL_CLIENT).accept(),
         rule().go_to("refuse"),
-    ];
-    [
-        chain("received", "filter", nft::INPUT, 0, input),
-        chain("sent", "filter", nft::OUTPUT, 0, output),
     ]
-    .concat()
 }
 
 /// Returns a copy of `rule` for each target, so that the copies share the matching packets round
@@ -415,5 +437,5 @@ fn regular_chain(name: &str, rules: Vec<Rule>) -> Vec<Message> {
 }
 
 fn chain(name: &str, kind: &str, hook: u32, priority: i32, rules: Vec<Rule>) -> Vec<Message> {
-    nft::chain(IPV4, TABLE, name, kind, hook, priority, None, rules)
+    nft::chain(IPV4, TABLE, name, kind, hook, priority, nft::NO_DEVICE, rules)
 }

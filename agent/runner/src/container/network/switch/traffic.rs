@@ -172,14 +172,16 @@ fn counted_pair(policy: &Policy, connection: &connections::Connection) -> Option
         return Some([addresses.caller.block().0, target_block]);
     }
 
-    // The caller is not a local task. Count it as an outside client if it enters the cluster here.
-    //
-    // Either this node has opened the connection for an HTTP request, and so the source is the
-    // node's address. Or this node forwards it from a public port to a task elsewhere. (Tasks of
-    // other nodes connect here only to reach local tasks.)
-    // Leave out the connections of Disco's TCP proxy, which counts them itself.
-    let is_from_proxy = connection.mark & MARK_PROXY != 0;
-    let enters_cluster_here =
-        addresses.caller == policy.node_address || policy.remote_tasks.contains(&addresses.target);
-    if enters_cluster_here && !is_from_proxy { Some([OUTSIDE_CLIENTS, target_block]) } else { None }
+    // Disco's TCP proxy counts its connections itself.
+    if connection.mark & MARK_PROXY != 0 {
+        return None;
+    }
+
+    // An outside client enters the cluster here in two ways. This node's HTTP ingress may connect
+    // for the client, from the node's address.
+    let is_from_local_ingress = addresses.caller == policy.node_address;
+    // Or the client uses a public port of this node, which forwards it to another node. No other
+    // connection passes through this node with neither its caller nor its target here.
+    let is_passing_through = policy.remote_tasks.contains(&addresses.target);
+    (is_from_local_ingress || is_passing_through).then_some([OUTSIDE_CLIENTS, target_block])
 }

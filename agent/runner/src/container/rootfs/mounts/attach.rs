@@ -70,6 +70,7 @@ pub(in crate::container) fn attach(
 /// Sets up a mount at `path` for which nothing was opened on the node. That is either Docker's
 /// socket, if Disco's daemon serves that API instead, or a `VOLUME` of the image.
 fn attach_without_source(source: &MountOrigin, path: &str) -> Result<(), RunnerError> {
+    // Docker's socket is the only bind mount whose source is ever left unopened.
     let is_docker_socket = matches!(source, MountOrigin::Node(_));
     if is_docker_socket {
         // Use a symbolic link into the mounted socket folder. The daemon makes a new socket
@@ -78,6 +79,7 @@ fn attach_without_source(source: &MountOrigin, path: &str) -> Result<(), RunnerE
         if let Some(parent) = Path::new(path).parent() {
             fs::create_dir_all(parent).map_err(cannot(format!("make {path}")))?;
         }
+        // `INSIDE` is where the container mounts the folder with all of the daemon's sockets.
         let socket = Path::new(key_socket::INSIDE).join(docker_api::NAME);
         return symlink(socket, path).map_err(cannot(format!("make {path}")));
     }
@@ -113,7 +115,8 @@ pub(crate) fn create_mount_point(path: &Path, is_folder: bool) -> Result<(), Run
         };
     }
 
-    // The path does not resolve, so a symbolic link here is dangling.
+    // The path does not resolve, so a symbolic link here is dangling. Replace it, but do not delete
+    // anything on an NFS share.
     if path.is_symlink() {
         if path.parent().is_some_and(nfs::is_on_nfs) {
             return Err(format!(
@@ -128,6 +131,8 @@ pub(crate) fn create_mount_point(path: &Path, is_folder: bool) -> Result<(), Run
     }
 
     let parent = path.parent().unwrap_or(Path::new("/"));
+    // On a rootless node, `make_for_user` keeps new entries in a folder of the node's user owned by
+    // that user.
     let made = keep_id::make_for_user(path, || {
         fs::create_dir_all(parent)?;
         if is_folder { fs::create_dir(path) } else { fs::write(path, "") }

@@ -72,7 +72,8 @@ pub(super) fn open_bind_mount(
     // also always gets the owner of the image's folder.
     if options.binds_with(target, BindOption::Copy) {
         let (second_mount, _) = open_bind_source(Path::new(path), &root.host_paths.protected)?;
-        open.to_fill = Some(FillTarget { tree: second_mount, ownership: Ownership::Always });
+        open.to_fill =
+            Some(FillTarget { scratch_mount: second_mount, ownership: Ownership::Always });
     }
     Ok(())
 }

@@ -85,8 +85,8 @@ fn fill_volume(
     }
     // `scratch_mount` is a spare detached mount of the volume. Attach it, to get a path to copy to.
     let volume_path = AttachedMount::new(&volume.scratch_mount).map_err(cannot("open a volume"))?;
-    if let Some((new_volume, initial_content, container_path)) = volume.unfilled {
-        new_volume.fill(&volume_path, &container_path, initial_content)?;
+    if let Some(new) = volume.unfilled {
+        new.volume.fill(&volume_path, &new.container_path, new.content)?;
     }
     for open in &mut partial_mounts {
         open_subpath(open, &volume_path)?;
@@ -146,11 +146,11 @@ fn open_subpath(open: &mut OpenedMount, volume: &Path) -> Result<(), RunnerError
         opened => opened.map_err(cannot(format!("open `{subpath}` in its volume")))?,
     };
     open.detached_mount = Some(clone_mount(&source)?);
-    // If the subfolder is empty, a later step fills it with the image's files, and always gives it
-    // the owner and mode that it has in the image. That step writes through a mount of its own.
+    // Have `fill_empty_folders` give an empty subfolder the image's files, together with the owner
+    // and mode of the image's folder.
     if open.mount.content == VolumeContent::Image {
         open.to_fill =
-            Some(FillTarget { tree: clone_mount(&source)?, ownership: Ownership::Always });
+            Some(FillTarget { scratch_mount: clone_mount(&source)?, ownership: Ownership::Always });
     }
     Ok(())
 }
@@ -159,10 +159,12 @@ fn open_subpath(open: &mut OpenedMount, volume: &Path) -> Result<(), RunnerError
 /// does.
 fn fill_empty_folders(mounts: &mut [OpenedMount<'_>]) -> Result<(), RunnerError> {
     for open in mounts {
+        // `to_fill` is set for the mounts that get the image's files if they are empty.
         let Some(target) = open.to_fill.take() else { continue };
         let image_folder = Path::new(&open.mount.path);
         if folders::in_image(image_folder).is_some() {
-            AttachedMount::new(&target.tree)
+            // Attach the folder at a temporary path, to have somewhere to copy to.
+            AttachedMount::new(&target.scratch_mount)
                 .and_then(|folder| refill::if_empty(image_folder, &folder, target.ownership))
                 .map_err(cannot(format!(
                     "fill {} with the image's files",

@@ -59,7 +59,8 @@ pub(in crate::container) struct OpenedMount<'a> {
 }
 
 struct FillTarget {
-    tree: OwnedFd,
+    /// A second detached mount of the folder, through which it is filled.
+    scratch_mount: OwnedFd,
     ownership: Ownership,
 }
 
@@ -74,12 +75,20 @@ impl OpenedMount<'_> {
     }
 }
 
+/// A volume that has just been created, and what it must be filled with.
+struct NewVolume {
+    volume: UnfilledVolume,
+    content: InitialContent,
+    /// The path of its first mount in the container.
+    container_path: PathBuf,
+}
+
 /// What [`fill`] needs of a volume.
 struct Volume {
     /// A further mount of the volume, through which it is filled.
     scratch_mount: OwnedFd,
-    /// A new volume, what it begins with, and the path of its first mount.
-    unfilled: Option<(UnfilledVolume, InitialContent, PathBuf)>,
+    /// `None` if the volume has been filled before.
+    unfilled: Option<NewVolume>,
     /// A mount of the folder with its notes, if it has parts.
     metadata_folder: Option<OwnedFd>,
     merges: Vec<OpenMerge>,

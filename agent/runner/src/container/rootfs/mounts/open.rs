@@ -2,7 +2,7 @@
 //! `pivot_root`, while the node's files are still visible.
 
 use super::{
-    FillTarget, OpenedMount, OpenedMounts, UPPER, Volume,
+    FillTarget, NewVolume, OpenedMount, OpenedMounts, UPPER, Volume,
     bind::open_bind_mount,
     clone_mount, no_subpath,
     uploads::{open_copies_folder, open_layer_content, open_part},
@@ -97,14 +97,13 @@ fn first_mount_by_source(mounts: &[PlannedMount]) -> BTreeMap<&MountOrigin, &Pla
 }
 
 /// Returns `false` for an optional mount whose source is missing, so that the container starts
-/// without it. Writes a warning to the task's log if the user may notice that.
+/// without it. If a file is skipped, writes a warning to the task's log.
 fn should_mount(root: &RootPlan, mount: &PlannedMount, has_socket_folder: bool) -> bool {
     let options = &root.options;
     match &mount.source {
-        // Disco's daemon offers a task a folder of Unix sockets: one for the key-value store, and
-        // one that imitates Docker's API. The folder is optional, because the task may use a real
-        // Docker instead. But a task with the `keys` option needs the store, so keep its mount even
-        // if the folder is missing, and let the start fail.
+        // This folder has the daemon's Unix sockets for the task: for the key-value store, and for
+        // an imitation of Docker's API. Only the store (`keys`) is required. A task that needs it
+        // keeps the mount even if the folder is missing, so that its start fails.
         MountOrigin::DaemonSockets(_) => has_socket_folder || options.keys.is_some(),
         // A container that joins another task's network also mounts some of that task's files, such
         // as /etc/hosts. The other task may have replaced the file with a symbolic link.
@@ -116,12 +115,7 @@ fn should_mount(root: &RootPlan, mount: &PlannedMount, has_socket_folder: bool) 
             );
             false
         }
-        // `is_left_out` is true for a time zone file or device that the node lacks. Skip that
-        // mount, unless it has the option `NoCreate`, which makes a missing source an error.
-        MountOrigin::Node(path)
-            if missing_files::is_left_out(path)
-                && !options.binds_with(&mount.path, BindOption::NoCreate) =>
-        {
+        MountOrigin::Node(path) if is_missing_and_optional(root, mount, path) => {
             eprintln!(
                 "disco: this node has no file {path}, so the container runs without that mount"
             );
@@ -129,6 +123,12 @@ fn should_mount(root: &RootPlan, mount: &PlannedMount, has_socket_folder: bool) 
         }
         _ => true,
     }
+}
+
+/// Returns whether the bind `mount` of the node's `path` may be skipped, because it is a time zone
+/// file or a device that the node lacks. The option `NoCreate` makes a missing source an error.
+fn is_missing_and_optional(root: &RootPlan, mount: &PlannedMount, path: &str) -> bool {
+    missing_files::is_left_out(path) && !root.options.binds_with(&mount.path, BindOption::NoCreate)
 }
 
 /// Opens the source of one `mount` as a detached mount. `volume_folders` has the open folder of
@@ -165,7 +165,7 @@ fn open_source<'a>(
             // ("unclaimed").
             if is_new && mount.content == VolumeContent::Image {
                 open.to_fill = Some(FillTarget {
-                    tree: clone_mount(folder)?,
+                    scratch_mount: clone_mount(folder)?,
                     ownership: Ownership::IfUnclaimed,
                 });
             }
@@ -199,8 +199,9 @@ fn open_source<'a>(
 /// Opens the volume `name` of `project`, creating it if necessary. Returns its folder, and what is
 /// needed to fill it after `pivot_root`.
 ///
-/// `mount` is the volume's first mount, which decides the initial content. `previous_files` is the
-/// file system of the replaced container, if new volumes take over its files.
+/// `mount` is the volume's first mount, which decides the initial content. A new volume may also
+/// start with files of the container that this one replaces. `previous_files` is then that
+/// container's root file system.
 fn open_volume(
     root: &RootPlan,
     mount: &PlannedMount,
@@ -211,13 +212,17 @@ fn open_volume(
     let (folder, new_volume) = folders::open(volumes_folder, project, name)?;
     let mut unfilled = None;
     if let Some(new_volume) = new_volume {
-        // A new volume cannot contain the subpath yet, so this container cannot start. Leave the
-        // volume unfilled: another service may mount all of it, and fill it from its own image.
+        // A mount of only a subfolder (`subpath`) cannot work, because a new volume has none. Leave
+        // the volume unfilled: another service may mount all of it, and fill it from its own image.
         if let Some(subpath) = &mount.subpath {
             return Err(no_subpath(mount, subpath));
         }
         let content = initial_content(root, mount, previous_files)?;
-        unfilled = Some((new_volume, content, PathBuf::from(&mount.path)));
+        unfilled = Some(NewVolume {
+            volume: new_volume,
+            content,
+            container_path: PathBuf::from(&mount.path),
+        });
     }
 
     // A volume with uploaded files has a metadata folder, which records what was copied into it.
@@ -248,11 +253,11 @@ fn initial_content(
         VolumeContent::Nothing | VolumeContent::UploadedFiles { .. } => {
             return Ok(InitialContent::Nothing);
         }
-        // Earlier releases copy an upload only once, when the volume is created.
+        // Earlier releases copy an upload, which is packed as `layer`, only into a new volume.
         VolumeContent::Once(layer) => {
             return Ok(InitialContent::Packed(clone_mount(&open_layer_content(root, layer)?)?));
         }
-        // These differ only later: `Image` also refills an existing volume that is empty.
+        // A new volume gets the image's files in both cases.
         VolumeContent::Image | VolumeContent::ImageOnce => {}
     }
 

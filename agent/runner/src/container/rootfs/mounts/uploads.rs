@@ -41,23 +41,23 @@ pub(super) fn open_part<'a>(
     root: &RootPlan,
     mount: &'a PlannedMount,
 ) -> Result<Option<OpenPart<'a>>, RunnerError> {
-    // `declared_path` is the path as the user wrote it, and `layer` identifies the new upload.
-    let VolumeContent::UploadedFiles { part, written: declared_path, layer, service } =
-        &mount.content
+    let VolumeContent::UploadedFiles { part, written, layer: new_layer, service } = &mount.content
     else {
         return Ok(None);
     };
 
-    // Find the previous upload. If the previous container had a private copy, take that copy and
-    // its original. Otherwise take `first_layer`, which is set if an older release of Disco filled
-    // the volume.
+    // Find the previous upload, for a volume that has no record of it yet.
     let (private_copy, previous_layer) = match previous_private_copy(root, &mount.path) {
-        Some((copy, layer)) => (Some(copy), Some(layer)),
+        // The file is moving into a volume. Until now, the container had its own copy of it, whose
+        // edits must move too.
+        Some((copy, original_layer)) => (Some(copy), Some(original_layer)),
+        // `first_layer` is the upload with which an older release has filled the volume, if any.
         None => (None, part.first_layer.map(|layer| layer.hex())),
     };
-    // Without a `layer`, there is nothing new to copy into the volume.
-    let new_upload = match layer.as_deref() {
-        Some(layer) => Some((layer, open_layer_read_only(root, layer)?)),
+
+    // There is no new layer if the user has not sent the files with this deploy.
+    let new_upload = match new_layer.as_deref() {
+        Some(name) => Some((name, open_layer_read_only(root, name)?)),
         None => None,
     };
     // The previous layer may have been deleted since.
@@ -65,7 +65,7 @@ pub(super) fn open_part<'a>(
     let private_copy = private_copy.map(|file| clone_mount(&file.into())).transpose()?;
     Ok(Some(OpenPart {
         part,
-        declared_path,
+        declared_path: written,
         service,
         layer: new_upload,
         previous_upload,
@@ -106,11 +106,9 @@ pub(super) fn open_layer_content(root: &RootPlan, layer: &str) -> Result<OwnedFd
     })
 }
 
-/// Gives each mount of uploaded files that has no volume its final source.
-///
-/// Normally that is the uploaded layer, which containers share. But if the mount is writable, or
-/// the program's `user` could not read the files, the container gets a private copy in the folder
-/// `copies`.
+/// Handles the uploads that are mounted without a volume. Such a mount starts out with the shared
+/// layer as its source. If the container needs its own copy of the files, this makes one in the
+/// folder `copies`, and uses it as the source instead. `user` is the program's user.
 pub(super) fn open_uploads_without_volume(
     mounts: &mut [OpenedMount<'_>],
     copies: &OwnedFd,
@@ -123,72 +121,79 @@ pub(super) fn open_uploads_without_volume(
         }
         let Some(layer) = open.detached_mount.take() else { continue };
         let path = &open.mount.path;
+        // Attach the layer at a temporary path, to be able to read it.
         let uploaded =
             AttachedMount::new(&layer).map_err(cannot(format!("open the files for {path}")))?;
-        // This makes that choice, and opens `uploaded` itself if no copy is needed.
-        let source = open_private_copy(&uploaded, open.mount, &copies, user)
+        let source = open_original_or_copy(&uploaded, open.mount, &copies, user)
             .map_err(cannot(format!("copy the files for {path}")))?;
         open.detached_mount = Some(clone_mount(&source.into())?);
     }
     Ok(())
 }
 
-/// Opens the file or folder to mount for the uploaded files at `from`. They are in a layer that
-/// containers share. So if the mount is writable, or if `user` could not read all of the files, the
-/// container gets a private copy in the folder `copies`. An existing copy is reused.
+/// Opens the source for a `mount` of the uploaded files at `original`, which containers share.
+///
+/// The container gets its own copy in the folder `copies` if the mount is a writable file, or if
+/// `user` could not read all of the files. A copy from an earlier start is reused.
 ///
 /// # Errors
-/// The mount is a writable folder, or copying fails.
-fn open_private_copy(
-    from: &Path,
+/// The mount is a writable folder, which is not supported, or copying fails.
+fn open_original_or_copy(
+    original: &Path,
     mount: &PlannedMount,
     copies: &Path,
     user: Option<&ProcessUser>,
 ) -> io::Result<File> {
-    let metadata = fs::metadata(from)?;
-    let to = copy_path(mount, copies)?;
-    // Writable private copies are supported only for single files.
+    let metadata = fs::metadata(original)?;
+    let copy = copy_path(mount, copies)?;
     if !mount.read_only && metadata.is_dir() {
         return Err(io::Error::other("the folder can only be mounted with `:ro`"));
     }
-
-    // 4 is the permission to read, and 6 to read and write.
-    let permissions = if mount.read_only { 4 } else { 6 };
-    // If the check itself fails, assume that the user has access.
-    let lacks_access =
-        |user: &ProcessUser| !has_access_recursively(user, permissions, from).unwrap_or(true);
-    // Skip that slow check for root, and if there is a copy from an earlier start.
-    let user_without_access = match user {
-        Some(user) if user.uid != 0 && !to.exists() && lacks_access(user) => Some(user),
-        _ => None,
-    };
-    let needs_copy = user_without_access.is_some() || !mount.read_only;
-    if !to.exists() && needs_copy {
-        // Copy under a temporary name, so that an interrupted copy is never used.
-        let unfinished = copies.join("new");
-        let _ = fs::remove_dir_all(&unfinished).or_else(|_| fs::remove_file(&unfinished));
-        if metadata.is_dir() {
-            fs::create_dir(&unfinished).and_then(|()| copy::folder(from, &unfinished))
-        } else {
-            copy::copy_file_or_link(from, &unfinished, &metadata)
-        }?;
-        if let Some(user) = user_without_access {
-            // Give the user those files that belong to the upload's owner.
-            let only_owned_by = Some(metadata.uid());
-            copy::chown_recursively(&unfinished, only_owned_by, (user.uid, user.gid))?;
-        }
-        copy::sync(&unfinished).and_then(|()| fs::rename(&unfinished, &to))?;
+    if copy.exists() {
+        return File::open(&copy);
     }
-    // Use the copy if there is one, and otherwise the shared original.
-    File::open(if to.exists() { &to } else { from })
+
+    let new_owner = user.filter(|user| lacks_access(user, mount, original));
+    if mount.read_only && new_owner.is_none() {
+        return File::open(original);
+    }
+
+    // Copy under a temporary name, so that an interrupted copy is never used.
+    let unfinished = copies.join("new");
+    let _ = fs::remove_dir_all(&unfinished).or_else(|_| fs::remove_file(&unfinished));
+    if metadata.is_dir() {
+        fs::create_dir(&unfinished)?;
+        copy::folder(original, &unfinished)?;
+    } else {
+        copy::copy_file_or_link(original, &unfinished, &metadata)?;
+    }
+    if let Some(user) = new_owner {
+        // Give the user those files that belong to the upload's owner.
+        copy::chown_recursively(&unfinished, Some(metadata.uid()), (user.uid, user.gid))?;
+    }
+    copy::sync(&unfinished)?;
+    fs::rename(&unfinished, &copy)?;
+    File::open(&copy)
 }
 
-/// Returns the path of the container's copy of this mount. A restart can bring new content for a
-/// read-only mount, so such a copy is named after its layer, and those of other layers are deleted.
+/// Returns whether `user` is known to lack the permissions that `mount` needs for the `files`. If
+/// the check itself fails, assumes that the user has them.
+fn lacks_access(user: &ProcessUser, mount: &PlannedMount, files: &Path) -> bool {
+    const READ: u32 = 4;
+    const WRITE: u32 = 2;
+    let permissions = if mount.read_only { READ } else { READ | WRITE };
+    user.uid != 0 && matches!(has_access_recursively(user, permissions, files), Ok(false))
+}
+
+/// Returns the path in `copies` for the container's own copy of the uploaded files of `mount`.
+///
+/// A restart can bring a new upload for a read-only mount. So the name of a read-only copy includes
+/// the upload's layer, and this function deletes the mount's copies of other layers.
 fn copy_path(mount: &PlannedMount, copies: &Path) -> io::Result<PathBuf> {
     let name = copy_name(&mount.path);
-    let (MountOrigin::Layer(layer), true) = (&mount.source, mount.read_only) else {
-        return Ok(copies.join(name));
+    let layer = match &mount.source {
+        MountOrigin::Layer(layer) if mount.read_only => layer,
+        _ => return Ok(copies.join(name)),
     };
 
     let prefix = format!("{:016x}-", codec::fingerprint(name.as_bytes()));

@@ -1,11 +1,9 @@
-//! Copies the files that a user has uploaded from the project folder into a volume in which the
-//! service also writes to those files. One such update is called a delivery.
+//! Copies the files that a user has uploaded into a volume in which a service also writes to them.
+//! One such update is called a delivery.
 //!
-//! Like a three-way merge, it compares three versions of each file: the one that was delivered last
-//! (`last`), the new upload (`new`), and the one in the volume. A file that the user has not
-//! changed is left alone. If a change would replace or delete something that the service has
-//! written, nothing at all is delivered until the user has agreed: half of a database's new files
-//! among half of its old ones would destroy it.
+//! Like a three-way merge, it compares the previous upload (`last`), the new upload (`new`) and the
+//! volume. A file that the user has not changed is left alone. If the service's own changes would
+//! be lost, nothing is copied until the user agrees, because a partial update can ruin a database.
 
 mod restart;
 mod set_aside;
@@ -71,6 +69,10 @@ struct Entry {
 pub(in crate::container) struct FileListing(#[n(0)] BTreeMap<ByteVec, Entry>);
 
 impl FileListing {
+    /// Returns each entry with its relative path.
+    fn entries(&self) -> impl Iterator<Item = (&ByteVec, &Entry)> {
+        self.0.iter()
+    }
     /// Lists `top` and everything in it, with the permissions and a digest of each entry. Symbolic
     /// links are not followed.
     pub(in crate::container) fn of(top: &Path) -> io::Result<FileListing> {
@@ -152,15 +154,14 @@ impl UploadDelivery<'_> {
             .collect()
     }
 
-    /// Rebuilds the listing of the `last` delivery for a volume that has lost it, such as a
-    /// restored one. It uses the short digests of the delivered entries, which each folder in the
-    /// volume keeps in an extended attribute.
+    /// Rebuilds `last`, the listing of the previous upload, when no saved listing exists, as after
+    /// a restore. Each folder in the volume has an extended attribute with short digests of the
+    /// entries that were delivered into it, and these show what the previous upload contained.
     pub(crate) fn rebuild_last_listing(&self, last: &mut FileListing) -> io::Result<()> {
         const DIGEST_BYTES: usize = 8;
-        // Go through the entries of the new upload. `self.to` is their destination in the volume.
-        for (name, entry) in &self.new.0 {
-            // `holder` is the path whose attribute has this entry's digest. The top folder has
-            // none.
+        for (name, entry) in self.new.entries() {
+            // `holder` is normally the entry's parent folder, relative to the destination
+            // `self.to`. The upload's top folder has no digest.
             let Some(holder) = digest_holder(name, entry) else { continue };
             let mut digests = [0; 4096];
             let length =
@@ -323,44 +324,51 @@ impl UploadDelivery<'_> {
     /// Copies the entries of the new upload whose content has `changed`, or whose permissions have.
     /// Returns the volume's folders that were modified.
     fn copy_changed_entries(&self, changed: &BTreeSet<&ByteVec>) -> io::Result<BTreeSet<PathBuf>> {
-        // Suppose that the upload's top folder belongs to uid 1000, and its copy in the volume to
-        // the service's uid 33. Then give uid 1000's files to 33 too. But if the user has changed
-        // the owner of the upload since the last delivery, keep the uploaded owners.
-        let unchanged_upload_owner =
-            self.new.owner().filter(|owner| self.last.owner() == Some(*owner));
-        let destination_owner =
-            fs::symlink_metadata(self.to).ok().map(|metadata| (metadata.uid(), metadata.gid()));
-        let owner_change = unchanged_upload_owner.zip(destination_owner);
-
+        let owner_change = self.owner_change();
         let mut modified_folders = BTreeSet::new();
-        // Go through the listing of the new upload.
-        for (name, entry) in &self.new.0 {
-            let path = path_of(name);
-            if !changed.contains(name) {
-                // The content is as in the last upload. Copy the entry only if it has new
-                // permissions and the volume still has that content, so that no edits of the
-                // service are lost.
-                let has_new_permissions =
-                    self.last.0.get(name).is_some_and(|last| last.permissions != entry.permissions);
-                if !has_new_permissions
-                    || self.content_in_volume(path)?.as_ref() != Some(&entry.content)
-                {
-                    continue;
+        for (name, entry) in self.new.entries() {
+            if changed.contains(name) || self.needs_new_permissions(name, entry)? {
+                let path = path_of(name);
+                self.copy_entry(path, owner_change)?;
+                if let Some(parent) = join(self.to, path).parent() {
+                    modified_folders.insert(parent.to_owned());
                 }
-            }
-            self.copy_entry(path, owner_change)?;
-            if let Some(parent) = join(self.to, path).parent() {
-                modified_folders.insert(parent.to_owned());
             }
         }
         Ok(modified_folders)
+    }
+
+    /// Decides how the owners of the uploaded files are translated for the volume.
+    ///
+    /// Suppose that the upload's top folder belongs to uid 1000, and its copy in the volume to the
+    /// service's uid 33. Then all of uid 1000's files go to uid 33. But if the user has changed the
+    /// upload's owner since the last delivery, this returns `None`, which keeps the owners.
+    fn owner_change(&self) -> Option<OwnerChange> {
+        let upload_owner = self.new.owner()?;
+        if self.last.owner() != Some(upload_owner) {
+            return None;
+        }
+        let destination = fs::symlink_metadata(self.to).ok()?;
+        Some((upload_owner, (destination.uid(), destination.gid())))
+    }
+
+    /// Returns whether the uploaded `entry` at `name` must be copied only for its new permissions.
+    /// It must not if the service has edited the volume's copy, because the edits would be lost.
+    fn needs_new_permissions(&self, name: &ByteVec, entry: &Entry) -> io::Result<bool> {
+        let Some(last) = self.last.0.get(name) else { return Ok(false) };
+        if last.permissions == entry.permissions {
+            return Ok(false);
+        }
+        Ok(self.content_in_volume(path_of(name))?.as_ref() == Some(&entry.content))
     }
 
     /// Stores short digests of the delivered entries in an extended attribute of each folder. They
     /// show what was delivered even after the volume has been moved or restored.
     fn store_digests(&self) {
         let mut digests_by_path: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
-        for (name, entry) in &self.new.0 {
+        for (name, entry) in self.new.entries() {
+            // An entry's digest is stored on its parent folder. A single uploaded file holds its
+            // own.
             if let Some(holder) = digest_holder(name, entry) {
                 digests_by_path
                     .entry(holder)
@@ -369,8 +377,9 @@ impl UploadDelivery<'_> {
             }
         }
         for (path, digests) in digests_by_path {
-            // If writing fails, remove the old digests, which could hide an edit. Without digests,
-            // the user is only asked more often after a restore.
+            // If writing fails, remove the outdated digests, which could make an edited file look
+            // as delivered. Missing digests are safe: after a restore, the user must then confirm
+            // more overwrites.
             let path = join(self.to, path);
             if lsetxattr(&path, DIGESTS_XATTR, &digests, XattrFlags::empty()).is_err() {
                 let _ = lremovexattr(&path, DIGESTS_XATTR);
@@ -379,35 +388,39 @@ impl UploadDelivery<'_> {
     }
 
     /// Copies the entry `name` of the upload into the volume, replacing what is there. For a
-    /// folder, only the folder itself is created. `owners` says whose files get which new owner.
+    /// folder, only the folder itself is created. `owners` translates one uploaded owner into
+    /// another for the volume.
     fn copy_entry(&self, name: &Path, owners: Option<OwnerChange>) -> io::Result<()> {
         let metadata = fs::symlink_metadata(join(self.from, name))?;
         // The service may have deleted the folders above the entry.
         let parents: Vec<&Path> = name.ancestors().skip(1).collect();
         for parent in parents.into_iter().rev() {
-            let resets_attributes = false;
-            self.ensure_folder(parent, resets_attributes, owners)?;
+            self.ensure_folder(parent, ExistingFolder::Keep, owners)?;
         }
         if !metadata.is_dir() {
             return self.replace_file(name, &metadata, owners);
         }
 
-        // Decide whether an existing folder gets the upload's permissions. It does if the node
-        // created it as a mount point (root's, with mode 755), or if it is in the listing of the
-        // last delivery. A folder that the service has created keeps its own.
+        // An existing folder gets the upload's permissions, unless the service has created it. So
+        // it must come from the previous upload, or be a mount point that the node has created,
+        // which belongs to root and has mode 755.
         let is_made_by_node = fs::symlink_metadata(join(self.to, name))
             .is_ok_and(|existing| existing.uid() == 0 && existing.mode() & 0o7777 == 0o755);
-        let was_delivered = self.last.content(&listing_key(name)).is_some();
-        self.ensure_folder(name, is_made_by_node || was_delivered, owners)
+        let is_in_previous_upload = self.last.content(&listing_key(name)).is_some();
+        let existing = match is_made_by_node || is_in_previous_upload {
+            true => ExistingFolder::ResetAttributes,
+            false => ExistingFolder::Keep,
+        };
+        self.ensure_folder(name, existing, owners)
     }
 
-    /// Makes sure that the volume has a folder at `name`, deleting any file or link there. The
-    /// folder gets the attributes of the uploaded folder if it is new, or if `resets_attributes` is
-    /// set. `owners` says whose files get which new owner.
+    /// Makes sure that the volume has a folder at `name`, deleting any file or link there. A new
+    /// folder gets the attributes of the uploaded folder. `owners` translates one uploaded owner
+    /// into another for the volume.
     fn ensure_folder(
         &self,
         name: &Path,
-        resets_attributes: bool,
+        existing: ExistingFolder,
         owners: Option<OwnerChange>,
     ) -> io::Result<()> {
         let from = join(self.from, name);
@@ -416,7 +429,7 @@ impl UploadDelivery<'_> {
             fs::remove_file(&to)?;
         }
         let is_new = copy::make_folder(&to)?;
-        if is_new || resets_attributes {
+        if is_new || existing == ExistingFolder::ResetAttributes {
             let metadata = fs::metadata(&from)?;
             copy::attributes(&from, &to, &metadata)?;
             change_owner(&to, &metadata, owners)?;
@@ -460,6 +473,14 @@ impl UploadDelivery<'_> {
     }
 }
 
+/// What a delivery does with a folder that the volume already has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExistingFolder {
+    Keep,
+    /// Give it the attributes of the uploaded folder.
+    ResetAttributes,
+}
+
 /// Two pairs of uid and gid. Entries that belong to the first user are given to the second.
 type OwnerChange = ((u32, u32), (u32, u32));
 
@@ -481,7 +502,8 @@ fn change_owner(
 /// target, and anything else by its type.
 fn content_of(path: &Path, metadata: &fs::Metadata) -> io::Result<Content> {
     if metadata.is_symlink() {
-        return Ok(Content::Link(listing_key(&fs::read_link(path)?)));
+        let target_bytes = listing_key(&fs::read_link(path)?);
+        return Ok(Content::Link(target_bytes));
     }
     if !metadata.is_file() {
         return Ok(if metadata.is_dir() { Content::Folder } else { Content::Other });
@@ -514,6 +536,7 @@ fn short_digest(name: &ByteVec, content: &Content) -> [u8; 8] {
     .to_le_bytes()
 }
 
+/// Returns the bytes of `path`, which is how a listing stores paths.
 fn listing_key(path: &Path) -> ByteVec {
     path.as_os_str().as_bytes().to_vec().into()
 }

@@ -81,15 +81,18 @@ impl UploadDelivery<'_> {
     }
 
     /// Returns whether a service has created a file or folder in `self.to`, the upload's
-    /// destination in the volume. That is any entry that was neither delivered nor created by Disco
-    /// itself, as the `mount_points` of other mounts and their parent folders are.
+    /// destination in the volume. Entries of the previous upload do not count. Nor do
+    /// `mount_points` and their parent folders, which Disco has created.
     ///
     /// Stops at the first such entry, so the work is bounded by the size of the upload, however
     /// large the volume is.
     fn has_new_entries(&self, mount_points: &[PathBuf]) -> io::Result<bool> {
-        // Walk the tree by relative paths, starting with the empty path if the destination is a
-        // folder.
-        let mut folders = Vec::from_iter(self.to.is_dir().then(PathBuf::new));
+        if !self.to.is_dir() {
+            return Ok(false);
+        }
+
+        // Walk the tree by paths relative to `self.to`, starting with the empty path.
+        let mut folders = vec![PathBuf::new()];
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(join(self.to, &folder))? {
                 let entry = entry?;
@@ -99,8 +102,7 @@ impl UploadDelivery<'_> {
                 // A mount point is a folder or an empty file.
                 let is_for_mount_point = mount_points.iter().any(|path| path.starts_with(&name))
                     && (is_folder || entry.metadata()?.len() == 0);
-                let delivered_entries = &self.last.0;
-                let is_delivered = delivered_entries.contains_key(&listing_key(&name));
+                let is_delivered = self.last.content(&listing_key(&name)).is_some();
                 // `UNFINISHED` is the temporary name of a file that a delivery was still copying.
                 if !is_for_mount_point && !is_delivered && entry.file_name() != UNFINISHED {
                     return Ok(true);

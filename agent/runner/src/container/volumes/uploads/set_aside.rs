@@ -1,11 +1,9 @@
-//! Saves the files in a volume that are replaced or deleted when the user's uploaded files are
-//! copied into it (a "delivery").
-//!
-//! Files that the user has agreed to replace go into the folders `1`, `2` and so on in [`REPLACED`]
-//! at the top of the volume, which stay until the user deletes them. Other deleted files are copied
-//! into numbered folders in [`DELETED`], outside the volume, so that no service can still serve or
-//! load them. Nobody is asked about those, and ordinary deploys produce them, so only the newest
-//! are kept.
+//! Backs up the files in a volume that are replaced or deleted when the user's uploaded files are
+//! copied into it (a "delivery"). Each delivery uses a new numbered folder in one of two places:
+//! - [`REPLACED`], at the top of the volume, for files that the user has agreed to overwrite. They
+//!   stay until the user deletes them.
+//! - [`DELETED`], out of the service's reach, for files that are merely missing from a new upload.
+//!   Ordinary deploys produce these, so only the newest folders are kept.
 
 use super::{Content, UNFINISHED, UploadDelivery, copy, join, make_folders, path_of};
 use disco_model::{
@@ -88,33 +86,41 @@ impl UploadDelivery<'_> {
         Ok(deleted)
     }
 
+    /// Returns the entry of the volume that is lost when a delivery writes to the path `name`. For
+    /// `a/b/c`, that is the first of `a`, `a/b` and `a/b/c` that is not a folder, or else `a/b/c`.
+    /// If `a` is a symbolic link, for example, the delivery replaces only that link.
+    fn entry_to_save<'n>(&self, name: &'n Path) -> &'n Path {
+        let is_folder = |path: &Path| {
+            fs::symlink_metadata(join(self.to, path)).is_ok_and(|metadata| metadata.is_dir())
+        };
+        let ancestors = Vec::from_iter(name.ancestors());
+        ancestors.into_iter().rev().find(|path| !is_folder(path)).unwrap_or(name)
+    }
+
     /// Saves the volume's entries at `names` in `backup_folder`, which must be on the same file
     /// system. Folders are moved there, and files are hard-linked. The names are relative to
     /// `self.to`, the delivery's destination in the volume.
     pub(super) fn save_entries(&self, names: &[PathBuf], backup_folder: &Path) -> io::Result<()> {
         let mut folders = BTreeSet::new();
         for name in names {
-            // For `a/b/c`, look at `a`, `a/b` and `a/b/c`, and save the first that is not a folder,
-            // or else `a/b/c`. If `a` is a link, for example, the delivery replaces only that link,
-            // and leaves its target alone.
-            let mut names = Vec::from_iter(name.ancestors());
-            names.reverse();
-            let is_folder = |name: &Path| {
-                fs::symlink_metadata(join(self.to, name)).is_ok_and(|metadata| metadata.is_dir())
-            };
-            let name = names.into_iter().find(|name| !is_folder(name)).unwrap_or(name);
-            // `from` is the entry in the volume, and `to` its place in the backup folder.
-            let (from, to) = (join(self.to, name), join(backup_folder, name));
-            let Ok(metadata) = fs::symlink_metadata(&from) else { continue };
-            if fs::symlink_metadata(&to).is_ok() {
+            let entry = self.entry_to_save(name);
+            let (original, backup) = (join(self.to, entry), join(backup_folder, entry));
+            let Ok(metadata) = fs::symlink_metadata(&original) else { continue };
+            let is_saved_already = fs::symlink_metadata(&backup).is_ok();
+            if is_saved_already {
                 continue;
             }
-            let folder = to.parent().unwrap_or(backup_folder);
+
+            let folder = backup.parent().unwrap_or(backup_folder);
             fs::create_dir_all(folder)?;
 
             // A hard link is safe, because the delivery replaces files and never writes into them.
             // The file must stay in place, because its replacement may inherit its permissions.
-            if metadata.is_dir() { fs::rename(from, &to) } else { fs::hard_link(from, &to) }?;
+            if metadata.is_dir() {
+                fs::rename(original, &backup)?;
+            } else {
+                fs::hard_link(original, &backup)?;
+            }
             folders.insert(folder.to_owned());
         }
         folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
@@ -148,8 +154,8 @@ fn make_next_folder(volume: &Path) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Removes the oldest folders of deleted files until the rest are within [`DELETED_UPLOADS_MAX`]
-/// and `bytes_max`. The newest folder always stays.
+/// Removes the oldest numbered folders in `top` until at most [`DELETED_UPLOADS_MAX`] folders with
+/// at most `bytes_max` bytes in total are left. The newest folder always stays.
 fn remove_oldest_deleted(top: &Path, bytes_max: u64) -> io::Result<()> {
     let mut bytes = 0;
     for (age, folder) in numbered_folders(top)?.values().rev().enumerate() {

@@ -35,35 +35,41 @@ impl UploadDelivery<'_> {
     /// service wrote. SQLite would apply that journal to the wrong database, so `app.db-wal` is
     /// returned.
     pub(super) fn database_conflicts(&self) -> io::Result<Vec<PathBuf>> {
-        // The conflicting files, which are lost if the user insists on the delivery.
-        let mut lost = Vec::new();
+        let mut conflicts = Vec::new();
         for name in self.paths_changed_by_user() {
-            let new = self.new.content(name);
-            // For a deleted entry, look at what it was.
-            let is_regular_file = matches!(new.or(self.last.content(name)), Some(Content::File(_)));
-            if !is_regular_file {
+            let new_content = self.new.content(name);
+            // If the user has deleted the entry, look at what it was in the previous upload.
+            let content = new_content.or(self.last.content(name));
+            if !matches!(content, Some(Content::File(_))) {
                 continue;
             }
-            // Find the other files of the same database that match neither upload, so the service
-            // has written them.
 
-            let mut written = Vec::new();
-            for companion in companions(name) {
-                // A suffix like `-journal` may make the name too long. Such a file counts as
-                // absent.
-                let current = self.content_in_volume_if_name_fits(&companion)?;
-                let is_uploaded = self.last.content(&companion) == current.as_ref()
-                    || self.new.content(&companion) == current.as_ref();
-                if matches!(current, Some(Content::File(_))) && !is_uploaded {
-                    written.push(path_of(&companion).to_owned());
-                }
+            let mut written_by_service = self.companions_written_by_service(name)?;
+            if written_by_service.is_empty() {
+                continue;
             }
-            // There is no conflict if the volume already has the new version of the changed file.
-            if !written.is_empty() && self.content_in_volume(path_of(name))?.as_ref() != new {
-                lost.append(&mut written);
+            let is_up_to_date = self.content_in_volume(path_of(name))?.as_ref() == new_content;
+            if !is_up_to_date {
+                conflicts.append(&mut written_by_service);
             }
         }
-        Ok(lost)
+        Ok(conflicts)
+    }
+
+    /// Returns the other files of the same database as `name` that the service has written. These
+    /// are the ones whose content in the volume matches neither the previous nor the new upload.
+    fn companions_written_by_service(&self, name: &ByteVec) -> io::Result<Vec<PathBuf>> {
+        let mut written = Vec::new();
+        for companion in companions(name) {
+            // A suffix like `-journal` may make the name too long. Such a file counts as absent.
+            let in_volume = self.content_in_volume_if_name_fits(&companion)?;
+            let matches_an_upload = self.last.content(&companion) == in_volume.as_ref()
+                || self.new.content(&companion) == in_volume.as_ref();
+            if matches!(in_volume, Some(Content::File(_))) && !matches_an_upload {
+                written.push(path_of(&companion).to_owned());
+            }
+        }
+        Ok(written)
     }
 
     /// Returns whether the delivery replaces a singly mounted file that has a non-empty SQLite
