@@ -133,11 +133,12 @@ impl Resource {
     /// paths of the loop devices for its content and for DRBD's metadata. `bytes` is its size, a
     /// multiple of 4096. A half-made resource is deleted again.
     pub(super) fn attach(name: &str, data: &str, metadata: &str, bytes: u64) -> io::Result<()> {
-        const VOLUME_NUMBER: u16 = 1;
+        const VOLUME_ATTRIBUTE: u16 = 1;
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
         // The lock keeps two threads from choosing the same free device number.
         let _lock = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let taken: Vec<u32> = resources()?.iter().map(|resource| resource.minor).collect();
+        // Take the lowest free minor number. `NO_MINOR` is above all valid ones, so one is free.
         let minor = (0..NO_MINOR).find(|minor| !taken.contains(minor)).unwrap_or(0);
 
         let disk = Resource::disk_options(data, metadata, bytes);
@@ -145,7 +146,8 @@ impl Resource {
             "make a resource",
             request_header(NEW_RESOURCE, NO_MINOR).nest(CONTEXT, resource_name_attribute(name)),
         )?;
-        let first_volume = with_numbers(resource_name_attribute(name), &[(VOLUME_NUMBER, 0)]);
+        // The resource has a single DRBD volume, with the number 0.
+        let first_volume = with_numbers(resource_name_attribute(name), &[(VOLUME_ATTRIBUTE, 0)]);
         send_command("make a device", request_header(NEW_MINOR, minor).nest(CONTEXT, first_volume))
             .and_then(|()| {
                 send_command("attach", request_header(ATTACH, minor).nest(DISK_CONF, disk))
@@ -160,16 +162,24 @@ impl Resource {
         const METADATA_DEVICE: u16 = 2;
         const SIZE_IN_SECTORS: u16 = 4;
         const ACTIVITY_LOG_UPDATES: u16 = 23;
-        // Each pair is the number of an option and its value.
+        // Each pair is the id of an option in `drbd_genl.h`, and its value.
         let numbers = [
-            (3, -2_i32 as u32), // meta_dev_idx: external metadata of any size
-            (6, 2),             // on_io_error: detach
-            (7, 2), // fencing: resource-and-stonith, which freezes writes without the peer
-            (8, 20 << 10), // resync_rate: the initial rate in KiB/s
-            (11, 20), // c_plan_ahead: adapt the rate to the network
-            (13, 2048), // c_fill_target: 1 MiB in flight, which bounds the delay of writes
-            (14, 256 << 10), // c_max_rate
-            (15, 20 << 10), // c_min_rate: the limit while the service writes
+            // meta_dev_idx: the metadata is on a separate device of any size.
+            (3, -2_i32 as u32),
+            // on_io_error: detach the disk.
+            (6, 2),
+            // fencing: resource-and-stonith, which freezes all writes when the peer is lost.
+            (7, 2),
+            // resync_rate: a resync starts at 20 MiB/s. Rates are in KiB/s.
+            (8, 20 << 10),
+            // c_plan_ahead: adapt that rate to the network, planning 20 tenths of a second ahead.
+            (11, 20),
+            // c_fill_target: keep 2048 sectors (1 MiB) in flight, which bounds the delay of writes.
+            (13, 2048),
+            // c_max_rate: at most 256 MiB/s.
+            (14, 256 << 10),
+            // c_min_rate: slow down to 20 MiB/s while the service writes.
+            (15, 20 << 10),
         ];
         let devices =
             Attributes::default().text(BACKING_DEVICE, data).text(METADATA_DEVICE, metadata);

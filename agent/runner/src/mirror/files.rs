@@ -34,40 +34,50 @@ pub(super) struct MirrorStateFile {
     pub highest_sequence_number: u64,
     pub pairing: u64,
     pub step_count: u64,
-    /// Set from a `Listen` until its resync is on the disk: the [`generation`] of the last flush.
-    pub pending_resync_generation: Option<u64>,
+    pub resync: Resync,
+}
+
+/// Whether the data of the last resync has reached the disk. DRBD ends a resync without a flush, so
+/// a power cut can lose blocks that DRBD's metadata already counts as received.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resync {
+    /// No resync has begun since the last one was flushed.
+    Flushed,
+    /// A resync may be running, or has ended without a flush. After a reboot, the data is trusted
+    /// only if it still has the [`generation`] that was flushed last.
+    Pending { flushed_generation: u64 },
 }
 
 impl MirrorStateFile {
-    /// Opens, locks and reads the state file of the mirrored volume `number`. It lies next to the
-    /// path `volume`, and a new one reads as zeros. Fails if this node is still carrying out an
-    /// earlier order (a "step", such as connecting to the other node), which holds the lock.
+    /// Opens, locks and reads the state file of the mirrored volume `number`. It is the hidden file
+    /// `.NUMBER.turn` beside the path `volume`, and a new one reads as zeros. Fails if this node is
+    /// still carrying out an earlier order, which holds the lock.
     pub(super) fn open(volume: &Path, number: u64) -> io::Result<MirrorStateFile> {
         let file = owner_only_options().open(volume.with_file_name(format!(".{number}.turn")))?;
         file.try_lock().map_err(|_| io::Error::other("an earlier step has not finished yet"))?;
 
-        // The file consists of five little-endian 64-bit words:
-        // 1. The sequence number of the newest order.
-        // 2. An id for the pair of nodes that DRBD last connected.
-        // 3. How many steps this node has taken.
-        // 4. While a resync is pending, a hash that identifies the data on the disk. Otherwise 0.
-        // 5. The value of word 3 at the time when word 4 was written.
+        // The file consists of five little-endian 64-bit words.
         let mut words = [[0; 8]; 5];
         file.read_at(words.as_flattened_mut(), 0)?;
-        let [highest_sequence_number, pairing, step_count, data_hash, step_count_of_hash] =
-            words.map(u64::from_le_bytes);
-
-        // An older release (88f832cc) updates only the first three words. If it has taken a step
-        // since the hash was written, the two counts differ, and the hash is outdated.
-        let is_resync_pending = data_hash != 0 && step_count_of_hash == step_count;
-        let pending_resync_generation = is_resync_pending.then_some(data_hash);
-        Ok(MirrorStateFile {
-            file,
+        let [
             highest_sequence_number,
+            // An id for the pair of nodes that DRBD last connected.
             pairing,
+            // How many orders this node has carried out.
             step_count,
-            pending_resync_generation,
-        })
+            // The version of the data that was flushed last, or 0 if no resync is pending.
+            flushed_generation,
+            step_count_copy,
+        ] = words.map(u64::from_le_bytes);
+
+        // An older release (88f832cc) updates only the first three words. If it has carried out an
+        // order since, the two counts differ, and `flushed_generation` is outdated.
+        let resync = if flushed_generation != 0 && step_count_copy == step_count {
+            Resync::Pending { flushed_generation }
+        } else {
+            Resync::Flushed
+        };
+        Ok(MirrorStateFile { file, highest_sequence_number, pairing, step_count, resync })
     }
 
     /// Saves the state by overwriting its file in place, which also works on a full disk.
@@ -76,7 +86,10 @@ impl MirrorStateFile {
             self.highest_sequence_number,
             self.pairing,
             self.step_count,
-            self.pending_resync_generation.unwrap_or(0),
+            match self.resync {
+                Resync::Flushed => 0,
+                Resync::Pending { flushed_generation } => flushed_generation,
+            },
             self.step_count,
         ]
         .map(u64::to_le_bytes);
@@ -115,13 +128,17 @@ pub(super) fn allocate(path: &Path, bytes: u64) -> io::Result<()> {
 /// does, and atomically replaces any old metadata. DRBD then knows nothing about the volume's
 /// content.
 ///
-/// While the metadata file exists, processes mount the volume only through DRBD.
+/// The new file also marks the volume as mirrored, so that it is mounted only through DRBD.
 pub(super) fn reset_metadata(volume: &Path, bytes: u64) -> io::Result<()> {
-    const JUST_CREATED: u64 = 4;
-    // The bitmap has one bit for each 4 KiB of the volume. The rest is for the header, the activity
-    // log and rounding.
-    let bitmap_bytes = (bytes / (8 * 4096)).next_multiple_of(4096);
-    let length = (1 << 20) + bitmap_bytes + 4096;
+    /// The special data UUID by which DRBD recognizes a device that has never been synchronized.
+    const UUID_JUST_CREATED: u64 = 4;
+    /// Ample space for the header and the activity log.
+    const FIXED_BYTES: u64 = 1 << 20;
+    const BLOCK_BYTES: u64 = 4096;
+
+    // The bitmap has one bit for each block of the volume. One more block makes up for rounding.
+    let bitmap_bytes = (bytes / (8 * BLOCK_BYTES)).next_multiple_of(BLOCK_BYTES);
+    let length = FIXED_BYTES + bitmap_bytes + BLOCK_BYTES;
     let temporary = auxiliary_path(volume, TEMPORARY_VOLUME);
     remove(&temporary)?;
     allocate(&temporary, length)?;
@@ -139,7 +156,7 @@ pub(super) fn reset_metadata(volume: &Path, bytes: u64) -> io::Result<()> {
         1,                     // al_stripes
         8,                     // al_stripe_size_4k
     ];
-    file.write_all_at(&JUST_CREATED.to_be_bytes(), UUIDS_AT)?;
+    file.write_all_at(&UUID_JUST_CREATED.to_be_bytes(), UUIDS_AT)?;
     file.write_all_at(fields.map(u32::to_be_bytes).as_flattened(), FLAGS_AT)?;
     file.sync_all()?;
     fs::rename(temporary, auxiliary_path(volume, DRBD_METADATA))?;
@@ -168,18 +185,18 @@ pub(super) fn detached_disk_state(
     };
 
     // DRBD may have recorded the end of a resync whose blocks were then lost in a power cut. So
-    // while a resync is pending (not yet flushed), the state file remembers the last data version
-    // that did reach the disk. Trust the data only if it is still that version. A version is
-    // identified by its "generation", a hash of DRBD's data UUIDs.
-    let is_flushed = match state_file.pending_resync_generation {
-        None => true,
-        Some(flushed_generation) => flushed_generation == generation(volume)?,
+    // while a resync is pending, trust the data only if it is still the version (`generation`) that
+    // was flushed last.
+    let is_flushed = match state_file.resync {
+        Resync::Flushed => true,
+        Resync::Pending { flushed_generation } => flushed_generation == generation(volume)?,
     };
     let is_usable = flags(&metadata)? & CONSISTENT != 0 && is_flushed && volume.is_file();
     Ok(if is_usable { MirrorDisk::Consistent } else { MirrorDisk::Inconsistent })
 }
 
-/// A number that changes with each resync, because that gives the data new UUIDs.
+/// Returns a number that identifies the version of a volume's data. It is a hash of DRBD's data
+/// UUIDs, which change with each resync.
 pub(super) fn generation(volume: &Path) -> io::Result<u64> {
     let mut uuids = [[0; 8]; 4];
     File::open(auxiliary_path(volume, DRBD_METADATA))?
@@ -236,7 +253,7 @@ mod tests {
         let metadata = owner_only_options().open(auxiliary_path(&volume, DRBD_METADATA))?;
         metadata.write_all_at(&CONSISTENT.to_be_bytes(), FLAGS_AT)?;
         let mut note = MirrorStateFile::open(&volume, 1)?;
-        note.pending_resync_generation = Some(generation(&volume)?);
+        note.resync = Resync::Pending { flushed_generation: generation(&volume)? };
         note.write()?;
         note.file.unlock()?;
         let after_reboot = || {

@@ -1,17 +1,8 @@
-//! Manages this node's side of a mirrored volume, which DRBD replicates synchronously between two
-//! nodes. The cluster's leader sends orders, each with one step to take, such as connecting to the
-//! other node. The writer is DRBD's primary, and the mirror is its secondary. This code runs in the
-//! runner, the node's privileged process. DRBD's traffic goes through a TLS tunnel process.
+//! Manages this node's side of a mirrored volume, whose data file DRBD replicates synchronously
+//! between two nodes. The "writer" is DRBD's primary, and the "mirror" is its secondary.
 //!
-//! A small state file per volume records the newest order. A *generation* identifies a version of
-//! the data; it is a hash of DRBD's UUIDs. While a resync is running or not yet flushed, the file's
-//! `pending_resync_generation` is set, and remembers the last generation that was flushed. After a
-//! reboot, only data of that generation is trusted.
-//!
-//! From bottom to top, a volume consists of a file, a loop device, a DRBD resource and a file
-//! system. Only the kernel records what is attached: a resource's name contains the volume's number
-//! and an id of the attachment. So a restart of the runner loses nothing, and a reboot leaves
-//! nothing behind.
+//! The cluster's leader sends orders, each with one step to take, such as connecting to the other
+//! node. A small state file for each volume records the newest order.
 
 mod drbd;
 mod files;
@@ -25,7 +16,7 @@ use crate::{
     storage::{
         device, loop_volume,
         paths::{self, DRBD_METADATA, ask_backup_to_stop, auxiliary_path},
-        resize,
+        resize::{self, TaskLookup},
     },
 };
 use disco_model::{
@@ -37,7 +28,7 @@ use disco_model::{
 };
 use disco_os::{process, syscall};
 use drbd::Resource;
-use files::MirrorStateFile;
+use files::{MirrorStateFile, Resync};
 use std::{
     fs::{self, DirBuilder, File},
     io::{self, ErrorKind},
@@ -68,7 +59,20 @@ pub fn support() -> MirrorSupport {
     }
 }
 
+/// What the tunnel process, which carries DRBD's traffic over TLS, needs to know about Disco's
+/// daemon.
+struct Daemon {
+    data_dir: String,
+    /// The daemon's uid and gid.
+    user: (u32, u32),
+}
+
 /// An order, with what this node knows of its volume.
+///
+/// From bottom to top, a volume consists of a file, a loop device, a DRBD resource and a file
+/// system. Only the kernel records what is attached: a resource's name contains the volume's number
+/// and an id of the attachment. So a restart of the runner loses nothing, and a reboot leaves
+/// nothing behind.
 struct MirroredVolume<'a> {
     runner: &'a Path,
     path: PathBuf,
@@ -83,16 +87,17 @@ struct MirroredVolume<'a> {
 /// and the error if the step has failed. Blocks for seconds, or longer if the volume must be
 /// resized.
 ///
-/// `runner` is the runner's folder. `daemon` is the data directory, user and group of Disco's
-/// daemon, which the tunnel process needs. `kill` kills the volume's tasks if the step requires
-/// that.
+/// This runs in the runner, the node's privileged process, whose folder is `runner`. `data_dir`,
+/// `uid` and `gid` are those of Disco's daemon. `kill` kills the volume's tasks if the step
+/// requires that.
 ///
 /// # Errors
-/// The status is not known. The message is meant for the user.
+/// The volume's state could not be read, so there is no status to answer with. The message is meant
+/// for the user.
 pub(crate) fn execute_order(
     runner: &Path,
     node: &NodeInfo,
-    daemon: (String, (u32, u32)),
+    (data_dir, (uid, gid)): (String, (u32, u32)),
     order: &MirrorOrder,
     kill: Kill,
 ) -> io::Result<MirrorAnswer> {
@@ -112,7 +117,7 @@ pub(crate) fn execute_order(
     // step may be to detach the failing disk.
     let flushed = work.flush_resync();
     // This does nothing if the order is outdated.
-    let step_result = work.take_step(daemon).and(flushed);
+    let step_result = work.take_step(Daemon { data_dir, user: (uid, gid) }).and(flushed);
     let status = work.status()?;
 
     // Release the lock first, so that a read that hangs does not block later orders.
@@ -146,26 +151,13 @@ impl MirroredVolume<'_> {
             .ok_or_else(|| io::Error::other("the volume's file is not attached to DRBD"))
     }
 
-    /// Returns the volume's status for the leader: from the kernel if the file is attached to DRBD,
-    /// and otherwise from DRBD's metadata file.
+    /// Returns the volume's status for the leader.
     ///
-    /// The status includes a version stamp. The leader's next order must repeat it, so that an
-    /// order based on an older status can be ignored.
+    /// The status includes a stamp that changes with each step and each reboot. The leader's next
+    /// order must repeat the stamp, so that an order based on an older status can be ignored.
     fn status(&self) -> io::Result<MirrorStatus> {
-        let status = match self.resource()? {
-            Some(Resource { name, mut status, .. }) => {
-                // A resync has ended, but is not flushed to the disk yet, so the mirror must not
-                // count as in sync.
-                if status.link == MirrorLink::Connected
-                    && self.state_file.pending_resync_generation.is_some()
-                {
-                    status.link = MirrorLink::Syncing;
-                }
-
-                // Each attachment of the file to DRBD gets a new id. The resource's name is
-                // `self.prefix` followed by this id.
-                MirrorStatus { attachment: name[self.prefix.len()..].parse().ok(), ..status }
-            }
+        let mut status = match self.resource()? {
+            Some(resource) => self.status_while_attached(resource),
             None => MirrorStatus {
                 disk: files::detached_disk_state(&self.path, &self.state_file)?,
                 lacks_file: !self.path.try_exists()?,
@@ -173,14 +165,22 @@ impl MirroredVolume<'_> {
             },
         };
         let is_module_loaded = status.attachment.is_some() || drbd::check().is_ok();
+        status.is_loaded = Some(is_module_loaded);
         // `pairing` identifies the pair of nodes for which DRBD was last connected.
-        let status = MirrorStatus {
-            pairing: self.state_file.pairing,
-            is_loaded: Some(is_module_loaded),
-            ..status
-        };
-        // The version stamp changes with each step that this node takes, and with each reboot.
+        status.pairing = self.state_file.pairing;
         Ok(status.stamped(self.step_stamp()?))
+    }
+
+    /// Completes the status that the kernel has reported for the volume's DRBD `resource`.
+    fn status_while_attached(&self, resource: Resource) -> MirrorStatus {
+        let Resource { name, mut status, .. } = resource;
+        // A resync that has ended but is not flushed to the disk must not count as in sync.
+        if status.link == MirrorLink::Connected && self.state_file.resync != Resync::Flushed {
+            status.link = MirrorLink::Syncing;
+        }
+        // Each time that the file is attached to DRBD, the resource's name ends with a new id.
+        let attachment_id = &name[self.prefix.len()..];
+        MirrorStatus { attachment: attachment_id.parse().ok(), ..status }
     }
 
     /// Returns a number that changes with each step that this node takes for the volume, and with
@@ -195,57 +195,47 @@ impl MirroredVolume<'_> {
     /// DRBD ends a resync without a flush, so a power cut could still lose the new blocks. This
     /// node reports itself as in sync only after the flush.
     fn flush_resync(&mut self) -> io::Result<()> {
-        if self.state_file.pending_resync_generation.is_none() {
+        if self.state_file.resync == Resync::Flushed {
             return Ok(());
         }
 
-        // Read the data's generation before the flush. If it were read afterwards, it might
-        // describe data that arrived too late to be flushed.
+        // Read the data's version (`generation`) before the flush. If it were read afterwards, it
+        // might describe data that arrived too late to be flushed.
         let generation = files::generation(&self.path);
         let Some(resource) = self.resource()? else { return Ok(()) };
-        let has_consistent_data = resource.status.has_usable_data();
-        if !has_consistent_data {
+        if !resource.status.has_usable_data() {
             return Ok(());
         }
-        // Decide what the state file should say after the flush: `None` for "no resync is pending",
-        // or the generation that is then safe.
-        let generation_to_record = match resource.status.link {
+
+        let state_after_flush = match resource.status.link {
             MirrorLink::Syncing => return Ok(()),
-            // The resync is complete, so none is pending after the flush.
-            MirrorLink::Connected => None,
-            // The primary may have died just after the resync, and then this is the only copy.
-            // Record which generation is on the disk, so that it counts as usable after a reboot.
-            MirrorLink::StandAlone | MirrorLink::Unconnected => Some(generation?),
+            MirrorLink::Connected => Resync::Flushed,
+            // Without a connection, a resync may be over or still to come, so it stays pending. But
+            // the writer may be dead, so record the present data as usable after a reboot.
+            MirrorLink::StandAlone | MirrorLink::Unconnected => {
+                Resync::Pending { flushed_generation: generation? }
+            }
         };
-        // If the state file has this value already, an earlier call has flushed the same data.
-        // Otherwise flush, and then save the value as `pending_resync_generation`.
-        if generation_to_record == self.state_file.pending_resync_generation {
-            Ok(())
-        } else {
-            self.flush(generation_to_record)
-        }
+        let was_flushed_before = state_after_flush == self.state_file.resync;
+        if was_flushed_before { Ok(()) } else { self.flush_and_record(state_after_flush) }
     }
 
-    /// Flushes the volume's file to the disk, and then saves `resync_from` in the volume's state
-    /// file. That is the generation (a hash of DRBD's data UUIDs) of the flushed data while a
-    /// resync is pending, and otherwise `None`.
-    fn flush(&mut self, resync_from: Option<u64>) -> io::Result<()> {
+    /// Flushes the volume's data file to the disk, and then saves `resync` in the state file.
+    fn flush_and_record(&mut self, resync: Resync) -> io::Result<()> {
         if let Err(error) = File::open(&self.path)?.sync_all() {
             // A second sync would succeed although the blocks are lost, so make DRBD treat the disk
             // as failed.
             self.attached()?.fail_disk()?;
             return Err(error);
         }
-        let previous = mem::replace(&mut self.state_file.pending_resync_generation, resync_from);
-        self.state_file
-            .write()
-            .inspect_err(|_| self.state_file.pending_resync_generation = previous)
+
+        let previous = mem::replace(&mut self.state_file.resync, resync);
+        self.state_file.write().inspect_err(|_| self.state_file.resync = previous)
     }
 
     /// Takes the step that the leader has ordered for the mirrored volume, unless the order is
-    /// outdated. `daemon` is the daemon's data dir, user and group, for the tunnel to the other
-    /// node.
-    fn take_step(&mut self, daemon: (String, (u32, u32))) -> io::Result<()> {
+    /// outdated.
+    fn take_step(&mut self, daemon: Daemon) -> io::Result<()> {
         use MirrorStep::*;
         let (order, status) = (self.order, self.status()?);
 
@@ -264,13 +254,15 @@ impl MirroredVolume<'_> {
             ReportStatus => Ok(()),
             // Load DRBD's kernel module.
             Load => drbd::load(),
-            // Become primary: for an ordinary, a new, or an already mirrored volume.
+            // Become the writer of an ordinary volume (`Adopt`), of a new one (`Create`), or of one
+            // that is mirrored already (`Write`).
             Adopt | Create | Write => self.become_writer(status),
             Listen => {
-                // Become the mirror, and wait for the writer. Flush and record the present
-                // generation first, because the resync will overwrite the data.
+                // Become the mirror, and wait for the writer. The resync will overwrite the data,
+                // so first record which version of it is safely on the disk.
                 self.prepare_as_mirror(status)?;
-                self.flush(Some(files::generation(&self.path)?))?;
+                let flushed_generation = files::generation(&self.path)?;
+                self.flush_and_record(Resync::Pending { flushed_generation })?;
                 self.connect(daemon)
             }
             Connect => files::allocate(path, order.bytes).and_then(|()| self.connect(daemon)),
@@ -296,19 +288,18 @@ impl MirroredVolume<'_> {
 
     /// Saves the order's sequence number in the volume's state file. Call this before taking the
     /// step, so that no older order can run afterwards.
-    ///
-    /// The sequence number is `order.generation`, which is unrelated to the generation of the data.
     fn record_order(&mut self) -> io::Result<()> {
         let order = self.order;
+        let sequence_number = order.generation;
         let is_status_query = order.step == MirrorStep::ReportStatus;
-        if is_status_query && order.generation <= self.state_file.highest_sequence_number {
+        if is_status_query && sequence_number <= self.state_file.highest_sequence_number {
             return Ok(());
         }
+
         self.state_file.highest_sequence_number =
-            self.state_file.highest_sequence_number.max(order.generation);
-        // Each status for the leader has a stamp that depends on this count, and each order must
-        // quote the current stamp. So counting this step invalidates the orders that are based on
-        // an earlier status.
+            self.state_file.highest_sequence_number.max(sequence_number);
+        // Counting the step changes the status that this node reports. Orders that the leader has
+        // based on the previous status are then ignored.
         if !is_status_query {
             self.state_file.step_count += 1;
         }
@@ -330,15 +321,16 @@ impl MirroredVolume<'_> {
         detach(self.runner, &resource, self.kill)
     }
 
-    /// Creates the volume's DRBD resource on two loop devices, one for its file and one for its
-    /// metadata. The resource's name ends with a new number, by which the leader tells this
-    /// attachment from earlier ones.
+    /// Creates the volume's DRBD resource on two loop devices, one for the data file and one for
+    /// DRBD's metadata file.
     fn attach(&self) -> io::Result<()> {
         drbd::load()?;
         let data = loop_volume::bind(&self.path)?;
         // The kernel accepts the metadata only if its activity log is marked as clean.
         files::clean_metadata(&self.path)?;
         let metadata = loop_volume::bind(&auxiliary_path(&self.path, DRBD_METADATA))?;
+        // End the name with a number that changes with each step and each reboot. The leader can
+        // then tell this resource from the volume's earlier ones.
         let name = format!("{}{}", self.prefix, self.step_stamp()?);
         let (data_name, metadata_name) =
             (paths::path_of_open_file(&data)?, paths::path_of_open_file(&metadata)?);
@@ -352,45 +344,21 @@ impl MirroredVolume<'_> {
         )
     }
 
-    /// Makes this node the volume's writer: attaches the file to DRBD if necessary, becomes
+    /// Makes this node the volume's writer: attaches the data file to DRBD if necessary, becomes
     /// primary, and resumes frozen writes. `status` is the status before this step.
-    ///
-    /// The order's step says where the volume comes from. With `Adopt`, it is an ordinary volume
-    /// that is mirrored for the first time. `Create` is the same, but the volume may not exist yet.
-    /// With `Write`, it is mirrored already, and must have usable data.
     fn become_writer(&mut self, status: MirrorStatus) -> io::Result<()> {
-        let (path, order) = (&self.path, self.order);
-        let is_first_time = order.step != MirrorStep::Write;
-        let has_consistent_data = status.has_usable_data();
-        let is_incomplete = !has_consistent_data && !is_first_time;
-        let may_create_file = order.step == MirrorStep::Create;
-        if is_incomplete || (!path.exists() && !may_create_file) {
-            return Err(io::Error::other(format!(
-                "{} is missing or incomplete: `disco volume restore` restores a backup",
-                path.display()
-            )));
-        }
+        self.check_data_for_writer(&status)?;
         if status.attachment.is_none() {
-            // Give the volume its size while it is still an ordinary one, and then create fresh
-            // metadata.
-            if is_first_time {
-                drbd::load()?;
-                delete_drbd_metadata(path)?;
-                // A running backup could keep the volume mounted for hours.
-                ask_backup_to_stop(path)?;
-                // The resize searches the task records in the runner's folder for this volume
-                // number, to see whether a task is still using it.
-                let task_lookup = (self.runner, order.number);
-                resize::prepare_blocking(path, Some(order.bytes), Some(task_lookup))?;
-                files::reset_metadata(path, order.bytes)?;
+            let is_mirrored_already = self.order.step == MirrorStep::Write;
+            if !is_mirrored_already {
+                self.convert_to_mirrored()?;
             }
             self.attach()?;
         }
-        // If this node has been the mirror, it may have unflushed data from a resync. Flush it, and
-        // clear `pending_resync_generation` in the state file.
-        if self.state_file.pending_resync_generation.is_some() {
-            let pending_resync_generation = None;
-            self.flush(pending_resync_generation)?;
+
+        // If this node has been the mirror, it may have unflushed data from a resync.
+        if self.state_file.resync != Resync::Flushed {
+            self.flush_and_record(Resync::Flushed)?;
         }
         if !status.is_primary {
             self.attached()?.promote()?;
@@ -399,15 +367,45 @@ impl MirroredVolume<'_> {
         if resource.status.is_frozen { resource.resume_io() } else { Ok(()) }
     }
 
-    /// Prepares this node to be the volume's mirror: leaves the file attached to DRBD and
-    /// unconnected, and creates it if necessary.
+    /// Fails if this node lacks the data that it needs to become the volume's writer.
+    fn check_data_for_writer(&self, status: &MirrorStatus) -> io::Result<()> {
+        // `Write` is for a volume that is mirrored already, and `Create` for one that may be new.
+        let is_incomplete = self.order.step == MirrorStep::Write && !status.has_usable_data();
+        let may_be_new = self.order.step == MirrorStep::Create;
+        if is_incomplete || (!self.path.exists() && !may_be_new) {
+            return Err(io::Error::other(format!(
+                "{} is missing or incomplete: `disco volume restore` restores a backup",
+                self.path.display()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Turns an ordinary volume into a mirrored one: gives it the ordered size, creating it if
+    /// necessary, and then writes fresh DRBD metadata.
+    fn convert_to_mirrored(&self) -> io::Result<()> {
+        let (path, order) = (&self.path, self.order);
+        drbd::load()?;
+        // Only a volume without DRBD metadata counts as ordinary, and can be resized.
+        delete_drbd_metadata(path)?;
+        // A running backup could keep the volume mounted for hours.
+        ask_backup_to_stop(path)?;
+        let tasks = TaskLookup { runner_folder: self.runner, volume_number: order.number };
+        resize::prepare_blocking(path, Some(order.bytes), Some(tasks))?;
+        files::reset_metadata(path, order.bytes)
+    }
+
+    /// Prepares this node to be the volume's mirror. Afterwards, the volume's data file exists, and
+    /// is attached to a DRBD resource that is not connected.
     ///
     /// If DRBD's record of the blocks that this node lacks is still valid for this pair of nodes,
     /// it is kept, so that only those blocks are sent. Otherwise the metadata is reset.
     fn prepare_as_mirror(&self, status: MirrorStatus) -> io::Result<()> {
+        // `pairing` is an id for the pair of nodes that the leader wants to connect.
         let can_resume = status.knows_missing_blocks(self.order.pairing);
         match self.resource()? {
             Some(resource) if can_resume => return resource.disconnect(),
+            // If this node was the writer, this also kills the tasks that use the volume.
             Some(resource) => detach(self.runner, &resource, self.kill)?,
             None => {}
         }
@@ -423,28 +421,27 @@ impl MirroredVolume<'_> {
     }
 
     /// Connects DRBD to the other node of the pair. DRBD itself uses only loopback addresses, and a
-    /// tunnel process carries its traffic. The argument is the data directory, user and group of
-    /// Disco's daemon, which that process needs.
+    /// tunnel process carries its traffic.
     ///
     /// The writer, which is DRBD's primary, waits until the connection is up. The mirror only
     /// begins to listen, and will take the writer's data where the two differ.
-    fn connect(&mut self, (data_dir, user): (String, (u32, u32))) -> io::Result<()> {
+    fn connect(&mut self, daemon: Daemon) -> io::Result<()> {
         let (order, resource) = (self.order, self.attached()?);
         let peer = order.peer.clone().ok_or(ErrorKind::InvalidInput)?;
-        // Remember for which pair of nodes DRBD's record of missing blocks is valid.
+        // Save the id of this pair of nodes. DRBD's record of missing blocks is valid only for it.
         self.state_file.pairing = order.pairing;
         self.state_file.write()?;
         // The leader sends the step `Connect` to the writer, and `Listen` to the mirror.
         let is_writer = order.step == MirrorStep::Connect;
-        // DRBD listens at `local` and dials `remote`. The step count makes these addresses differ
-        // for each attempt, so that a tunnel left from an earlier attempt cannot interfere.
+        // DRBD listens at `local` and dials `remote`. Both depend on the number of steps taken so
+        // far, so that a tunnel left from an earlier attempt cannot interfere.
         let (local, remote) = tunnel::addresses(resource.minor, self.state_file.step_count);
-        // On the writer, the tunnel listens at the address that DRBD dials. On the mirror, it dials
-        // the address at which DRBD listens.
+        // The tunnel meets the kernel's DRBD at one of these addresses. The writer's DRBD dials the
+        // tunnel at `remote`, and the mirror's tunnel dials DRBD at `local`.
         let kernel_address = if is_writer { remote } else { local }.to_string();
         let tunnel = TunnelOrder {
-            folder: data_dir,
-            user,
+            folder: daemon.data_dir,
+            user: daemon.user,
             number: order.number,
             peer,
             kernel: kernel_address,

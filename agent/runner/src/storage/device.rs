@@ -214,12 +214,14 @@ fn format(device: &Path) -> io::Result<String> {
     let test_mount = || file_system::mount(&file, device).map(drop);
     let has_xfs = xfs::try_format(&file, bytes, &format!("-L {XFS_LABEL}"), test_mount);
     if !has_xfs {
-        // Other tasks are waiting, so save time by not discarding blocks, and by not clearing the
-        // journal if the device holds only zeros. A failed attempt at XFS may have written to it.
-        let lazy = u8::from(is_blank(&file)?);
+        // Tasks cannot start meanwhile, so save time: do not discard blocks, and skip zeroing the
+        // journal if the device is blank. Check that again, because `mkfs.xfs` may have written to
+        // the device before it failed.
+        let skips_zeroing = u8::from(is_blank(&file)?);
         tool::run(
             tool::command(&format!(
-                "mkfs.ext4 -q -F -m 0 -L {LABEL} -E nodiscard,lazy_journal_init={lazy} {STDIN_PATH}"
+                "mkfs.ext4 -q -F -m 0 -L {LABEL} -E nodiscard,lazy_journal_init={skips_zeroing} \
+                 {STDIN_PATH}"
             )),
             &file,
             tool::EXIT_SUCCESS,

@@ -112,6 +112,8 @@ pub fn check(path: &Path) -> io::Result<()> {
 /// message is meant for the user.
 pub fn open_or_close(path: &Path, order: &DiskOrder) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+    // `SIZE_LOCK` is held for all slow work on a volume's file system. For a cloud disk, that is
+    // usually an earlier call of this function, which is still checking the file system.
     let (_lock, got_lock) = try_lock(&auxiliary_path(path, SIZE_LOCK))?;
     if !got_lock {
         return Err(io::Error::other("its file system is being checked"));

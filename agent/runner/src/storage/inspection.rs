@@ -18,22 +18,26 @@ use std::{
 const COUNT_FOR: Duration = Duration::from_secs(10);
 
 /// Checks that this node still has a volume that was filled earlier, so that its service does not
-/// silently start without its data. `name` is the volume's full name. `had_much` says whether its
-/// backup has much data or little, and is `None` if no backup shows any data.
+/// silently start without its data. `name` is the volume's full name.
+///
+/// `backup_had_much_data` decides whether an empty folder is an error:
+/// - `None`: no backup shows any data, so an empty folder is fine.
+/// - `Some(true)`: an empty folder is always an error.
+/// - `Some(false)`: it is an error only if the folder has not changed since its creation. Otherwise
+///   the service may have deleted its few files itself.
 ///
 /// # Errors
-/// Nothing is at its path, or only an empty folder. The message is meant for the user. The path
-/// comes last, because the status shortens long messages.
+/// The volume is missing, or is wrongly empty. The message is meant for the user. The path comes
+/// last in it, because the status shortens long messages.
 pub(crate) async fn check_present(
     name: String,
     path: PathBuf,
-    had_much: Option<bool>,
+    backup_had_much_data: Option<bool>,
 ) -> Result<(), RunnerError> {
     let restore_hint = restore_command(&name, LATEST);
-    let must_have_data = move |folder: &fs::Metadata| match had_much {
+    let must_have_data = move |folder: &fs::Metadata| match backup_had_much_data {
         None => false,
         Some(true) => true,
-        // The service may have deleted its few files itself, but then the folder has been modified.
         Some(false) => is_untouched(folder),
     };
     helpers::unblock(move || match fs::symlink_metadata(&path) {

@@ -299,6 +299,7 @@ fn is_data_in_lost_and_found(mounted: &DetachedMount) -> io::Result<bool> {
 /// enlarged the file. `path` is the volume's path.
 pub(super) fn grow_file_system(file: &File, path: &Path) -> io::Result<()> {
     let Some(superblock) = xfs::superblock(file)? else {
+        // It is ext4. `resize2fs` gets the open file as its standard input, and opens that by path.
         return tool::run(
             tool::command(&format!("resize2fs {STDIN_PATH}")),
             file,
@@ -310,8 +311,11 @@ pub(super) fn grow_file_system(file: &File, path: &Path) -> io::Result<()> {
     if blocks < superblock.blocks + 64 {
         return Ok(());
     }
-    // XFS grows only while it is mounted.
-    let mounted = DetachedMount(file_system::mount(&retry_until_device(|| try_bind(file))?, path)?);
+    // XFS grows only while it is mounted, so attach the file to a loop device and mount that.
+    let loop_device = retry_until_device(|| try_bind(file))?;
+    let mounted = DetachedMount(file_system::mount(&loop_device, path)?);
+    drop(loop_device);
+    // The root of the file system is the parent of the volume's data folder.
     let root = File::open(mounted.data_folder().with_file_name("."))?;
     syscall::grow_xfs(&root, blocks)?;
     Ok(syncfs(root)?)

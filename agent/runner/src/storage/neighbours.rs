@@ -58,8 +58,8 @@ pub fn namespaces() -> io::Result<BTreeMap<u64, u32>> {
 /// save starting a child process, it returns an empty report if the last two searches found no
 /// conflict and the machine still has the same containers.
 ///
-/// One search is not enough, because Docker reports a container as running only a moment after it
-/// has its mounts.
+/// One search is not enough. A starting container already has its mounts for a moment before Docker
+/// reports it as running, so the first search may miss it.
 pub(crate) async fn search_if_changed(
     runner: &Path,
     cluster: ClusterId,
@@ -80,13 +80,16 @@ pub(crate) async fn search_if_changed(
         return Ok(NeighbourReport::default());
     }
     let report = search_other_writers(runner, cluster, query).await?;
-    let is_compose_project_running = report.is_running;
-    let is_clear =
-        !is_compose_project_running && report.shared.iter().all(|shared| !shared.is_second_writer);
-    let clear_hash = if is_clear { state_hash } else { 0 };
-    let previous_hash = CLEAR_ONCE.swap(clear_hash, Relaxed);
-    let is_clear_twice = is_clear && previous_hash == state_hash;
-    CLEAR_TWICE.store(if is_clear_twice { state_hash } else { 0 }, Relaxed);
+    // `is_running` says that one of the queried Compose projects is running.
+    let has_conflict =
+        report.is_running || report.shared.iter().any(|shared| shared.is_second_writer);
+    if has_conflict {
+        CLEAR_ONCE.store(0, Relaxed);
+        CLEAR_TWICE.store(0, Relaxed);
+    } else {
+        let was_clear_before = CLEAR_ONCE.swap(state_hash, Relaxed) == state_hash;
+        CLEAR_TWICE.store(if was_clear_before { state_hash } else { 0 }, Relaxed);
+    }
     Ok(report)
 }
 
@@ -110,9 +113,10 @@ pub(crate) async fn search_other_writers(
     ended.and(report)
 }
 
-/// Checks, before `task` starts, that no other container on this machine writes to the folders that
-/// the task bind-mounts for writing. Two databases on one folder would corrupt it. Folders with
-/// `other_writers: true` are exempt, and a failed search lets the task start.
+/// Checks, before `task` starts, that no other instance of its service on this machine writes to
+/// the folders that the task bind-mounts for writing. An example is the same database still running
+/// in Docker: two databases on one folder would corrupt it. Folders with `other_writers: true` are
+/// exempt, and a failed search lets the task start.
 ///
 /// # Errors
 /// Another container writes to one of the folders. The message is meant for the user.
@@ -123,9 +127,10 @@ pub(crate) async fn check(
 ) -> Result<(), RunnerError> {
     let mut folders = WrittenFolder::all_for_service(&task.order.service, &task.order.spec);
     folders.retain(|folder| !folder.allows_others);
-    // `is_only_writer` is false for a service that was deployed before the option `other_writers`
-    // existed. It may share a folder on purpose, and an upgrade must not keep it from starting.
-    if folders.is_empty() || !task.order.is_only_writer {
+    // A service that was deployed before the option `other_writers` existed may share a folder on
+    // purpose, and an upgrade must not keep it from starting.
+    let predates_check = !task.order.is_only_writer;
+    if folders.is_empty() || predates_check {
         return Ok(());
     }
     let query = NeighbourQuery { folders, ..NeighbourQuery::default() };
@@ -137,8 +142,7 @@ pub(crate) async fn check(
 
     // A stopped container blocks the task's first start, but not its restart after a crash.
     let is_first_start = task.restarts == 0;
-    // Not every container that shares a folder is a conflict. A "second writer" is one that counts
-    // as another instance of the same service, such as the same database still running in Docker.
+    // Of the containers that share a folder, a "second writer" is an instance of the same service.
     let mut other_writers = report.shared.iter().filter(|shared| shared.is_second_writer);
     match other_writers.find(|writer| writer.is_running || is_first_start) {
         Some(shared) => Err(format!(

@@ -1,12 +1,9 @@
-//! Manages the owners of a volume's files on a node that runs without root.
+//! Converts the owners of a volume's files on a node that runs without root.
 //!
 //! There, containers run in a user namespace with one of two id maps. `IdMap::Root` maps the node's
 //! user to the container's root. `IdMap::KeepId` lets that user keep its id, like Podman's
-//! `--userns=keep-id`. An ordinary user cannot make an id-mapped mount, so a folder's owners are
-//! converted once, before its first use with `KeepId`. A marker file next to the folder records
-//! that, and its length is the number of finished steps, so that a conversion survives a crash.
-//!
-//! Only Disco's own folders are converted: volumes, a container's own files, and copies of layers.
+//! `--userns=keep-id`. A folder must be converted once, before its first use with `KeepId`, because
+//! an ordinary user cannot make an id-mapped mount. A marker file beside the folder records that.
 
 use super::paths::{self, KEEP_ID, auxiliary_path};
 use disco_os::{
@@ -32,6 +29,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// A conversion passes over the folder twice: see [`run_conversion_step`]. Only Disco's own folders
+/// are converted: volumes, a container's own files, and copies of layers.
 const STEPS: usize = 2;
 
 fn marker_of(folder: &Path) -> PathBuf {
@@ -75,11 +74,12 @@ pub(crate) fn is_converted(folder: &Path) -> bool {
 /// user keeps its own id inside containers. Call this as the node's user, in a user namespace with
 /// that map.
 ///
-/// The folder must have a marker file, whose length is the number of finished steps. So a
-/// conversion continues after a crash, and a finished one is not repeated.
+/// The conversion has two steps, each of which gives all files of one owner to another. The
+/// folder's marker file must exist, and grows by one byte after each step. So a conversion
+/// continues after a crash, and a finished one is not repeated.
 pub(crate) fn convert(folder: &Path) -> io::Result<()> {
-    // Being root here means that this process entered its namespace under the map `Root`, before
-    // the folder was marked.
+    // Under `KeepId`, this process would not be root. So it has entered its namespace with the map
+    // `Root`, and a starting container has marked the folder only afterwards.
     if Owner::current().uid == 0 {
         return Err(io::Error::other(
             "a container has just begun to change the owners of these files; try again",
@@ -176,6 +176,7 @@ fn replace_owner_recursively(
     let new_gid = (stat.st_gid == from.gid).then(|| Gid::from_raw(to.gid));
     match (new_uid, new_gid) {
         (None, None) => Ok(()),
+        // chown(2) clears a file's setuid bits and capabilities, so they must be restored.
         (uid, gid) if kind == FileType::RegularFile => {
             chown_keeping_privileges(open()?.as_fd(), uid, gid)
         }
@@ -190,10 +191,11 @@ fn chown_keeping_privileges(
     uid: Option<Uid>,
     gid: Option<Gid>,
 ) -> Result<()> {
-    // Capabilities are stored as a `struct vfs_cap_data`. Its revision 3 appends the id of root.
-    // They are written back as revision 2, so that the kernel fills in that id again.
+    // Capabilities are stored as a `struct vfs_cap_data`. In its format revision 3, four more bytes
+    // hold the uid of the namespace's root. Write them back in revision 2, without those bytes, so
+    // that the kernel fills in the current uid.
     const REVISION_2_BYTES: usize = 20;
-    const REVISION_AT: usize = 3;
+    const REVISION_OFFSET: usize = 3;
     let mode = Mode::from_raw_mode(fstat(file)?.st_mode);
     let mut capabilities = [0; REVISION_2_BYTES + 4];
     let has_capabilities = fgetxattr(file, CAPABILITIES, &mut capabilities[..]).is_ok();
@@ -202,7 +204,7 @@ fn chown_keeping_privileges(
         fchmod(file, mode)?;
     }
     if has_capabilities {
-        capabilities[REVISION_AT] = 2;
+        capabilities[REVISION_OFFSET] = 2;
         fsetxattr(file, CAPABILITIES, &capabilities[..REVISION_2_BYTES], XattrFlags::empty())?;
     }
     Ok(())

@@ -34,6 +34,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// move data.
 const GROWTH_MAX: u64 = 16;
 
+/// Says how to find the tasks that use a volume, which must not be resized under a running task.
+#[derive(Clone, Copy)]
+pub(crate) struct TaskLookup<'a> {
+    /// The folder with the records of this node's tasks.
+    pub(crate) runner_folder: &'a Path,
+    pub(crate) volume_number: u64,
+}
+
 enum Attempt {
     Done,
     /// Another task is starting, and the volume is being checked or resized for it. This may take a
@@ -62,9 +70,10 @@ pub async fn prepare(
     loop {
         let runner = runner.clone();
         let path = path.clone();
-        match helpers::unblock(move || try_resize(&path, size, Some((&runner, volume_number))))
-            .await?
-        {
+        let attempt = helpers::unblock(move || {
+            try_resize(&path, size, Some(TaskLookup { runner_folder: &runner, volume_number }))
+        });
+        match attempt.await? {
             Attempt::Done => return Ok(()),
             // Another task's check or resize always ends, so it does not count towards the timeout.
             Attempt::Locked => waiting_since = Instant::now(),
@@ -85,12 +94,11 @@ pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<(
 /// Gives the volume at `path` this `size`, blocking the thread. Fails with `ResourceBusy` if the
 /// volume stays busy for `BUSY_TIMEOUT`.
 ///
-/// A volume must not be resized under a running task. If there may be one, pass `task_lookup`: the
-/// folder with the records of this node's tasks, and the volume's number to look for in them.
+/// Pass `task_lookup` if a running task may be using the volume.
 pub(crate) fn prepare_blocking(
     path: &Path,
     size: Option<u64>,
-    task_lookup: Option<(&Path, u64)>,
+    task_lookup: Option<TaskLookup>,
 ) -> io::Result<()> {
     let began = Instant::now();
     // The kernel frees a loop device a moment after its last use.
@@ -113,17 +121,17 @@ pub(crate) fn is_stop_requested(copy_lock: &File) -> bool {
 /// Makes one attempt to create or resize the volume at `path`, or to remove its size limit if
 /// `size` is `None`. Does not wait if the volume is busy, but says so in the result.
 ///
-/// If tasks may be using the volume, `task_lookup` holds the runner's folder and the volume's
-/// number, by which they are found in the task records.
+/// `task_lookup` is needed if a running task may be using the volume.
 fn try_resize(
     path: &Path,
     size: Option<u64>,
-    task_lookup: Option<(&Path, u64)>,
+    task_lookup: Option<TaskLookup>,
 ) -> io::Result<Attempt> {
-    // A plain folder that stays a plain folder needs no work and no lock, unless another task is
-    // resizing it. A resize creates the lock file before it reads the task records. So if there is
-    // no lock file yet, any later resize will see this task's record and wait.
-    if size.is_none() && !auxiliary_path(path, SIZE_LOCK).exists() && !path.is_file() {
+    // A plain folder that stays a plain folder needs no work, but the calling task must not start
+    // during a resize for another task. Without a lock file, no resize has begun. One that begins
+    // later creates that file first, then finds the calling task's record, and waits.
+    let is_plain_folder = || !path.is_file();
+    if size.is_none() && !auxiliary_path(path, SIZE_LOCK).exists() && is_plain_folder() {
         return Ok(Attempt::Done);
     }
     if size.is_some() {
@@ -141,12 +149,11 @@ fn try_resize(
 /// Gives the volume at `path` the requested `size`, unless a task or a backup is using it. The
 /// caller must hold the volume's resize lock.
 ///
-/// `task_lookup` is needed if tasks may be using the volume. It holds the folder with the records
-/// of this node's tasks, and the volume's number to look for in them.
+/// `task_lookup` is needed if a running task may be using the volume.
 fn resize_while_locked(
     path: &Path,
     size: Option<u64>,
-    task_lookup: Option<(&Path, u64)>,
+    task_lookup: Option<TaskLookup>,
 ) -> io::Result<Attempt> {
     // An interrupted resize may have left its temporary volume behind.
     remove(&auxiliary_path(path, TEMPORARY_VOLUME))?;
@@ -166,27 +173,45 @@ fn resize_while_locked(
         return Ok(Attempt::Done);
     }
 
-    // Give up for now if the task records in the folder `runner` show a task on the volume.
-    if let Some((runner, volume_number)) = task_lookup
-        && let Some(task) = task_that_blocks_resize(runner, volume_number, size)?
+    if let Some(TaskLookup { runner_folder, volume_number }) = task_lookup
+        && let Some(task) = task_that_blocks_resize(runner_folder, volume_number, size)?
     {
         return Ok(Attempt::InUse(format!("task {}", task.id())));
     }
-    let (backup_lock, is_free) = try_lock(&auxiliary_path(path, BACKUP_LOCK))?;
-    if !is_free {
-        // A backup or restore is running. That may take hours, and the service would be down all
-        // that time. So ask it to stop, by making the lock file non-empty. It is started again
-        // later. The message calls a backup "a copy".
-        backup_lock.set_len(1)?;
+    let Some(_backup_lock) = try_lock_out_backups(path)? else {
         return Ok(Attempt::InUse("a copy".into()));
-    }
+    };
+    change_size(path, current_size, size, was_growth_interrupted)
+}
 
-    // Grow the file system in place, but by at most the factor `GROWTH_MAX`. Beyond that, its
-    // journal would be too small.
+/// Takes the lock that keeps backups and restores away from the volume at `path`.
+///
+/// If one of them is running, asks it to stop and returns `None`. It may take hours, and the
+/// service would be down all that time. It is started again later.
+fn try_lock_out_backups(path: &Path) -> io::Result<Option<File>> {
+    let (lock, got_lock) = try_lock(&auxiliary_path(path, BACKUP_LOCK))?;
+    if got_lock {
+        return Ok(Some(lock));
+    }
+    // The holder of the lock takes a non-empty lock file as the request to stop.
+    lock.set_len(1)?;
+    Ok(None)
+}
+
+/// Changes the size limit of the volume at `path` from `current_size` to `size`, where `None` means
+/// no limit. Grows the volume in place if possible, and otherwise copies its files to a new one.
+/// The caller must have made sure that no task or backup uses the volume.
+fn change_size(
+    path: &Path,
+    current_size: Option<u64>,
+    size: Option<u64>,
+    was_growth_interrupted: bool,
+) -> io::Result<Attempt> {
     if let Some(current_size) = current_size {
         let Some(file) = loop_volume::try_lock(path)? else {
             return Ok(Attempt::InUse("a process that has it mounted".into()));
         };
+        // Beyond the factor `GROWTH_MAX`, the file system's journal would be too small.
         let sizes_in_place = current_size..=current_size.saturating_mul(GROWTH_MAX);
         if let Some(size) = size
             && sizes_in_place.contains(&size)
@@ -194,12 +219,14 @@ fn resize_while_locked(
             grow(&file, path, size)?;
             return Ok(Attempt::Done);
         }
+
         // The files must be copied to a new volume. If an earlier growth has enlarged the volume's
         // file but not finished with the file system in it, complete that first.
         if was_growth_interrupted {
             grow(&file, path, current_size)?;
         }
     }
+
     create_or_rewrite(path, size)?;
     Ok(Attempt::Done)
 }
@@ -286,11 +313,11 @@ fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
 /// The new volume is built at a temporary path next to `path`, which the caller must delete
 /// afterwards.
 fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
-    let spare = auxiliary_path(path, TEMPORARY_VOLUME);
-    let no_deadline = None;
-    let data = count_files(path, no_deadline)?;
+    let new_path = auxiliary_path(path, TEMPORARY_VOLUME);
+    let data = count_files(path, None)?;
     if !data.exists {
-        // No task has filled the volume yet.
+        // The volume is a file with a file system, but no task has created the data folder in it
+        // yet. There is nothing to copy, so start afresh.
         fs::remove_file(path)?;
         return size.map_or(Ok(()), |bytes| loop_volume::create(path, bytes));
     }
@@ -315,14 +342,14 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
     let old = if path.is_file() { Some(loop_volume::mount(path)?) } else { None };
     let new = match size {
         Some(bytes) => {
-            loop_volume::format(&spare, bytes)?;
-            Some(loop_volume::mount(&spare)?)
+            loop_volume::format(&new_path, bytes)?;
+            Some(loop_volume::mount(&new_path)?)
         }
         None => None,
     };
     let from =
         old.as_ref().map_or_else(|| path.to_owned(), loop_volume::DetachedMount::data_folder);
-    let to = new.as_ref().map_or_else(|| spare.clone(), loop_volume::DetachedMount::data_folder);
+    let to = new.as_ref().map_or_else(|| new_path.clone(), loop_volume::DetachedMount::data_folder);
     fs::create_dir(&to)?;
     let target = File::open(&to)?;
     exact_copy::folder(&from, &to).map_err(|error| match error.kind() {
@@ -332,6 +359,6 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
 
     // Make the new files durable, and then swap the old and the new volume atomically.
     syncfs(target)?;
-    renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE)?;
+    renameat_with(CWD, &new_path, CWD, path, RenameFlags::EXCHANGE)?;
     sync_folder_of(path)
 }
