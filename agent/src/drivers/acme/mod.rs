@@ -34,8 +34,8 @@ use std::{
 
 /// How long one step may wait for the authority. If this time is not enough, the leader repeats the
 /// step later.
-const PATIENCE: Duration = Duration::from_secs(15);
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out one step of obtaining a TLS certificate, and blocks until it is done. The leader
 /// chooses the steps. Returns the domain name from `call` (empty if there is none) and the result.
@@ -46,31 +46,37 @@ pub fn carry_out(call: &CertificateCall, evaluate: ScriptEvaluator) -> (String, 
         CertificateCall::MakeAccount => (String::new(), make_account()),
         CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns } => {
             // Authorities allow few failed validations, so check first that the name points to this
-            // cluster. A DNS challenge does not need that.
-            let reachability =
-                if dns.is_some() { Ok(()) } else { reach::leads_here(name, thumbprint) };
+            // cluster, which `thumbprint` identifies. A DNS challenge does not need that.
+            let reachability = if dns.is_some() {
+                Ok(())
+            } else {
+                reach::check_points_to_cluster(name, thumbprint)
+            };
 
-            // With `insists`, order despite a failed check if the name has an address: the
-            // authority may reach the cluster from outside although this node cannot.
+            // `binding` is the external account binding that some authorities require.
+            let place_order = || Session::open(authority, account, binding.as_ref())?.order(name);
             let ordered = match reachability {
-                Err(problem) if !(problem.has_address && *insists) => {
+                Ok(()) => place_order(),
+                // The authority may reach the cluster from outside although this node cannot.
+                Err(problem) if problem.has_address && *insists => place_order(),
+                Err(problem) => {
                     Err(CertificateResult::RetryLater { reason: problem.why, wait_ms: None })
                 }
-                _ => Session::open(authority, account, binding.as_ref())
-                    .and_then(|session| session.order(name)),
             };
             (name.clone(), ordered.unwrap_or_else(|failure| failure))
         }
         CertificateCall::Continue { name, authority, account, url, key, dns } => {
             let dns_challenge =
                 dns.as_ref().map(|access| DnsChallenge::new(access, name, evaluate));
-            let result = Session::open(authority, account, None)
-                .and_then(|session| session.go_on(name, url, key.as_ref(), dns_challenge.as_ref()));
+            let result = Session::open(authority, account, None).and_then(|session| {
+                session.advance_order(name, url, key.as_ref(), dns_challenge.as_ref())
+            });
             (name.clone(), result.unwrap_or_else(|failure| failure))
         }
         CertificateCall::Read { name, source, value } => {
             (name.clone(), user_certificate::read(name, source, value))
         }
+        // Ask the authority when the certificate should be renewed.
         CertificateCall::Ask { name, authority, chain } => (
             name.clone(),
             CertificateResult::RenewalInfo {
@@ -196,30 +202,22 @@ impl Session {
     }
 
     /// Advances the certificate order at `url` for the domain `name`, polling the authority for
-    /// about `PATIENCE`. Returns `Pending` if the authority needs longer. Both `Ok` and `Err` hold
-    /// the result to report for this step.
+    /// about `STEP_TIMEOUT`. Returns `Pending` if the authority needs longer. Both `Ok` and `Err`
+    /// hold the result to report for this step.
     ///
     /// Without `key`, the certificate's private key, this proves control of the domain and stops at
     /// `Ready`. With `key`, it continues until the certificate is issued. The proof uses DNS
     /// records if `dns_challenge` is given, and HTTP otherwise.
-    fn go_on(
+    fn advance_order(
         &self,
         name: &str,
         url: &str,
         key: Option<&SecretValue>,
         dns_challenge: Option<&DnsChallenge>,
     ) -> Result<CertificateResult, CertificateResult> {
-        let to_step_result = |error| match self.failed(error) {
-            // If the authority only asks us to slow down, keep the order, because a new order would
-            // need even more requests.
-            CertificateResult::Refused { reason, wait_ms: Some(wait_ms) } => {
-                CertificateResult::RetryLater { reason, wait_ms: Some(wait_ms) }
-            }
-            other => other,
-        };
-
+        let to_step_result = |error| self.order_error(error);
         let mut order = block_on(self.account.order(url.to_owned())).map_err(to_step_result)?;
-        let mut deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let status = order.state().status;
             // The authority has checked the DNS records, so they can be removed.
@@ -238,30 +236,7 @@ impl Session {
                     });
                 }
                 (OrderStatus::Pending, _) => {
-                    match dns_challenge {
-                        // Setting the DNS records may take a minute. Restart the time limit, so
-                        // that the authority has time to check them.
-                        Some(dns_challenge)
-                            if block_on(dns_challenge.give(&mut order))
-                                .map_err(to_step_result)?
-                                .map_err(|reason| retry_later(&reason))? =>
-                        {
-                            deadline = Instant::now() + PATIENCE;
-                        }
-                        Some(_) => {}
-                        None => {
-                            let is_served = block_on(answer_challenges(name, &mut order))
-                                .map_err(to_step_result)?;
-
-                            // If this is the last poll or nearly so, report that the delay is our
-                            // own.
-                            if !is_served && Instant::now() + 2 * LOOK_AGAIN > deadline {
-                                return Ok(retry_later(
-                                    "the ingress does not serve the ACME challenge yet",
-                                ));
-                            }
-                        }
-                    }
+                    self.prove_control(name, &mut order, dns_challenge, &mut deadline)?;
                 }
                 (OrderStatus::Ready | OrderStatus::Processing | OrderStatus::Valid, None) => {
                     return Ok(CertificateResult::Ready);
@@ -281,7 +256,7 @@ impl Session {
                 (OrderStatus::Processing, Some(_)) => {}
             }
 
-            let wait = self.http.retry_after().unwrap_or(LOOK_AGAIN).max(LOOK_AGAIN);
+            let wait = self.http.retry_after().unwrap_or(POLL_INTERVAL).max(POLL_INTERVAL);
             if Instant::now() + wait > deadline {
                 return Ok(CertificateResult::Pending {
                     wait_ms: self.http.retry_after().map(milliseconds),
@@ -289,6 +264,48 @@ impl Session {
             }
             thread::sleep(wait);
             block_on(order.refresh()).map_err(to_step_result)?;
+        }
+    }
+
+    /// Answers the challenges of a pending `order` for the domain `name`: with DNS records if
+    /// `dns_challenge` is given, and otherwise over HTTP. `Err` holds the result of the step.
+    ///
+    /// Setting DNS records may take a minute. So this then restarts the step's `deadline`, to give
+    /// the authority time to check the records.
+    fn prove_control(
+        &self,
+        name: &str,
+        order: &mut Order,
+        dns_challenge: Option<&DnsChallenge>,
+        deadline: &mut Instant,
+    ) -> Result<(), CertificateResult> {
+        if let Some(dns_challenge) = dns_challenge {
+            let has_set_records = block_on(dns_challenge.publish_records(order))
+                .map_err(|error| self.order_error(error))?
+                .map_err(|reason| retry_later(&reason))?;
+            if has_set_records {
+                *deadline = Instant::now() + STEP_TIMEOUT;
+            }
+            return Ok(());
+        }
+
+        let is_served =
+            block_on(answer_challenges(name, order)).map_err(|error| self.order_error(error))?;
+        // If the time is nearly up, report that the cluster causes the delay, not the authority.
+        if !is_served && Instant::now() + 2 * POLL_INTERVAL > *deadline {
+            return Err(retry_later("the ingress does not serve the ACME challenge yet"));
+        }
+        Ok(())
+    }
+
+    /// Converts an error about an existing order into the result of the step. If the authority only
+    /// asks us to slow down, the order is kept, because a new order would need even more requests.
+    fn order_error(&self, error: Error) -> CertificateResult {
+        match self.failed(error) {
+            CertificateResult::Refused { reason, wait_ms: Some(wait_ms) } => {
+                CertificateResult::RetryLater { reason, wait_ms: Some(wait_ms) }
+            }
+            other => other,
         }
     }
 

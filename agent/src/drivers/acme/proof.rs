@@ -14,7 +14,7 @@ pub(super) struct DnsChallenge<'a> {
     /// The values of the TXT records that are already set. The status of a challenge does not show
     /// whether its record is set, because the challenge may stay pending until the authority has
     /// checked the record.
-    given: RefCell<Vec<String>>,
+    published: RefCell<Vec<String>>,
 }
 
 impl<'a> DnsChallenge<'a> {
@@ -27,15 +27,20 @@ impl<'a> DnsChallenge<'a> {
             access,
             record: format!("_acme-challenge.{}", name.trim_start_matches("*.")),
             evaluate,
-            given: RefCell::default(),
+            published: RefCell::default(),
         }
     }
 
-    /// Sets the DNS records, and then asks the authority to check them. Returns whether any record
-    /// had to be set. The inner error is a message for the user that says why a record cannot be
-    /// set.
-    pub(super) async fn give(&self, order: &mut Order) -> Result<Result<bool, String>, Error> {
-        let records_before = self.given.borrow().len();
+    /// Sets a TXT record for each pending challenge of `order`, and asks the authority to check it.
+    /// Returns whether any record had to be set.
+    ///
+    /// # Errors
+    /// The outer error comes from ACME. The inner error tells the user why a record cannot be set.
+    pub(super) async fn publish_records(
+        &self,
+        order: &mut Order,
+    ) -> Result<Result<bool, String>, Error> {
+        let records_before = self.published.borrow().len();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
@@ -49,11 +54,12 @@ impl<'a> DnsChallenge<'a> {
                 continue;
             }
             let record_value = challenge.key_authorization().dns_value();
-            if self.given.borrow().contains(&record_value) {
+            if self.published.borrow().contains(&record_value) {
                 continue;
             }
 
-            // `true` adds the value to the TXT record.
+            // `true` adds the value to the TXT record. `access` selects the DNS provider, and
+            // `evaluate` runs the user's script if that script sets the records.
             if let Err(reason) =
                 dns::set_text(self.access, &self.record, &record_value, true, self.evaluate)
                     .map_err(String::from)
@@ -61,9 +67,9 @@ impl<'a> DnsChallenge<'a> {
                 return Ok(Err(format!("cannot set the DNS record {}: {reason}", self.record)));
             }
             challenge.set_ready().await?;
-            self.given.borrow_mut().push(record_value);
+            self.published.borrow_mut().push(record_value);
         }
-        Ok(Ok(self.given.borrow().len() > records_before))
+        Ok(Ok(self.published.borrow().len() > records_before))
     }
 
     /// Removes the TXT records that were set for the order's DNS challenges. A failure to remove

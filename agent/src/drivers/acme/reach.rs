@@ -35,7 +35,7 @@ pub(crate) struct NameProblem {
 /// # Errors
 /// An address does not give the right answer. The error names the first such address, and the DNS
 /// record to correct.
-pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), NameProblem> {
+pub(crate) fn check_points_to_cluster(name: &str, thumbprint: &str) -> Result<(), NameProblem> {
     check(name, addresses_of(name), PORT, thumbprint)
 }
 
