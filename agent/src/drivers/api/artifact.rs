@@ -114,7 +114,7 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     };
     let throttle: &Throttle = &api.throttle;
     // Limit how often one source network may have a pass checked, whether it is valid or not.
-    if !throttle.may_check(source_of(request.extensions()), Instant::now()) {
+    if !throttle.allows_token_check(source_of(request.extensions()), Instant::now()) {
         return Err(too_many());
     }
 
@@ -149,7 +149,7 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
 
     // The pass is missing or wrong. To slow down guessing, limit the rate of such requests across
     // all sources, and delay the refusal.
-    if !throttle.may_guess(Instant::now()) {
+    if !throttle.allows_wrong_token(Instant::now()) {
         return Err(too_many());
     }
     let _refusal_permit = throttle.refusals.try_acquire().ok_or_else(too_many)?;

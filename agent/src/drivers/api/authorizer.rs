@@ -187,7 +187,7 @@ impl Authorizer {
     /// Whether this node has received the cluster's lists of nodes and administrators. Right after
     /// startup, the node does not have the lists yet. Until it does, a caller may belong to the
     /// cluster although this node has no entry for it.
-    pub(crate) fn has_learned(&self) -> bool {
+    pub(crate) fn knows_admins(&self) -> bool {
         !self.callers.access().authorities.trusted.is_empty()
     }
 

@@ -84,14 +84,14 @@ async fn store(
         .and(images_result)
 }
 
-/// Opens the bucket, or connects to the node with the folder, in which `access` says that the
-/// cluster's backups are stored. The result can write, list and delete files there.
+/// Opens the storage for the cluster's backups, which is a bucket or a folder on a node. The result
+/// can write, list and delete files there.
 async fn open_storage(
     api: &Arc<Api>,
     access: &RepositoryAccess,
 ) -> Result<Arc<dyn PlaceFiles>, String> {
     if let RepositoryAccess::Bucket(access) = access {
-        let spool_dir = api.copies.clone();
+        let spool_dir = api.backups_dir.clone();
         let bucket = BucketFiles::new(access, spool_dir).map_err(|error| error.to_string())?;
         return Ok(Arc::new(bucket));
     }
@@ -212,7 +212,7 @@ pub(super) async fn restore(
     mut pieces: Streaming<v1::BackupPiece>,
 ) -> Result<v1::Done, Status> {
     let _one_at_a_time = api
-        .snapshots
+        .large_upload_lock
         .try_lock()
         .ok_or_else(|| refuse("busy", "this node is already receiving a binary or a snapshot"))?;
     let mut content = Vec::new();

@@ -2,15 +2,7 @@
 //! the cluster (`disco_model::projects::builds`).
 //!
 //! A build runs as a temporary service, whose container runs the builder program `disco-build`.
-//! This manager streams the client's source files to the builder, and streams the builder's log to
-//! the client.
-//!
-//! A build that has begun needs no leader. The error code `unavailable` tells the client that
-//! another try may succeed.
-//!
-//! A build reuses the base image's original gzip layers if 8 GiB or 40 % of the disk are free, and
-//! otherwise compresses them again. The manager checks the layers that it already has against their
-//! digests, unless it has checked the same unchanged files within an hour.
+//! This node streams the client's source files to the builder, and the builder's log to the client.
 
 use super::{
     Api,
@@ -50,13 +42,20 @@ use std::{
 use tonic::{Status, Streaming};
 
 /// The shortest and the longest pause between two looks at a build that has not begun.
-const LOOK_SOON: Duration = Duration::from_millis(50);
-const LOOK_LATE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// After this long without output, ask whether the cluster has given the build's node up.
 const SILENCE: Duration = Duration::from_secs(5);
 const PIECE: usize = 16 * 1024;
 
 /// The service of a build. Dropping this removes it.
+///
+/// A build that has begun needs no leader. The error code `unavailable` tells the client that
+/// another try may succeed.
+///
+/// A build reuses the base image's original gzip layers if 8 GiB or 40 % of the disk are free, and
+/// otherwise compresses them again. The manager checks the layers that it already has against their
+/// digests, unless it has checked the same unchanged files within an hour.
 pub(super) struct Build {
     api: Arc<Api>,
     service: String,
@@ -158,7 +157,8 @@ impl Build {
         let mut last_message = String::new();
         loop {
             // Poll less often the longer the wait lasts.
-            Timer::after((started_at.elapsed() / 8).clamp(LOOK_SOON, LOOK_LATE)).await;
+            Timer::after((started_at.elapsed() / 8).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX))
+                .await;
             let status = self.api.leaders_status(Principal::Admin).await?;
             let service = status
                 .services
@@ -167,10 +167,12 @@ impl Build {
                 .ok_or_else(|| not_started(&self.service, &status.events))?;
             let message = match service.tasks.first() {
                 Some(task) if task.pid != 0 => return Ok((task.clone(), status)),
+                // `fetched` is the progress of a pull that is still going on.
                 Some(v1::Task { fetched: Some(_), .. }) => {
                     "the node is pulling the builder image".into()
                 }
                 Some(task) => task.last_error.clone(),
+                // There is no task yet. `unplaced` says why no node can run it.
                 None => service.unplaced.concat(),
             };
             if !message.is_empty() && message != last_message {

@@ -1,11 +1,8 @@
-//! Makes and restores backups of volumes. The leader relays all data between two sides: the
-//! "holder", which is the node that has the volume, and the "keeper", which is the node or bucket
-//! that stores the volume's repository of backups. The two sides never connect to each other, so a
-//! node need not trust anyone but the managers.
+//! Makes and restores backups of volumes. The leader relays all data between the node that has the
+//! volume and the node or bucket that stores its backups. The two sides never connect to each
+//! other, so a node need not trust anyone but the managers.
 //!
-//! A volume moves to another node in the same way: it is backed up to a repository on the new node,
-//! and then restored there. The new node also fetches the container images of the volume's services
-//! in advance, to keep their downtime short.
+//! A volume moves in the same way: it is backed up to the new node, and then restored there.
 
 use super::{
     Api,
@@ -56,20 +53,21 @@ pub type VolumeReplies = Replies<v1::VolumeOutput>;
 /// the other side.
 pub(super) type RequestStream = Receiver<v1::VolumeInput>;
 
-/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `SERVE_REPOSITORY` for the node that
-/// keeps the backups. `PRUNE` is like `SERVE_REPOSITORY`, but lets files be deleted. `FETCH` is for the node
-/// to which a volume moves or fails over.
+/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `SERVE_REPOSITORY` for the
+/// node that keeps the backups. `PRUNE` is like `SERVE_REPOSITORY`, but lets files be deleted.
+/// `FETCH` is for the node to which a volume moves or fails over.
 pub(super) const COPY: &str = "copy";
 pub(super) const SERVE_REPOSITORY: &str = "keep";
 pub(super) const PRUNE: &str = "prune";
 pub(super) const FETCH: &str = "fetch";
-/// Like `SERVE_REPOSITORY`, for the repository of an earlier cluster. `VolumeAsk.folder` is its whole path.
+/// Like `SERVE_REPOSITORY`, for the repository of an earlier cluster. `VolumeAsk.folder` is its
+/// whole path.
 const READ: &str = "read";
 /// Like `PRUNE`, for the cluster backup and its images.
 pub(super) const CLUSTER_BACKUP: &str = "place";
 pub(super) const WORKS: [&str; 6] = [COPY, SERVE_REPOSITORY, PRUNE, FETCH, READ, CLUSTER_BACKUP];
 /// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
-const AHEAD: usize = 4;
+const QUEUED_MESSAGES_MAX: usize = 4;
 /// How often an idle node sends a keepalive message, and how long a node may be silent before the
 /// leader aborts the copy.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
@@ -80,8 +78,8 @@ const STILL_MAX: Duration = Duration::from_secs(24 * 3600);
 const BEFORE_MAX: Duration = Duration::from_secs(3600);
 
 /// Starts the volume backup or restore that `order` describes, with a time limit. Reports the
-/// outcome to this node's replica (the cluster logic) as `BackupFinished`. Dropping the returned task
-/// stops the work.
+/// outcome to this node's replica (the cluster logic) as `BackupFinished`. Dropping the returned
+/// task stops the work.
 pub fn carry_out(api: &Arc<Api>, order: BackupOrder) -> smol::Task<()> {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -90,7 +88,7 @@ pub fn carry_out(api: &Arc<Api>, order: BackupOrder) -> smol::Task<()> {
             async_io::Timer::after(Duration::from_millis(COPY_MS_MAX)).await;
             Err(refuse("unavailable", "the backup has taken too long"))
         };
-        let outcome = connect(&api, &order)
+        let outcome = run_backup_or_restore(&api, &order)
             .or(timeout)
             .await
             .unwrap_or_else(|status| BackupOutcome::Failed(status.message().to_owned()));
@@ -105,21 +103,23 @@ pub fn carry_out(api: &Arc<Api>, order: BackupOrder) -> smol::Task<()> {
 }
 
 /// Does this node's part of a backup, restore or move of a volume, at the leader's request.
-/// `pieces` holds the leader's further messages. Returns the stream of replies, with keepalives.
+/// `request.work` names that part, and `pieces` holds the leader's further messages. Returns the
+/// stream of replies, with keepalives.
 ///
 /// # Errors
 /// The runner (the process that runs tasks) does not answer, or the folder with the backups cannot
 /// be opened.
-pub(super) async fn here(
+pub(super) async fn serve_locally(
     api: &Arc<Api>,
     request: v1::VolumeAsk,
     pieces: RequestStream,
 ) -> Result<VolumeReplies, Status> {
-    // This node has the volume, and must read or fill it.
+    // This node has the volume, and must back it up or restore it.
     if request.work == COPY {
-        return copy(api, request, pieces).await.map(with_keepalives);
+        return back_up_or_restore(api, request, pieces).await.map(with_keepalives);
     }
-    // A volume is moving to this node, which must fetch the images of its services.
+    // A volume is moving to this node. Fetch the images of its services in advance, to keep their
+    // downtime short.
     if request.work == FETCH {
         let fetched = Box::pin(fetch_here(api.clone(), request.images));
         return Ok(with_keepalives(Box::pin(stream::once_future(fetched))));
@@ -143,9 +143,9 @@ fn backup_folder_opener(
     api: &Api,
     request: v1::VolumeAsk,
 ) -> impl FnOnce() -> std::io::Result<Box<dyn RepositoryStore + Send>> + Send + use<> {
-    let backups_dir = api.copies.clone();
-    // `images.room` frees disk space by deleting unused images. That helps only in the default
-    // folder, because a folder that the user named may be on another disk.
+    let backups_dir = api.backups_dir.clone();
+    // `images.room` sends requests for disk space to the node's disk cleaner. A folder that the
+    // user named may be on another disk, so it gets a dummy that nobody listens to.
     let space_reclaimer =
         if request.folder.is_empty() { api.images.room.clone() } else { Arc::default() };
     move || -> std::io::Result<Box<dyn RepositoryStore + Send>> {
@@ -243,24 +243,26 @@ pub(super) async fn delete(
     repository: u64,
     custom_folder: String,
 ) -> std::io::Result<()> {
-    let backups_dir = api.copies.clone();
+    let backups_dir = api.backups_dir.clone();
     helpers::unblock(move || {
         folder::delete(&keeper::folder_of(&backups_dir, &custom_folder, repository)?)
     })
     .await
 }
 
-/// Deletes the backup repository with the id `number` from its bucket, in the background. Reports
-/// the result as `VolumeDeleted` to `api.replica`, this node's decision logic.
+/// Deletes the backup repository `number` from its bucket, in the background. Reports the result to
+/// this node's cluster logic as `VolumeDeleted`, which serves for volumes and repositories alike.
+///
+/// Reports a failure at once if another such deletion is still running.
 pub(crate) fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAccess) {
     // Opening a bucket needs a local folder for temporary files. Use the node's backup folder.
-    let (api, spool) = (api.clone(), api.copies.clone());
+    let (api, spool) = (api.clone(), api.backups_dir.clone());
     let spawner = api.peers.spawner().clone();
     let work = async move {
         // Delete from only one bucket at a time, so that a storage service that does not answer
         // cannot block all helper threads.
-        static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
-        let Some(_lock) = TURN.try_lock() else {
+        static DELETION_LOCK: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
+        let Some(_lock) = DELETION_LOCK.try_lock() else {
             return api.replica.report(Input::VolumeDeleted { number, ok: false });
         };
         let result = helpers::unblock(move || BucketFiles::new(&access, spool)?.delete_all()).await;
@@ -284,8 +286,8 @@ fn serve_repository(
     may_delete: bool,
     pieces: RequestStream,
 ) -> VolumeReplies {
-    let (request_sender, requests) = async_channel::bounded(AHEAD);
-    let (answer_sender, answers) = async_channel::bounded(AHEAD);
+    let (request_sender, requests) = async_channel::bounded(QUEUED_MESSAGES_MAX);
+    let (answer_sender, answers) = async_channel::bounded(QUEUED_MESSAGES_MAX);
     let forward_requests = async move {
         while let Ok(v1::VolumeInput { input: Some(In::Data(piece)) }) = pieces.recv().await {
             if request_sender.send(piece).await.is_err() {
@@ -294,19 +296,19 @@ fn serve_repository(
         }
     };
     api.peers.spawner().0.spawn(forward_requests).detach();
-    // `keeper::serve` returns when the leader has closed the stream.
+    // Dropping the handle does not cancel the thread. It runs until the leader closes the stream.
     drop(helpers::unblock(move || {
         keeper::serve(&mut *files, may_delete, &requests, &answer_sender)
     }));
     Box::pin(answers.map(|piece| Ok(output(piece))))
 }
 
-/// Starts the process that backs up or fills a volume, and forwards the messages to and from that
-/// process.
-async fn copy(
+/// Has the runner start the process that backs up or restores a volume. Forwards the leader's
+/// `messages` to that process, and returns the stream of its replies.
+async fn back_up_or_restore(
     api: &Api,
     request: v1::VolumeAsk,
-    pieces: RequestStream,
+    messages: RequestStream,
 ) -> Result<VolumeReplies, Status> {
     let runner_error = |error: std::io::Error| {
         refuse(
@@ -314,14 +316,12 @@ async fn copy(
             format!("the runner (the process that runs tasks) does not answer: {error}"),
         )
     };
-    Ok(talk_to_child(
-        api,
-        api.runner
-            .volume(request.name, request.number, VolumeWork::BackUpOrRestore, None)
-            .await
-            .map_err(runner_error)?,
-        pieces,
-    ))
+    let child = api
+        .runner
+        .volume(request.name, request.number, VolumeWork::BackUpOrRestore, None)
+        .await
+        .map_err(runner_error)?;
+    Ok(talk_to_child(api, child, messages))
 }
 
 /// Connects the leader's messages to a child process that works on a volume or a backup repository.
@@ -348,8 +348,8 @@ pub(super) fn talk_to_child(
         let child = child?;
         match child.read_message().await {
             Ok(Some(piece)) => match codec::decode(&piece) {
-                // The runner refused to start the process. No message from the process itself
-                // decodes as `Refused`.
+                // The runner (the root process) answers on this connection if it refuses to start
+                // the child. No message from the child itself decodes as `Refused`.
                 Ok(VolumeAnswer::Refused(reason)) => Some((Err(refuse("invalid", reason)), None)),
                 _ => Some((Ok(output(piece)), Some(child))),
             },
@@ -369,7 +369,7 @@ pub(super) struct CopyEndpoint {
     what: &'static str,
     input: Sender<v1::VolumeInput>,
     outputs: VolumeReplies,
-    heard: Instant,
+    last_message_at: Instant,
 }
 
 impl CopyEndpoint {
@@ -380,20 +380,21 @@ impl CopyEndpoint {
         (node, address): &(NodeId, String),
         request: v1::VolumeAsk,
     ) -> Result<CopyEndpoint, Status> {
+        // `work` names the node's part. Describe that part for error messages.
         let description = match request.work.as_str() {
             COPY => "the node of the volume",
             FETCH => "the new node",
             _ => "the node that keeps the backups",
         };
-        let (input, pieces) = async_channel::bounded(AHEAD);
+        let (input, pieces) = async_channel::bounded(QUEUED_MESSAGES_MAX);
         let outputs = if *node == api.node {
-            here(api, request, pieces).await?
+            serve_locally(api, request, pieces).await?
         } else {
             let input =
                 stream::once(v1::VolumeInput { input: Some(In::Ask(request)) }).chain(pieces);
             Box::pin(api.peers.volume_stream(*node, address, input).await?)
         };
-        Ok(CopyEndpoint { what: description, input, outputs, heard: Instant::now() })
+        Ok(CopyEndpoint { what: description, input, outputs, last_message_at: Instant::now() })
     }
 
     /// Creates an endpoint that is served within this process.
@@ -401,13 +402,20 @@ impl CopyEndpoint {
         what: &'static str,
         serve: impl FnOnce(RequestStream) -> VolumeReplies,
     ) -> CopyEndpoint {
-        let (input, pieces) = async_channel::bounded(AHEAD);
-        CopyEndpoint { what, input, outputs: with_keepalives(serve(pieces)), heard: Instant::now() }
+        let (input, pieces) = async_channel::bounded(QUEUED_MESSAGES_MAX);
+        CopyEndpoint {
+            what,
+            input,
+            outputs: with_keepalives(serve(pieces)),
+            last_message_at: Instant::now(),
+        }
     }
 
-    /// Connects to the keeper of the backup repository `number`: the node or bucket that stores it.
-    /// `work` is `SERVE_REPOSITORY` for backups and restores, `PRUNE` to allow deletions too, or `CLUSTER_BACKUP` for
-    /// the backup of the cluster's state.
+    /// Connects to the node or bucket that stores the backup repository `number`. `work` is one of:
+    ///
+    /// - `SERVE_REPOSITORY`: for backups and restores.
+    /// - `PRUNE`: the same, but files may also be deleted.
+    /// - `CLUSTER_BACKUP`: for the backup of the cluster's state.
     pub(super) async fn connect_to_backup_storage(
         api: &Arc<Api>,
         access: &RepositoryAccess,
@@ -425,8 +433,8 @@ impl CopyEndpoint {
                 .await
             }
 
-            // An earlier cluster's repository is read from the first of these nodes that can open
-            // it.
+            // The repository was left by an earlier cluster, in a folder that any of `nodes` may
+            // have mounted. Use the first node that can open it. `READ` opens it read-only.
             RepositoryAccess::Mounted(nodes, path) => {
                 let request =
                     v1::VolumeAsk { work: READ.into(), folder: path.clone(), ..Default::default() };
@@ -441,7 +449,7 @@ impl CopyEndpoint {
                 opened
             }
             RepositoryAccess::Bucket(access) => {
-                let files = BucketFiles::new(access, api.copies.clone())
+                let files = BucketFiles::new(access, api.backups_dir.clone())
                     .map_err(|error| refuse("invalid", error.to_string()))?;
                 Ok(CopyEndpoint::new("the bucket", |pieces| {
                     serve_repository(api, Box::new(files), work == PRUNE, pieces)
@@ -469,7 +477,7 @@ impl CopyEndpoint {
     /// The node's next message. An empty message is a keepalive.
     async fn next(&mut self) -> Result<Vec<u8>, Status> {
         let next = self.outputs.next().await;
-        self.heard = Instant::now();
+        self.last_message_at = Instant::now();
         match next {
             Some(Ok(v1::VolumeOutput { output: Some(Out::Piece(piece)) })) => Ok(piece),
             Some(Err(status)) => Err(status),
@@ -489,7 +497,7 @@ impl CopyEndpoint {
     }
 
     fn check(&self) -> Result<(), Status> {
-        if self.heard.elapsed() > SILENCE_MAX {
+        if self.last_message_at.elapsed() > SILENCE_MAX {
             Err(gone(self.what, "does not answer any more"))
         } else {
             Ok(())
@@ -509,7 +517,7 @@ async fn run_pre_backup_command(api: &Arc<Api>, order: &BackupOrder) -> Result<(
         async_io::Timer::after(BEFORE_MAX).await;
         Err(refuse("unavailable", "it did not finish within an hour"))
     };
-    let result = exec::to_its_end(
+    let result = exec::run_to_completion(
         api,
         &order.volume_node,
         task,
@@ -533,9 +541,13 @@ async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
     async_io::Timer::at(*free_at).await;
 }
 
-/// Runs the backup or restore of a volume that `order` describes. Connects to the keeper of the
-/// backups and to the holder of the volume, relays their messages, and returns the checked outcome.
-async fn connect(api: &Arc<Api>, order: &BackupOrder) -> Result<BackupOutcome, Status> {
+/// Runs the backup or restore of a volume that `order` describes, and returns the checked outcome.
+/// Relays the messages between the `holder`, which is the node that has the volume, and the
+/// `keeper`, which is the node or bucket that stores the backups.
+async fn run_backup_or_restore(
+    api: &Arc<Api>,
+    order: &BackupOrder,
+) -> Result<BackupOutcome, Status> {
     run_pre_backup_command(api, order).await?;
     // This does nothing unless the volume is going to another node.
     prefetch_images_on_new_node(api, order).await?;
@@ -556,7 +568,8 @@ async fn connect(api: &Arc<Api>, order: &BackupOrder) -> Result<BackupOutcome, S
     let mut holder = CopyEndpoint::open(api, &order.volume_node, request).await?;
     holder.send(codec::encode(&BackupProcessRequest::of(order))).await?;
 
-    // A move creates a new volume, and the progress of each of its steps is shown for that volume.
+    // `order.step` is set if this is one step of a move. A move creates a new volume, and shows its
+    // progress for that volume.
     let volume = match order.step {
         Some((new_volume, _move_step)) => new_volume,
         None => order.volume,
@@ -605,7 +618,7 @@ pub(super) async fn relay(
     rate: Option<u64>,
     report_progress: impl Fn(BackupProgress),
 ) -> Result<BackupOutcome, Status> {
-    keeper.heard = Instant::now();
+    keeper.last_message_at = Instant::now();
     let [mut paced_until, mut last_relayed_at, mut last_reported_at] = [Instant::now(); 3];
     loop {
         if last_relayed_at.elapsed() > STILL_MAX {
@@ -655,7 +668,8 @@ pub(super) async fn relay(
                 // This loop did not read from either side while it was waiting above. So reset the
                 // timeouts of both sides.
                 last_relayed_at = Instant::now();
-                (keeper.heard, holder.heard) = (last_relayed_at, last_relayed_at);
+                (keeper.last_message_at, holder.last_message_at) =
+                    (last_relayed_at, last_relayed_at);
             }
             Some((_, Err(status))) => return Err(status),
             None => {}

@@ -37,7 +37,7 @@ pub(super) const FILES: &str = "files";
 ///
 /// # Errors
 /// There is no such task, volume or backup, or its node cannot be reached.
-pub(super) async fn anywhere(
+pub(super) async fn serve_on_any_node(
     api: &Arc<Api>,
     principal: Principal,
     mut request: v1::VolumeAsk,
@@ -86,7 +86,7 @@ pub(super) async fn anywhere(
 
     request.files = Some(files);
     if id == api.node {
-        return here(api, request, pieces).await;
+        return serve_locally(api, request, pieces).await;
     }
     let input = stream::once(v1::VolumeInput { input: Some(In::Ask(request)) }).chain(pieces);
     Ok(Box::pin(api.peers.volume_stream(id, &node.address, input).await?))
@@ -144,12 +144,13 @@ fn work_of(request: &mut v1::VolumeAsk) -> Result<(v1::FilesAsk, FilesWork), Sta
 ///
 /// # Errors
 /// The runner does not answer.
-pub(super) async fn here(
+pub(super) async fn serve_locally(
     api: &Arc<Api>,
     mut request: v1::VolumeAsk,
     pieces: RequestStream,
 ) -> Result<VolumeReplies, Status> {
     let (files, work) = work_of(&mut request)?;
+    // If the request names no task, it is about a volume.
     let target = match number_of(&files.task) {
         Some(number) => FilesTarget::Task { number: TaskNumber(number), volumes: files.volumes },
         None => FilesTarget::Volume { name: request.name, number: request.number },
@@ -160,7 +161,8 @@ pub(super) async fn here(
     })?);
     let writer = child.clone();
 
-    // This future never finishes, because `replies` would take its end for a failure.
+    // The result of this future would end the reply stream as an error. So when the upload is over,
+    // the future stays pending.
     let forward_input = async move {
         while let Ok(v1::VolumeInput { input: Some(input) }) = pieces.recv().await {
             let input = match input {
@@ -185,9 +187,8 @@ pub(super) async fn here(
 /// Reads files from a volume's backup, for `disco cp`. `files` names the snapshot, and `work` says
 /// what to read from it.
 ///
-/// A child process decrypts the backup, and has two sockets. On `child`, it requests the encrypted
-/// files, and we relay that to `storage`, the node or bucket that has them. On `output`, it writes
-/// the results for the client.
+/// A child process decrypts the backup, and has two sockets. On `control`, it requests encrypted
+/// files, which we fetch from `storage`. On `output`, it writes the results for the client.
 async fn of_backup(
     api: &Arc<Api>,
     repository: u64,
@@ -196,31 +197,33 @@ async fn of_backup(
 ) -> Result<VolumeReplies, Status> {
     // Look up the repository's encryption key and its location, and connect to that location.
     let answer = api.replica.ask(Principal::Admin, Request::RepositoryAccess(repository)).await;
-    let Answer::RepositoryAccess(access) = answer else { return Err(into_status(answer)) };
-    let (secret, access) = *access.map_err(|reason| refuse("not_found", reason))?;
+    let Answer::RepositoryAccess(found) = answer else { return Err(into_status(answer)) };
+    let (secret, location) = *found.map_err(|reason| refuse("not_found", reason))?;
     let storage =
-        CopyEndpoint::connect_to_backup_storage(api, &access, repository, SERVE_REPOSITORY).await?;
-    // Start the child, `discod __browse`. It gets `child_end` as its end of `output`.
-    // `pruning::start` starts any backup helper process, and returns the socket that becomes
-    // `child`.
+        CopyEndpoint::connect_to_backup_storage(api, &location, repository, SERVE_REPOSITORY)
+            .await?;
+
+    // Start the child, `discod __browse`, in the same way as the child that prunes backups.
     let failed = |error: io::Error| {
         refuse("unavailable", format!("cannot start the process that reads backups: {error}"))
     };
-    let (output, child_end) = UnixStream::pair().map_err(failed)?;
+    let (output, output_for_child) = UnixStream::pair().map_err(failed)?;
     let output = Async::new(output).map_err(failed)?;
-    let stream = pruning::start("__browse", Some(child_end.into())).await.map_err(failed)?;
-    let mut child = CopyEndpoint::new("the process that reads backups", |pieces| {
-        copies::talk_to_child(api, stream.into(), pieces)
+    let control =
+        pruning::start("__browse", Some(output_for_child.into())).await.map_err(failed)?;
+    let mut control = CopyEndpoint::new("the process that reads backups", |pieces| {
+        copies::talk_to_child(api, control.into(), pieces)
     });
+
     // If the child gets no file operation, it lists the snapshots whose ids start with
     // `files.snapshot`. The client uses that to resolve an abbreviated id.
     let work = if files.find_snapshots { None } else { Some(work) };
-    child.send(codec::encode(&(secret, files.snapshot, work))).await?;
+    control.send(codec::encode(&(secret, files.snapshot, work))).await?;
 
-    // Finish only with an error: after a success, results may still be unread in `output`.
     let relay = async move {
         let rate_limit = None;
-        match copies::relay(child, storage, rate_limit, |_progress| {}).await {
+        match copies::relay(control, storage, rate_limit, |_progress| {}).await {
+            // Returning would end the reply stream, but `output` may still have unread results.
             Ok(_) => future::pending().await,
             Err(status) => status,
         }
@@ -240,32 +243,44 @@ fn copy_interrupted_error() -> Status {
 /// Turns the messages of a child process that copies files into a stream of replies, which ends
 /// after the child's final message or the first error.
 ///
-/// `companion_task` feeds the child, and runs as long as the stream lives. If it finishes, its
+/// `feeder` sends the child its input, and runs as long as the stream lives. If it finishes, its
 /// status becomes the stream's error. `error_if_silent` is the error if the child sends nothing.
 fn replies(
     child: Arc<VolumeConnection>,
-    companion_task: smol::Task<Status>,
+    feeder: smol::Task<Status>,
     error_if_silent: Status,
 ) -> VolumeReplies {
-    Box::pin(stream::unfold(
-        Some((child, companion_task, Some(error_if_silent))),
-        |state| async move {
-            let (child, mut companion_task, error_if_silent) = state?;
-            let next = async {
-                match child.read_message().await {
-                    Ok(Some(message)) => {
-                        codec::decode(&message).map_err(|_| copy_interrupted_error())
-                    }
-                    _ => Err(error_if_silent.unwrap_or_else(copy_interrupted_error)),
-                }
-            };
-            let output =
-                async { Err((&mut companion_task).await) }.or(next).await.and_then(output_of);
-            let has_more = matches!(output, Ok(Out::Ready(_) | Out::Piece(_) | Out::Entry(_)));
-            let reply = output.map(|output| v1::VolumeOutput { output: Some(output) });
-            Some((reply, has_more.then_some((child, companion_task, None))))
-        },
-    ))
+    let reader = ReplyReader { child, feeder, error_if_silent: Some(error_if_silent) };
+    Box::pin(stream::unfold(Some(reader), |reader| async move {
+        let mut reader = reader?;
+        let output = reader.next_output().await;
+        let has_more = matches!(output, Ok(Out::Ready(_) | Out::Piece(_) | Out::Entry(_)));
+        let reply = output.map(|output| v1::VolumeOutput { output: Some(output) });
+        Some((reply, has_more.then_some(reader)))
+    }))
+}
+
+/// The state of the stream that [`replies`] returns.
+struct ReplyReader {
+    child: Arc<VolumeConnection>,
+    feeder: smol::Task<Status>,
+    /// `None` after the first read.
+    error_if_silent: Option<Status>,
+}
+
+impl ReplyReader {
+    /// Returns the child's next message, unless the feeder fails first.
+    async fn next_output(&mut self) -> Result<Out, Status> {
+        let error_if_silent = self.error_if_silent.take();
+        let next_message = async {
+            match self.child.read_message().await {
+                Ok(Some(message)) => codec::decode(&message).map_err(|_| copy_interrupted_error()),
+                _ => Err(error_if_silent.unwrap_or_else(copy_interrupted_error)),
+            }
+        };
+        let feeder_failure = async { Err((&mut self.feeder).await) };
+        output_of(feeder_failure.or(next_message).await?)
+    }
 }
 
 fn output_of(output: FilesOutput) -> Result<Out, Status> {

@@ -45,10 +45,9 @@ pub(super) async fn documents(
     let image = digest(&query.digest)?;
     let neighbours = neighbours(api);
     let sources = neighbours.sources(image).await;
-    // `query.origin` is the repository in the image's name, such as `ghcr.io/acme/app`. This node
-    // withholds an image that it did not get from there, so that knowing a digest gives no access
-    // to a private image. In that case, report it as not pushed, so that the caller turns to the
-    // registry.
+    // Knowing a digest must not give access to a private image. So this node withholds an image
+    // unless it belongs to `query.origin`, the repository that the caller names. A withheld image
+    // is never reported as pushed, because the caller would then keep asking for it in vain.
     let mut pushed = sources.is_pushed && !api.images.withholds(image, &query.origin).await;
     let documents: Vec<(Digest, u64)> = match api.images.documents(image, &query.origin).await {
         Some(documents) => {

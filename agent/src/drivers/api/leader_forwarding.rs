@@ -93,27 +93,32 @@ impl Api {
     }
 
     /// Makes one attempt to answer `request`: asks this node's replica (the cluster logic), and
-    /// forwards the request if the replica names another node as the leader.
+    /// forwards the request if the replica names another node as the leader. `sender` is the public
+    /// key of the person who asked, for the event log.
     async fn try_once(
         &self,
         principal: &Principal,
         sender: Option<&[u8]>,
         request: &Wire,
     ) -> Result<Reply, Status> {
-        let answer = self.ask_here(principal, sender, request).await?;
+        let answer = self.ask_replica(principal, sender, request).await?;
         let Answer::AskLeader { leader, address } = answer else { return self.reply(answer).await };
+        // Never forward a request to this node itself, which has just declined to answer it.
         if leader == self.node {
             return Err(refusal::into_status(Answer::AskLeader { leader, address }));
         }
-        if !self.authorizer.is_manager(self.node) && !matches!(principal, Principal::Task(..)) {
-            // A worker must not forward requests on behalf of other callers. Otherwise an attacker
-            // who controls one worker could act as an administrator.
+
+        // A worker may forward only the requests of tasks. Otherwise an attacker who controls one
+        // worker could act as an administrator.
+        let is_from_task = matches!(principal, Principal::Task(..));
+        let may_forward = self.authorizer.is_manager(self.node) || is_from_task;
+        if !may_forward {
             return Err(refusal::refuse(
                 "not_a_manager",
                 format!("this node is a worker; ask the leader, node {leader} at {address}"),
             ));
         }
-        self.ask_there(leader, &address, principal, sender, request).await
+        self.forward_to(leader, &address, principal, sender, request).await
     }
 
     /// Answers a request that another manager forwarded.
@@ -126,14 +131,14 @@ impl Api {
         sender: Option<&[u8]>,
         request: &Wire,
     ) -> Result<Reply, Status> {
-        let answer = self.ask_here(principal, sender, request).await?;
+        let answer = self.ask_replica(principal, sender, request).await?;
         self.reply(answer).await
     }
 
     /// Decodes `request`, and passes it to this node's replica (the cluster logic) with a time
     /// limit. Never forwards it: if only the leader can answer, the result is `Answer::AskLeader`.
     /// `sender` is the key of the person who asked, for the event log.
-    async fn ask_here(
+    async fn ask_replica(
         &self,
         principal: &Principal,
         sender: Option<&[u8]>,
@@ -149,9 +154,9 @@ impl Api {
         let sender = sender.map(|key| PublicKey(key.to_vec()));
         let request = match request.clone() {
             Wire::Write(write) => {
-                let (id, op) = from_proto::write(write, || {
-                    self.trust.new_keys().map_err(super::signing_error)
-                })?;
+                // The decoder calls this only for an operation that needs newly generated keys.
+                let generate_keys = || self.trust.new_keys().map_err(super::signing_error);
+                let (id, op) = from_proto::write(write, generate_keys)?;
                 Request::Write { id, op, sender }
             }
             Wire::Read(read) => {
@@ -188,9 +193,10 @@ impl Api {
         answer.or(timeout).await
     }
 
-    /// Forwards `request` to `leader`, with the identity of the original caller (`principal` and
-    /// the key `sender`), and returns the leader's reply.
-    async fn ask_there(
+    /// Forwards `request` to `leader`, and returns the leader's reply. The leader also learns who
+    /// the original caller is: `principal` has the caller's role, and `sender` the caller's public
+    /// key.
+    async fn forward_to(
         &self,
         leader: NodeId,
         address: &str,
@@ -205,7 +211,8 @@ impl Api {
         };
         let answer = self.peers.forward(leader, address, forward);
         // A hung or partitioned leader never answers, and TCP reports no error. So stop waiting
-        // when another node becomes the leader.
+        // when another node becomes the leader. The request is then sent again, so do this only if
+        // a repetition is harmless.
         let reply = if may_be_repeated(request) {
             answer.or(self.until_another_leads(leader)).await
         } else {

@@ -1,8 +1,7 @@
 //! The gRPC services.
 //!
-//! Each request is first authorized, then converted from protobuf (`proto::wire`) and sent to the
-//! replica. The answer is converted back to protobuf. If this node is a follower, it forwards the
-//! request to the leader.
+//! Each request is authorized, converted from protobuf, and sent to the *replica*, which is this
+//! node's cluster logic. If only the leader can answer, the request is forwarded to the leader.
 
 pub(crate) mod activity;
 mod artifact;
@@ -87,12 +86,12 @@ pub struct Api {
     image_files: Arc<smol::lock::Semaphore>,
     /// Locked while this node receives a snapshot or a program. Each needs megabytes of memory, so
     /// the node receives only one at a time.
-    snapshots: Mutex<()>,
+    large_upload_lock: Mutex<()>,
     throttle: Throttle,
     artifacts: Artifacts,
     programs: ProgramStore,
     /// The folder in which this node keeps backups of volumes.
-    copies: PathBuf,
+    backups_dir: PathBuf,
     /// Limits how many programs are sent at once.
     fetches: Arc<smol::lock::Semaphore>,
 }
@@ -115,6 +114,8 @@ pub struct Drivers {
 }
 
 impl Api {
+    /// Creates the state that all gRPC services of this node share. The locks and semaphores limit
+    /// how many tunnels, downloads and uploads the node serves at once.
     pub fn new(
         node: NodeId,
         replica: ReplicaHandle,
@@ -141,6 +142,7 @@ impl Api {
             runner,
             images,
             prefetch,
+            // Upgrades the proxy processes and the runner after the daemon's binary has changed.
             renewals: Arc::new(Renewals::new(ResidentProcesses::new(
                 links.clone(),
                 ingress.clone(),
@@ -150,11 +152,11 @@ impl Api {
             docker,
             tunnels: Arc::new(smol::lock::Semaphore::new(TUNNELS_MAX)),
             image_files: Arc::new(smol::lock::Semaphore::new(IMAGE_FILES_SENT_MAX)),
-            snapshots: Mutex::new(()),
+            large_upload_lock: Mutex::new(()),
             throttle: Throttle::default(),
             artifacts: programs.artifacts(),
             programs,
-            copies,
+            backups_dir: copies,
             fetches: Arc::new(smol::lock::Semaphore::new(ARTIFACT_FETCHES_MAX)),
         })
     }

@@ -1,12 +1,8 @@
-//! Serves `disco upgrade`, which replaces the `discod` binary (the "program") on each node.
+//! Serves `disco upgrade`, which replaces the `discod` binary (the *program*) on each node.
 //!
-//! `disco upgrade` uploads a program to one manager, which sends it on to each node that lacks it.
-//! Through this manager, the command then takes one node after the other through these steps:
-//! `look` asks for the node's upgrade status. `try` starts a *trial*, in which the node runs the
-//! new program but can still return to the previous one. `confirm` or `give_up` ends the trial.
-//!
-//! A node also has long-lived helper processes, such as the *runner*, which runs its containers.
-//! `self.renewals` replaces those that still run an old binary.
+//! The command uploads a program to one manager, which sends it on to each node that lacks it. Each
+//! node then runs the new program on *trial*: it can return to the previous program until the
+//! command confirms the new one.
 
 use super::{Api, activity::ActivityKind};
 use crate::{VERSION, drivers::programs::ProgramStore};
@@ -36,7 +32,7 @@ use tonic::{Status, Streaming};
 /// sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many received pieces may be queued for writing to the disk.
-const AHEAD: usize = 4;
+const QUEUED_MESSAGES_MAX: usize = 4;
 /// The limit for the content of a compressed piece.
 const INFLATED_BYTES_MAX: usize = 64 * 1024;
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
@@ -69,12 +65,12 @@ impl Api {
             return Ok(Done {});
         }
 
-        let _one_at_a_time = self.snapshots.try_lock().ok_or_else(|| {
+        let _one_at_a_time = self.large_upload_lock.try_lock().ok_or_else(|| {
             refuse("busy", "this node is already receiving a binary or a snapshot")
         })?;
         self.activity.note(ActivityKind::ClientRequest);
 
-        let (sender, received) = async_channel::bounded(AHEAD);
+        let (sender, received) = async_channel::bounded(QUEUED_MESSAGES_MAX);
         let programs = self.programs.clone();
         let total = first.total;
         let stored = helpers::unblock(move || programs.take(&digest, total, &received));
@@ -100,7 +96,8 @@ impl Api {
     }
 
     /// Handles a step of `disco upgrade` for the node that the request names: carries it out here,
-    /// or forwards it to that node.
+    /// or forwards it to that node. The step `look` asks for the node's upgrade status, `try`
+    /// starts a trial, and `confirm` or `give_up` ends the trial.
     ///
     /// # Errors
     /// The node refuses the request, or cannot be reached. [`NO_PROGRAM`]: neither the node nor
@@ -110,10 +107,10 @@ impl Api {
         request: v1::ProgramRequest,
     ) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&request.node)?;
-        // Tell the node which format version the Raft log may contain, so that it can refuse a
-        // program that is too old to read the log.
-        let log_format_version = self.member().await?.kinds_allowed;
-        let request = v1::ProgramRequest { commands_needed: log_format_version, ..request };
+        // `kinds_allowed` is the newest format version that the Raft log may contain. The node
+        // needs it to refuse a program that is too old to read the log.
+        let commands_needed = self.member().await?.kinds_allowed;
+        let request = v1::ProgramRequest { commands_needed, ..request };
         // Only the step `look` needs to know whether this manager has the program. The check reads
         // the whole file, so skip it for the other steps.
         let manager_has = match Digest::parse(&request.sha256) {
@@ -259,18 +256,20 @@ impl Api {
                 ),
             ));
         }
-        // Record the trial. This fails if the new binary cannot read the cluster's Raft log. The
-        // log's format is versioned by the commands that it may contain, hence `commands_needed`.
-        let log_format_version = request.commands_needed;
-        let is_rollback = request.returns;
+
+        // Record the trial. This fails if the new binary cannot read the cluster's Raft log.
+        let v1::ProgramRequest {
+            commands_needed: log_format_version, returns: is_rollback, ..
+        } = request;
         let next = self
             .change_programs(move |programs| {
                 programs.try_next(&requested, request.within_s, log_format_version, is_rollback)
             })
             .await?;
-        // In a downgrade, an old release may not find the running proxy process, which must then
-        // hand its work back first. Such a release is recognized by its low `commands_known`, the
-        // newest log format that it reads.
+
+        // A very old release may not find the running proxy process, so a downgrade must
+        // prepare the proxy first. `commands_known` grows with the releases, and so shows the
+        // binary's age.
         self.renewals.prepare_for(next.commands_known).await;
         Ok(Some(Input::Restart))
     }
@@ -323,6 +322,7 @@ impl Api {
             sha256: running_digest.as_str().to_owned(),
             version: VERSION.to_owned(),
             arch: std::env::consts::ARCH.to_owned(),
+            // The binary that ran before the last upgrade.
             before: record.before.unwrap_or_default(),
             returned_from: last_rollback.program,
             returned_why: last_rollback.reason,

@@ -1,23 +1,8 @@
 //! `disco image push`: stores an image on the managers, without a registry.
 //!
 //! The archive arrives at one manager, from the client or from a build, and the other managers copy
-//! the image from that manager. Only then is the image's name added to the replicated state. So an
-//! image that has a name survives the loss of a node, provided that at least one other manager has
-//! copied it successfully.
-//!
-//! The upload may leave out the layers of *related* images: the previous image of that name, and
-//! the project's newest other images. The manager takes those layers from its own store.
-//!
-//! Details:
-//!
-//! - A push sends only new layers, compressed unless the node is on your machine. A layer is
-//!   skipped if it is in the previous image of that name, or in one of the project's 15 newest
-//!   other images. `docker save` still writes the whole image, and before Docker 25 each skipped
-//!   layer passes through `TMPDIR`. An archive that is compressed as a whole is sent in full.
-//! - An administrator's client may announce the digest of its archive, as it does for the builder
-//!   image. The node then stores the archive before it reads it, and an interrupted push resumes.
-//! - A pushed image with a known name is deployed at the next `disco apply`. `disco service update`
-//!   leaves images from the project folder unchanged. A deploy certificate may send such images.
+//! the image from that manager. Only then is the image's name added to the replicated state. So a
+//! named image survives the loss of a node, provided that one other manager has copied it.
 
 use super::{
     Api,
@@ -67,7 +52,7 @@ const PIECE_WAIT: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How often to report the managers' progress to the user.
 const TELL_EVERY: Duration = Duration::from_millis(500);
-const AHEAD: usize = 4;
+const QUEUED_MESSAGES_MAX: usize = 4;
 /// How many earlier images are searched for layers that need not be sent.
 const RELATED_MAX: usize = 16;
 
@@ -94,6 +79,13 @@ struct Push {
 /// # Errors
 /// This node is not a manager, the name is malformed, or the caller may not push this image. All
 /// other errors end the stream.
+///
+/// # Details
+/// - A push sends only new layers, compressed unless the node is on the client's machine.
+/// - An administrator's client may announce the digest of its archive, as it does for the builder
+///   image. The node then stores the archive before it reads it, and an interrupted push resumes.
+/// - A pushed image with a known name is deployed at the next `disco apply`. `disco service update`
+///   leaves images from the project folder unchanged. A deploy certificate may send such images.
 pub(super) async fn push(
     api: &Arc<Api>,
     principal: Principal,
@@ -136,7 +128,7 @@ pub(super) async fn push(
         .transpose();
     let joins = joins.map_err(|error: DigestError| refuse("invalid", error.to_string()))?;
 
-    let (progress_sender, progress_receiver) = async_channel::bounded(AHEAD);
+    let (progress_sender, progress_receiver) = async_channel::bounded(QUEUED_MESSAGES_MAX);
     let is_admin = principal == Principal::Admin;
     let resumable = match first.resumable {
         Some(archive) if is_admin && order.is_none() => {
@@ -215,7 +207,9 @@ impl Push {
         // Tell the client which layers it can skip. If it has announced its archive's digest and
         // size, save the archive to disk before importing it, so that a broken upload can resume.
         let archive = match self.resumable {
-            Some(announced) => Box::pin(self.store_first(announced, known_layers, archive)).await?,
+            Some(announced) => {
+                Box::pin(self.receive_resumably(announced, known_layers, archive)).await?
+            }
             None => {
                 self.tell(Progress::Ready(v1::PushReady { known_layers, offset: 0 })).await;
                 archive
@@ -244,10 +238,13 @@ impl Push {
         Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index })
     }
 
-    /// Tells the client how much of the `announced` archive an earlier push has left on this node,
-    /// and appends the `rest` to that part. Returns the content of the whole archive. If the disk
-    /// has no room for a copy, asks for the whole archive and passes it on as it arrives.
-    async fn store_first(
+    /// Receives an archive into a file, so that an interrupted push can resume, and returns the
+    /// file's content as a stream. `announced` has the archive's digest and size.
+    ///
+    /// Tells the client how many bytes the file already has, and appends the `rest` that the client
+    /// then sends. If the disk has no room for the file, requests the whole archive and returns
+    /// `rest`.
+    async fn receive_resumably(
         &self,
         announced: Blob,
         known_layers: Vec<v1::FileInfo>,
@@ -256,6 +253,7 @@ impl Push {
         let refusal = |error| self.refusal(error);
         let Some(mut upload) = self.api.images.resume_upload(announced).await.map_err(refusal)?
         else {
+            // The disk has no room for the file.
             self.tell(Progress::Ready(v1::PushReady { known_layers, offset: 0 })).await;
             return Ok(rest);
         };
@@ -274,7 +272,11 @@ impl Push {
         refuse(code, String::from(error))
     }
 
-    /// The last image of this name, and the newest others of its project.
+    /// Returns the images whose layers the upload may leave out, because the manager has them: the
+    /// previous image of this name, and the project's 15 newest other images.
+    ///
+    /// `docker save` still writes the whole image, and before Docker 25 each skipped layer passes
+    /// through `TMPDIR`. An archive that is compressed as a whole is sent in full.
     async fn related_images(&self) -> Result<Vec<Digest>, Status> {
         let mut images = self.api.leaders_status(Principal::Admin).await?.images;
         images.retain(|image| owner(&image.name) == owner(&self.name));

@@ -74,14 +74,14 @@ impl Default for Throttle {
 
 impl Throttle {
     /// Whether the rate limit of this source allows another token check now.
-    pub(super) fn may_check(&self, source: Option<SourceNetwork>, now: Instant) -> bool {
+    pub(super) fn allows_token_check(&self, source: Option<SourceNetwork>, now: Instant) -> bool {
         let sources =
             &mut self.buckets.lock().expect("no code that holds this lock can panic").sources;
         bucket_of(sources, source, now).try_take(CHECKS_PER_SECOND, now)
     }
 
     /// Whether the shared rate limit allows another guess (a request without a valid token) now.
-    pub(super) fn may_guess(&self, now: Instant) -> bool {
+    pub(super) fn allows_wrong_token(&self, now: Instant) -> bool {
         let guesses =
             &mut self.buckets.lock().expect("no code that holds this lock can panic").guesses;
         guesses
@@ -131,8 +131,11 @@ mod tests {
     fn guesses_are_limited_to_the_rate_of_their_bucket() {
         let throttle = Throttle::default();
         let start = Instant::now();
-        let taken =
-            |ms| (0..100).filter(|_| throttle.may_guess(start + Duration::from_millis(ms))).count();
+        let taken = |ms| {
+            (0..100)
+                .filter(|_| throttle.allows_wrong_token(start + Duration::from_millis(ms)))
+                .count()
+        };
         // (Milliseconds since the start, accepted guesses out of 100.)
         for (ms, expected) in [(0, 10), (99, 0), (300, 3), (60_000, 10)] {
             assert_eq!(taken(ms), expected, "after {ms} ms");
@@ -146,14 +149,17 @@ mod tests {
         for second in 0..100 {
             let now = start + Duration::from_secs(second);
             assert_eq!(
-                (0..1000).filter(|_| throttle.may_check(source(1), now)).count(),
+                (0..1000).filter(|_| throttle.allows_token_check(source(1), now)).count(),
                 20,
                 "second {second}"
             );
-            assert!(throttle.may_check(source(2), now) && throttle.may_check(source(3), now));
+            assert!(
+                throttle.allows_token_check(source(2), now)
+                    && throttle.allows_token_check(source(3), now)
+            );
         }
         for n in 0..=255 {
-            throttle.may_check(source(n), start + Duration::from_secs(200));
+            throttle.allows_token_check(source(n), start + Duration::from_secs(200));
         }
         assert_eq!(throttle.buckets.lock().expect("no code panicked").sources.len(), SOURCES_MAX);
     }

@@ -36,13 +36,13 @@ pub(crate) fn carry_out(api: &Arc<Api>, order: TransferOrder) -> smol::Task<()> 
 /// encrypted. Files that the destination has already are skipped, so an interrupted transfer can be
 /// repeated cheaply. Fails early if the destination lacks space.
 async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
-    let mut source = Keeper(
-        CopyEndpoint::connect_to_backup_storage(api, &order.from.1, order.from.0, SERVE_REPOSITORY)
-            .await?,
+    let (number, access) = &order.from;
+    let mut source = RepositoryClient(
+        CopyEndpoint::connect_to_backup_storage(api, access, *number, SERVE_REPOSITORY).await?,
     );
-    let mut destination = Keeper(
-        CopyEndpoint::connect_to_backup_storage(api, &order.to.1, order.to.0, SERVE_REPOSITORY)
-            .await?,
+    let (number, access) = &order.to;
+    let mut destination = RepositoryClient(
+        CopyEndpoint::connect_to_backup_storage(api, access, *number, SERVE_REPOSITORY).await?,
     );
 
     // Copy only the files that the destination lacks.
@@ -68,7 +68,8 @@ async fn transfer(api: &Arc<Api>, order: &TransferOrder) -> Result<(), Status> {
         return Err(refuse("unavailable", reason));
     }
 
-    // The listing omits the repository's `config` file, so copy it separately.
+    // The listing omits the repository's `config` file, so copy it separately. `answers` waits
+    // until the destination has confirmed the file.
     let config = source.read(CONFIG, 0).await?;
     destination.send(FileRequest::Put { name: CONFIG.into(), length: bytes_of(&config) }).await?;
     destination.write(config).await?;
@@ -96,9 +97,9 @@ fn bytes_of(pieces: &[Vec<u8>]) -> u64 {
 }
 
 /// Talks to a keeper as the process that makes a copy does.
-struct Keeper(CopyEndpoint);
+struct RepositoryClient(CopyEndpoint);
 
-impl Keeper {
+impl RepositoryClient {
     async fn send(&mut self, request: FileRequest) -> Result<(), Status> {
         self.0.send(codec::encode(&FromChild::Request(request))).await
     }

@@ -1,10 +1,8 @@
 //! Serves requests about the data of volumes: shows where the data is and how large it is, imports
-//! new data, and deletes data. A manager forwards a request to the node that holds the volume.
+//! new data, and deletes data. A manager forwards a request to the node that holds the volume. In
+//! such a request (`VolumeAsk`), the field `work` names the operation.
 //!
-//! The trash (`given_up_volumes`) holds the volumes that no service can use. A removed volume stays
-//! there for some days. An import also creates its new volume in the trash, and moves it out only
-//! when all data has arrived. If the manager or the node stops during the import, the cluster
-//! deletes the partial data.
+//! The *trash* (`given_up_volumes`) holds volumes that no service can use, such as removed ones.
 
 pub use super::copies::VolumeReplies;
 
@@ -38,8 +36,8 @@ use tonic::{Status, Streaming};
 type Answer = future::Boxed<Result<v1::VolumeData, Status>>;
 
 /// How many incoming messages may be queued.
-const AHEAD: usize = 4;
-const LOOK: &str = "look";
+const QUEUED_MESSAGES_MAX: usize = 4;
+const MEASURE: &str = "look";
 const FILL: &str = "fill";
 /// Like `FILL`, but the new volume replaces an existing volume with the same name.
 const REPLACE: &str = "replace";
@@ -55,7 +53,7 @@ const DISK_WAIT_S: u32 = 180;
 ///
 /// # Errors
 /// There is no such volume, or its node cannot be reached. Errors of an import end the stream.
-pub(super) async fn anywhere(
+pub(super) async fn serve_on_any_node(
     api: &Arc<Api>,
     principal: Principal,
     sender_key: Option<Vec<u8>>,
@@ -63,7 +61,7 @@ pub(super) async fn anywhere(
 ) -> Result<VolumeReplies, Status> {
     let request = read_first_message(&mut input).await?;
     match request.work.as_str() {
-        LOOK => {
+        MEASURE => {
             let status = api.leaders_status(principal).await?;
             let matching = status
                 .volumes
@@ -73,18 +71,24 @@ pub(super) async fn anywhere(
             let volume = matching.ok_or_else(|| {
                 refuse("not_found", format!("there is no volume `{}`", request.name))
             })?;
-            let node_and_address = place_of(&status, &volume.node)?;
+            let node_and_address = id_and_address_of(&status, &volume.node)?;
             let api = api.clone();
             // A reply must begin within a time limit, and counting the files can take longer than
             // that. So return the stream at once, and send the result on it later.
-            let measurement = on_node(api, node_and_address, request, nothing());
+            let measurement = on_node(api, node_and_address, request, no_input());
             Ok(Box::pin(
                 stream::once_future(measurement)
                     .map(|data| data.map(|data| output(Out::Data(data)))),
             ))
         }
         FILES => {
-            Box::pin(files::anywhere(api, principal, request, forward_to_channel(api, input))).await
+            Box::pin(files::serve_on_any_node(
+                api,
+                principal,
+                request,
+                forward_to_channel(api, input),
+            ))
+            .await
         }
         PASSWORD => {
             let password = copies::password(api, request.number).await?;
@@ -116,7 +120,7 @@ pub(super) async fn anywhere(
 ///
 /// # Errors
 /// The runner (the root process that owns the volumes) refuses, or does not answer.
-pub(super) async fn here(
+pub(super) async fn serve_locally(
     api: &Arc<Api>,
     mut input: Streaming<v1::VolumeInput>,
 ) -> Result<VolumeReplies, Status> {
@@ -124,20 +128,22 @@ pub(super) async fn here(
     let pieces = forward_to_channel(api, input);
     let is_about_backups = copies::WORKS.contains(&request.work.as_str());
     if is_about_backups {
-        return copies::here(api, request, pieces).await;
+        return copies::serve_locally(api, request, pieces).await;
     }
     // `disco cp` reads or writes single files.
     if request.work == FILES {
-        return files::here(api, request, pieces).await;
+        return files::serve_locally(api, request, pieces).await;
     }
     // The other operations measure, fill or delete a whole volume, or open or close its disk.
     let data = call_runner(api.clone(), request, pieces).await?;
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))
 }
 
-/// Tells `node` to delete the data of the removed volume `number`. If `name` is `None`, deletes the
-/// backup repository `number` instead, which may be in a custom `folder`. Runs in the background,
-/// and reports the result to this node's cluster logic as `VolumeDeleted`.
+/// Tells `node` to delete data, in the background, and reports the result to this node's cluster
+/// logic as `VolumeDeleted`.
+///
+/// - With a `name`, deletes the volume `number`. A removed volume first spends days in the trash.
+/// - Without a `name`, deletes the backup repository `number`, which may be in a custom `folder`.
 pub fn delete(
     api: &Arc<Api>,
     node: (NodeId, String),
@@ -155,7 +161,7 @@ pub fn delete(
             work: DELETE.into(),
             ..Default::default()
         };
-        let result = on_node(api.clone(), node, request, nothing()).await;
+        let result = on_node(api.clone(), node, request, no_input()).await;
         if let Err(status) = &result {
             log::warn!(
                 "cannot delete the data or the backups of a volume in the trash: {}",
@@ -169,19 +175,19 @@ pub fn delete(
 
 /// Tells `node`, in the background, to open or close the cloud disk that holds a volume. To open
 /// it, the node finds the device and creates or checks its file system. To close it, the node
-/// confirms that it is no longer mounted. Reports the result to the cluster logic under `id`.
+/// confirms that it is no longer mounted. `node` is the node's id and address.
 ///
-/// The other steps in a disk's life, such as creating and attaching it, are calls to the cloud
-/// provider. The logic handles all steps alike, so this result also takes the form of a provider's.
+/// The cluster logic treats this like a call to the cloud provider, such as attaching the disk. So
+/// the result is reported as `ProviderAnswered`, with the `id` of the call.
 pub(crate) fn order_disk(api: &Arc<Api>, id: u64, node: (NodeId, String), order: DiskOrder) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
     let work = async move {
-        // `turn` is a sequence number, by which the node rejects an outdated order.
-        let DiskOrder { name, number, id: disk, generation: turn, opens, may_format } = order;
-        let disk = Some(v1::DiskOrder { id: disk, turn, opens, may_format });
+        let DiskOrder { name, number, id: disk_id, generation, opens, may_format } = order;
+        // The node rejects an order whose generation is outdated.
+        let disk = Some(v1::DiskOrder { id: disk_id, turn: generation, opens, may_format });
         let request = v1::VolumeAsk { name, number, work: DISK.into(), disk, ..Default::default() };
-        let outcome = match on_node(api.clone(), node, request, nothing()).await {
+        let outcome = match on_node(api.clone(), node, request, no_input()).await {
             Ok(_) => ProviderResult::Disk(DiskAnswer::Changed(if opens {
                 DiskChange::Opened
             } else {
@@ -207,7 +213,7 @@ async fn read_first_message(
 
 /// Forwards the remaining messages of `input` into a channel, and returns the channel's receiver.
 fn forward_to_channel(api: &Api, mut input: Streaming<v1::VolumeInput>) -> RequestStream {
-    let (sender, pieces) = async_channel::bounded(AHEAD);
+    let (sender, pieces) = async_channel::bounded(QUEUED_MESSAGES_MAX);
     let pass = async move {
         while let Some(Ok(piece)) = input.next().await {
             if sender.send(piece).await.is_err() {
@@ -220,7 +226,7 @@ fn forward_to_channel(api: &Api, mut input: Streaming<v1::VolumeInput>) -> Reque
 }
 
 /// An empty, closed channel, for a request without further messages.
-fn nothing() -> RequestStream {
+fn no_input() -> RequestStream {
     async_channel::bounded(1).1
 }
 
@@ -229,7 +235,7 @@ fn output(output: Out) -> v1::VolumeOutput {
 }
 
 /// Returns the id and the address of the node whose id or name is `node`.
-fn place_of(status: &v1::Status, node: &str) -> Result<(NodeId, String), Status> {
+fn id_and_address_of(status: &v1::Status, node: &str) -> Result<(NodeId, String), Status> {
     let entry =
         status.nodes.iter().find(|candidate| candidate.id == node || candidate.name == node);
     let entry = entry.ok_or_else(|| refuse("not_found", format!("there is no node `{node}`")))?;
@@ -271,7 +277,7 @@ fn call_runner(api: Arc<Api>, request: v1::VolumeAsk, pieces: RequestStream) -> 
         }
 
         let work = match request.work.as_str() {
-            LOOK => VolumeWork::Inspect,
+            MEASURE => VolumeWork::Inspect,
             FILL => VolumeWork::Fill,
             DELETE => VolumeWork::Delete,
             DISK if request.disk.is_some() => VolumeWork::Disk,
@@ -351,11 +357,11 @@ fn refused(answer: VolumeAnswer) -> Status {
 }
 
 /// Imports the archive in `pieces` as the volume that `request` names, on the requested node or
-/// else on the ready node with the fewest volumes.
+/// else on the ready node with the fewest volumes. `sender` is the user's key, for the event log.
 ///
-/// The volume is first created in the trash (`given_up_volumes`), where no service can use it. It
-/// is restored from there only once all data has arrived, so a failed import leaves any existing
-/// volume untouched.
+/// The volume is created in the trash, and is restored from there once all data has arrived. So a
+/// failed import leaves an existing volume untouched. If the manager or the node stops during the
+/// import, the cluster deletes the partial data.
 async fn import(
     api: Arc<Api>,
     principal: Principal,
@@ -363,21 +369,25 @@ async fn import(
     request: v1::VolumeAsk,
     pieces: RequestStream,
 ) -> Result<v1::VolumeData, Status> {
-    let import = u64::from_be_bytes(disco_pki::random_bytes());
+    let import_id = u64::from_be_bytes(disco_pki::random_bytes());
     let status = api.leaders_status(principal.clone()).await?;
     let (node, address) = if request.node.is_empty() {
-        roomiest(&status)?
+        node_with_fewest_volumes(&status)?
     } else {
-        place_of(&status, &request.node)?
+        id_and_address_of(&status, &request.node)?
     };
     let replace = request.work == REPLACE;
-    let begin =
-        v1::VolumeImport { name: request.name.clone(), node: node.to_string(), import, replace };
+    let begin = v1::VolumeImport {
+        name: request.name.clone(),
+        node: node.to_string(),
+        import: import_id,
+        replace,
+    };
     write(&api, principal.clone(), sender, Op::VolumeImport(begin)).await?;
 
     // Look up the volume that the cluster has created for this import, and fill it.
     let status = api.leaders_status(principal.clone()).await?;
-    let new_volume = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
+    let new_volume = status.given_up_volumes.iter().find(|volume| volume.import == Some(import_id));
     let v1::Volume { number, size, .. } =
         *new_volume.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
     let uploaded = match until_usable(&api, &principal, status, number).await {
@@ -396,7 +406,7 @@ async fn import(
     // Put the new volume into use, or delete it if the import has failed.
     let result = match uploaded {
         Ok(data) => {
-            let restore = v1::VolumeRestore { number, replace, import: Some(import) };
+            let restore = v1::VolumeRestore { number, replace, import: Some(import_id) };
             write(&api, principal.clone(), sender, Op::VolumeRestore(restore)).await.map(|()| data)
         }
         Err(status) => Err(status),
@@ -456,11 +466,11 @@ async fn write(
 }
 
 /// The ready node with the fewest volumes.
-fn roomiest(status: &v1::Status) -> Result<(NodeId, String), Status> {
+fn node_with_fewest_volumes(status: &v1::Status) -> Result<(NodeId, String), Status> {
     let ready = status.nodes.iter().filter(|node| node.state == NodeState::Ready.as_str());
     let volumes =
         |node: &&v1::Node| status.volumes.iter().filter(|volume| volume.node == node.id).count();
     let node =
         ready.min_by_key(volumes).ok_or_else(|| refuse("unavailable", "no node is ready"))?;
-    place_of(status, &node.id)
+    id_and_address_of(status, &node.id)
 }

@@ -1,14 +1,8 @@
-//! `discod __transfer SOCKET WORK NAME ARGUMENT SCRIPT`: pipes an archive between a shell script and
-//! the node at this control socket.
+//! The hidden command `discod __transfer`, which moves images and volumes between Docker and Disco.
+//! It pipes an archive between a shell script, which calls Docker, and the node on this machine.
 //!
-//! `disco` runs it with the person's rights when a stack moves from or to Docker. So the data stays
-//! on its machine, and the daemon needs no access to Docker. Other releases of `disco` call it too.
-//!
-//! | work | the script | `ARGUMENT` |
-//! |---|---|---|
-//! | `image` | writes the image `NAME` | not used |
-//! | `fill`, `replace` | writes the files of the volume `NAME` | the node |
-//! | `read` | reads them | the volume's number |
+//! `disco` runs this command as the logged-in user. So the data never leaves the machine, and the
+//! daemon needs no access to Docker. Other releases of `disco` call the command too.
 
 use super::first_apply::push;
 use futures_lite::{StreamExt, stream};
@@ -28,14 +22,17 @@ use std::{
 use tonic::Status;
 
 const PIECE_BYTES: usize = 64 * 1024;
-const AHEAD: usize = 4;
+const QUEUED_MESSAGES_MAX: usize = 4;
 
-/// Runs `discod __transfer SOCKET WORK NAME ARGUMENT SCRIPT`, which moves data between Docker and
-/// the node at the control socket `SOCKET`. The shell `SCRIPT` does Docker's side. `WORK` is:
+/// Runs `discod __transfer SOCKET WORK NAME ARGUMENT SCRIPT`. `SOCKET` is the node's control
+/// socket, and the shell `SCRIPT` does Docker's side of the transfer.
 ///
-/// - `read`: pipe the files of the volume `NAME`, whose number is `ARGUMENT`, into the script.
-/// - `image`: push the script's output as the image `NAME`.
-/// - `fill` or `replace`: write the script's output to the volume `NAME` on the node `ARGUMENT`.
+/// | `WORK` | effect | `ARGUMENT` |
+/// |---|---|---|
+/// | `read` | pipes the volume `NAME` into the script | the volume's number |
+/// | `image` | pushes the script's output as the image `NAME` | not used |
+/// | `fill` | creates the volume `NAME` from the script's output | the node |
+/// | `replace` | like `fill`, but replaces an existing volume | the node |
 pub(crate) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<String> = arguments.map(|it| it.to_string_lossy().into_owned()).collect();
     let Ok([socket, work, name, argument, script]) = <[String; 5]>::try_from(arguments) else {
@@ -44,8 +41,8 @@ pub(crate) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     };
     let executor = Arc::new(smol::Executor::new());
 
-    // Allow slow pings: the transfer keeps the machine busy, and a broken local connection is
-    // noticed without them.
+    // The transfer keeps the machine busy, so HTTP/2 pings may be answered late. A broken local
+    // connection is noticed without pings.
     let limits = ChannelLimits { ping_timeout: Duration::from_secs(600), ..Default::default() };
     let channel = Channel::unix(Spawner(executor.clone()), socket.into(), limits);
     let mut shell = Command::new("sh");
@@ -76,7 +73,7 @@ pub(crate) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// Uploads the archive that `child` writes to its standard output into the volume that `request`
 /// names, and waits for the node's confirmation.
 async fn fill(channel: &Channel, request: v1::VolumeAsk, mut child: Child) -> Result<(), Status> {
-    let (sender, pieces) = async_channel::bounded(AHEAD);
+    let (sender, pieces) = async_channel::bounded(QUEUED_MESSAGES_MAX);
     let mut archive = child.stdout.take().expect("it is a pipe");
 
     // Send `End` only if the child succeeds. Without it, the node discards the partial upload.
@@ -92,6 +89,7 @@ async fn fill(channel: &Channel, request: v1::VolumeAsk, mut child: Child) -> Re
     });
     let mut replies = open(channel, request, pieces).await?;
     while let Some(reply) = replies.message().await? {
+        // When the volume is complete, the node sends a summary of its data.
         if let Some(Output::Data(_)) = reply.output {
             return Ok(());
         }
@@ -119,7 +117,7 @@ async fn read(
     let mut replies = open(channel, request, no_input).await?;
 
     // Writing to the pipe blocks, so it needs a thread of its own.
-    let (sender, pieces) = async_channel::bounded::<Vec<u8>>(AHEAD);
+    let (sender, pieces) = async_channel::bounded::<Vec<u8>>(QUEUED_MESSAGES_MAX);
     let writer = thread::spawn(move || {
         while let Ok(piece) = pieces.recv_blocking() {
             child.stdin.as_ref().expect("it is a pipe").write_all(&piece)?;
@@ -131,7 +129,7 @@ async fn read(
     loop {
         let piece = match replies.message().await?.ok_or_else(ended_early)?.output {
             Some(Output::Piece(piece)) => piece,
-            // This message marks the end of a complete archive.
+            // The last message of a complete download is the count of skipped files.
             Some(Output::LeftOut(_)) => break,
             _ => continue,
         };

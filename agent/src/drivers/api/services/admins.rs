@@ -46,7 +46,7 @@ impl Api {
         // Right after startup, this node does not know yet whether the cluster keeps a list of
         // administrators. If the node signed the certificate now, it would not add the key to the
         // list, and all nodes might then reject the certificate.
-        if !self.authorizer.has_learned() {
+        if !self.authorizer.knows_admins() {
             return Err(refuse(
                 "unavailable",
                 "this node has only just started: it does not know the administrators yet",
@@ -56,13 +56,19 @@ impl Api {
         // Earlier releases know neither permissions in certificates nor the list of administrators.
         // Each feature is off until the whole cluster has been upgraded to a release that has it.
         let cluster_feature_level = self.kinds_allowed().await?;
+        // `KIND` is the feature level that introduced permissions.
         let supports_permissions = cluster_feature_level >= AdminScope::KIND;
         let has_admin_list = self.authorizer.admins().is_some();
         check_scope_is_supported(&scope, supports_permissions, has_admin_list)?;
 
         let (name, stamp_ms) = if has_admin_list {
-            self.list_admin(message, key.clone(), issuer, supports_permissions.then_some(&scope))
-                .await?
+            self.register_admin(
+                message,
+                key.clone(),
+                issuer,
+                supports_permissions.then_some(&scope),
+            )
+            .await?
         } else {
             (String::new(), wall_ms())
         };
@@ -94,16 +100,19 @@ impl Api {
     }
 
     /// Adds the public `key` to the cluster's list of administrators, through the leader. Returns
-    /// the name and the timestamp that the cluster recorded for it. `scope` holds the key's rights,
-    /// and is `None` while the cluster cannot store rights yet.
-    async fn list_admin(
+    /// the name and the timestamp that the cluster recorded for it.
+    ///
+    /// `issuer` is who has requested the certificate. `scope` holds the key's rights. It is `None`
+    /// if the cluster has not been upgraded to a release that stores rights.
+    async fn register_admin(
         &self,
         request: v1::IssueAdminRequest,
         key: Vec<u8>,
         issuer: CertificateRequester,
         scope: Option<&AdminScope>,
     ) -> Result<(String, u64), Status> {
-        // Older clients send no request id: choose a random one.
+        // The leader recognizes a repeated request by `client` and `sequence`. Older clients send
+        // no client id, so choose a random one.
         let client = if request.client == 0 {
             u64::from_be_bytes(disco_pki::random_bytes())
         } else {

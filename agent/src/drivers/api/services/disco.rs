@@ -311,7 +311,7 @@ impl Disco for DiscoService {
         let (caller, input) = split_caller(request);
         // The user's key lets the event log name who changed the volume.
         let sender = api.authorizer.user_public_key(&caller);
-        let replies = volumes::anywhere(&self.0, principal, sender, input).await?;
+        let replies = volumes::serve_on_any_node(&self.0, principal, sender, input).await?;
 
         // Keep checking the caller's rights, and end the stream if its certificate is revoked.
         let check_access =
@@ -339,12 +339,14 @@ impl Disco for DiscoService {
         let allowed = move || {
             api.authorizer.admin_manager_or_deployer(&caller, "run programs in tasks").map(drop)
         };
-        let output = exec::anywhere(&self.0, principal, input, silence).await?;
+        let output = exec::serve_on_any_node(&self.0, principal, input, silence).await?;
         Ok(Response::new(logs::while_allowed(output, allowed)))
     }
 
     type TunnelStream = tunnel::TunnelStream;
 
+    /// Opens a tunnel to a port of a task on any node, for `disco forward`. The caller's
+    /// certificate is checked again regularly, so that revoking it closes the tunnel.
     async fn tunnel(
         &self,
         request: Request<tonic::Streaming<v1::TunnelPiece>>,
@@ -355,10 +357,8 @@ impl Disco for DiscoService {
         let (caller, input) = split_caller(request);
         let allowed =
             move || api.authorizer.admin_or_manager(&caller, "connect to tasks").map(drop);
-        Ok(Response::new(logs::while_allowed(
-            tunnel::anywhere(&self.0, principal, input).await?,
-            allowed,
-        )))
+        let output = tunnel::serve_on_any_node(&self.0, principal, input).await?;
+        Ok(Response::new(logs::while_allowed(output, allowed)))
     }
 
     /// Issues an administrator's certificate. The reply also has what the client needs to connect
@@ -377,17 +377,21 @@ impl Disco for DiscoService {
         let authorities = trusted_cas.into_iter().map(|ca| ca.0).collect();
         let mut reply = v1::IssueAdminReply {
             certificate,
+            // `ca` is the active CA, and `authorities` lists all CAs that the cluster trusts.
             ca: self.0.trust.ca(),
             authorities,
             name,
             ..Default::default()
         };
-        let status = Ask::Read { stale: true, query: Query::Facts };
+
+        // Read the rest from this node's own copy of the cluster's status.
+        let read_status = Ask::Read { stale: true, query: Query::Facts };
         if let Answer::Read { view: QueryResult::Status(view), .. } =
-            self.0.replica.ask(Principal::Admin, status).await
+            self.0.replica.ask(Principal::Admin, read_status).await
         {
             reply.cluster_id = view.cluster.to_string();
             reply.cluster = view.cluster_name;
+            // The managers are the members of the Raft group.
             let managers = view.nodes.into_iter().filter(|node| node.member.is_some());
             (reply.managers, reply.addresses) =
                 managers.map(|node| (node.id.to_string(), node.address)).unzip();

@@ -47,7 +47,7 @@ impl Join for JoinService {
     ) -> Result<Response<v1::JoinReply>, Status> {
         let too_many =
             || refuse("busy", "too many nodes want to join at once; try again in a second");
-        if !self.0.throttle.may_check(source_of(request.extensions()), Instant::now()) {
+        if !self.0.throttle.allows_token_check(source_of(request.extensions()), Instant::now()) {
             return Err(too_many());
         }
 
@@ -61,17 +61,20 @@ impl Join for JoinService {
             .map(Vec::from)
             .unwrap_or_default();
         let request = request.into_inner();
-        let _refusal_permit = match self.0.is_invited(&request, &session).await {
-            true => {
-                // The caller has a valid token. Mark its connection as trusted, so that the server
-                // does not close the connection to make room for unknown callers.
-                if let Some(caller_status) = caller_status {
-                    caller_status.set(true);
-                }
-                None
+        let _refusal_permit = if self.0.is_invited(&request, &session).await {
+            // The caller has a valid token. Mark its connection as trusted, so that the server
+            // does not close the connection to make room for unknown callers.
+            if let Some(caller_status) = caller_status {
+                caller_status.set(true);
             }
-            false if !self.0.throttle.may_guess(Instant::now()) => return Err(too_many()),
-            false => Some(self.0.throttle.refusals.try_acquire().ok_or_else(too_many)?),
+            None
+        } else {
+            // The token seems wrong, but this node's state may be outdated, so the leader decides.
+            // Limit both the rate of such requests and how many are in progress.
+            if !self.0.throttle.allows_wrong_token(Instant::now()) {
+                return Err(too_many());
+            }
+            Some(self.0.throttle.refusals.try_acquire().ok_or_else(too_many)?)
         };
 
         self.0.activity.note(ActivityKind::ClientRequest);
@@ -112,6 +115,7 @@ impl Api {
     pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
         let (token, request) = match request.signed {
             Some(signed) => self.check_signed(signed, session)?,
+            // An older client does not sign the request, but sends the token's secret.
             None if request.token_secret.len() > SECRET_BYTES_MAX => {
                 let bytes = request.token_secret.len();
                 return Err(refuse(
@@ -150,6 +154,7 @@ impl Api {
             memory: request.memory,
             labels: request.labels.into_iter().collect(),
             instance: Some(request.instance).filter(|instance| !instance.is_empty()),
+            // The newest format version of the Raft log that the node can read.
             newest_known_kind: request.commands_known,
         };
         Ok(Ask::Join { token, node })
@@ -173,13 +178,13 @@ impl Api {
             key: TokenKey(key),
             // If the cluster itself has launched the joining machine, this identifies that launch.
             launch,
-            // The client has not sent the token's secret, as older clients do.
+            // Only older clients send the token's secret. This client has signed with it instead.
             sent: false,
         };
         let proof = TokenProof { shown: claimed_token, signature };
         let purpose = SignaturePurpose::Join { session: &session, request: &signed.request };
-        // The signature also covers the digest of the cluster's CA, which makes it useless in
-        // another cluster.
+        // The signature must also name one of this cluster's CAs (`authorities`), which makes it
+        // useless in another cluster.
         //
         // A wrong signature might just mean that the client signed the request for an earlier
         // connection that has since broken. So answer `stale`, which lets the client try again.

@@ -1,11 +1,7 @@
 //! The gRPC service through which nodes call each other.
 //!
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft
-//! messages, snapshots, membership changes and forwarded requests. The answer to each report
-//! contains the managers and their keys. A node that has no Raft data yet knows the managers only
-//! from these answers, and accepts manager-only requests only from the nodes listed there. So a new
-//! node cannot become a Raft member until its first report is answered. This takes about a second,
-//! because a node reports once a second.
+//! messages, snapshots, membership changes and forwarded requests.
 
 use crate::drivers::api::{
     Api,
@@ -47,8 +43,12 @@ pub(crate) struct PeerService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    /// Receives a manager's stream of Raft messages. Passes each batch to the replica (this node's
-    /// cluster logic), together with the sender's clock readings.
+    /// Receives a manager's stream of Raft messages, and passes each batch to the replica (this
+    /// node's cluster logic).
+    ///
+    /// A node without Raft data learns who the managers are from the answers to its reports. So a
+    /// new node refuses Raft messages until its first report is answered, which takes about a
+    /// second.
     async fn raft(
         &self,
         request: Request<Streaming<v1::RaftBatch>>,
@@ -66,6 +66,8 @@ impl Peer for PeerService {
             }
             let to = member(batch.to_member)?;
             let state = from_proto::records("state", &batch.state)?;
+            // Besides its clocks, the sender reports its disk latency, the id of its current run,
+            // whether it is about to leave, and a summary of its state for comparison.
             let clocks = ClockReadings {
                 wall_ms: batch.wall_ms,
                 cluster_ms: batch.cluster_ms,
@@ -104,7 +106,7 @@ impl Peer for PeerService {
         })?;
 
         let _one_at_a_time =
-            self.0.snapshots.try_lock().ok_or_else(|| {
+            self.0.large_upload_lock.try_lock().ok_or_else(|| {
                 refusal::refuse("busy", "this node is receiving another snapshot")
             })?;
         let mut data = Vec::with_capacity(total);
@@ -218,17 +220,18 @@ impl Peer for PeerService {
 
     type CallbacksStream = logs::Replies<v1::CallbackRequest>;
 
-    /// Opens a stream on which the leader asks the calling node to open connections to it. This
-    /// serves nodes that accept no incoming connections.
+    /// Serves a node that accepts no incoming connections. That node calls this method, and keeps
+    /// the returned stream open. Each message on the stream asks that node to connect to this
+    /// manager.
+    ///
+    /// The stream ends if the node's certificate is no longer accepted.
     async fn callbacks(
         &self,
         request: Request<Done>,
     ) -> Result<Response<Self::CallbacksStream>, Status> {
         let from = self.0.authorizer.node(&request)?;
-        // With callbacks, the leader does not connect to a node, but asks the node to open the
-        // connection. Allow this only for a node that the leader cannot reach. Otherwise an
-        // attacker with a copy of a node's key could connect from any address and receive the
-        // requests that are meant for that node.
+        // Allow callbacks only for a node that the leader cannot reach. Otherwise an attacker with
+        // a copy of a node's key could connect from any address and receive that node's requests.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
         if !status.nodes.iter().any(|node| node.id == from.to_string() && node.cannot_be_called) {
             return Err(refusal::refuse(
@@ -257,7 +260,7 @@ impl Peer for PeerService {
         let api = self.0.clone();
         let (caller, query) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.manager(&caller, "read logs").map(drop);
-        Ok(Response::new(logs::while_allowed(logs::here(&self.0, &query).await?, allowed)))
+        Ok(Response::new(logs::while_allowed(logs::serve_locally(&self.0, &query).await?, allowed)))
     }
 
     /// Makes this node a member of the Raft group at a manager's request, which includes the
@@ -338,7 +341,10 @@ impl Peer for PeerService {
         let api = self.0.clone();
         let (caller, input) = crate::drivers::api::split_caller(request);
         let allowed = move || api.authorizer.manager(&caller, "read and write volumes").map(drop);
-        Ok(Response::new(logs::while_allowed(volumes::here(&self.0, input).await?, allowed)))
+        Ok(Response::new(logs::while_allowed(
+            volumes::serve_locally(&self.0, input).await?,
+            allowed,
+        )))
     }
 
     type TaskExecStream = exec::ExecReplies;

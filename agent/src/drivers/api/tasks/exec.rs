@@ -33,15 +33,16 @@ pub(crate) type ExecReplies = Replies<v1::ExecOutput>;
 ///
 /// # Errors
 /// No such task is running, its node cannot be reached, or the program cannot run.
-pub(crate) async fn anywhere(
+pub(crate) async fn serve_on_any_node(
     api: &Arc<Api>,
     principal: Principal,
     mut input: Streaming<v1::ExecInput>,
     silence: Option<Duration>,
 ) -> Result<ExecReplies, Status> {
     let (start, options) = start_of(&mut input).await?;
+    // `unreachable` says why the leader cannot connect to the task's node, if it cannot.
     let FoundTask { task, node, address, unreachable } =
-        find_during_election(api, principal, &start.task).await?;
+        find_waiting_for_leader(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
     if node == api.node {
         return run(api, start, options, input).await;
@@ -56,9 +57,9 @@ pub(crate) async fn anywhere(
 /// can be on any node. Dropping the future ends the program.
 ///
 /// # Errors
-/// The program cannot run, or has failed. If it has failed, the task's log gets the end of its
-/// standard error output, with `name`.
-pub(crate) async fn to_its_end(
+/// The program cannot run, or has failed. After a failure, the last part of the program's standard
+/// error is written to the task's log, labelled with `name`.
+pub(crate) async fn run_to_completion(
     api: &Arc<Api>,
     (node, address): &(NodeId, String),
     task: &str,
@@ -188,8 +189,9 @@ async fn start_of(
 }
 
 /// Like [`find`], but waits for a new leader if the current one gives way, for example because its
-/// disk pauses. The client cannot retry by itself: it does not know whether the program has started.
-async fn find_during_election(
+/// disk pauses. The client cannot retry by itself: it does not know whether the program has
+/// started.
+async fn find_waiting_for_leader(
     api: &Api,
     principal: Principal,
     name: &str,
@@ -312,15 +314,7 @@ async fn run(
                 "this node already runs as many `disco exec` commands as it can; try again later",
             ));
         }
-        Err(error) if error.kind() == ErrorKind::InvalidInput => {
-            return Err(refuse(error_code, error.to_string()));
-        }
-        Err(error) => {
-            return Err(refuse(
-                "unavailable",
-                format!("the runner (the process that runs tasks) does not answer: {error}"),
-            ));
-        }
+        Err(error) => return Err(start_error(&error, error_code)),
     };
 
     let mut writer = connection.writer();
@@ -344,34 +338,47 @@ async fn run(
     Ok(Box::pin(stream::unfold(
         (connection, (inputs, awake)),
         |(mut connection, guards)| async move {
-            let output = match connection.read().await {
-                Ok(Some(ExecOutput::Out(data))) => Ok(Out::Out(data)),
-                Ok(Some(ExecOutput::Err(data))) => Ok(Out::Err(data)),
-                Ok(Some(ExecOutput::Ended(ProcessExit::Code(code)))) => Ok(Out::ExitCode(code)),
-                Ok(Some(ExecOutput::Ended(ProcessExit::Signal(signal)))) => {
-                    Ok(Out::ExitSignal(signal))
-                }
-                Ok(
-                    Some(
-                        ExecOutput::Ended(ProcessExit::Unknown)
-                        | ExecOutput::Started
-                        | ExecOutput::Refused(_),
-                    )
-                    | None,
-                ) => return None,
-                Err(error) => Err(refuse(
-                    "unavailable",
-                    format!(
-                        "the runner (the process that runs tasks) has stopped answering: {error}"
-                    ),
-                )),
-            };
-            Some((
-                output.map(|output| v1::ExecOutput { output: Some(output) }),
-                (connection, guards),
-            ))
+            let reply = to_reply(connection.read().await)?;
+            Some((reply, (connection, guards)))
         },
     )))
+}
+
+/// Converts the `error` with which the start of a program has failed. If the runner has rejected
+/// the request, the result has the code `rejection_code`.
+fn start_error(error: &std::io::Error, rejection_code: &'static str) -> Status {
+    if error.kind() == ErrorKind::InvalidInput {
+        return refuse(rejection_code, error.to_string());
+    }
+    refuse(
+        "unavailable",
+        format!("the runner (the process that runs tasks) does not answer: {error}"),
+    )
+}
+
+/// Converts the runner's next message about a program into a reply for the client. Returns `None`
+/// if the stream of replies must end.
+fn to_reply(
+    message: std::io::Result<Option<ExecOutput>>,
+) -> Option<Result<v1::ExecOutput, Status>> {
+    let message = match message {
+        Ok(message) => message?,
+        Err(error) => {
+            let reason =
+                format!("the runner (the process that runs tasks) has stopped answering: {error}");
+            return Some(Err(refuse("unavailable", reason)));
+        }
+    };
+    let output = match message {
+        ExecOutput::Out(data) => Out::Out(data),
+        ExecOutput::Err(data) => Out::Err(data),
+        ExecOutput::Ended(ProcessExit::Code(code)) => Out::ExitCode(code),
+        ExecOutput::Ended(ProcessExit::Signal(signal)) => Out::ExitSignal(signal),
+        ExecOutput::Ended(ProcessExit::Unknown) | ExecOutput::Started | ExecOutput::Refused(_) => {
+            return None;
+        }
+    };
+    Some(Ok(v1::ExecOutput { output: Some(output) }))
 }
 
 fn size(size: v1::TerminalSize) -> TerminalSize {

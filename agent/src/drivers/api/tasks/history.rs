@@ -166,9 +166,9 @@ struct NodeSource {
 }
 
 impl NodeSource {
-    /// Sends this node's history blocks to the reader, without the services that the reader may not
-    /// see. Stops when they end or the reader has left, and fails if the node is silent for too
-    /// long.
+    /// Reads the history blocks of one node, and sends them to the client, without the services
+    /// that the client may not see. Stops when the blocks end or the client has left. Fails if the
+    /// node is silent for too long.
     async fn forward(&self, request: v1::HistoryRequest) -> Result<(), Status> {
         let timeout_error = || refuse("unavailable", "it does not answer");
         let mut blocks =
@@ -181,6 +181,7 @@ impl NodeSource {
             if let Some(project) = &self.project {
                 block.services.retain(|it| project.owns(&it.service));
             }
+            // The second argument is the error message, which is empty for a success.
             self.send(Some(block), String::new()).await;
         }
         Ok(())

@@ -1,11 +1,8 @@
 //! Serves the Unix sockets that are mounted into the containers of tasks: one for the cluster's
-//! key-value store, and one that emulates Docker's API. Each task has its own sockets, so the
-//! socket on which a request arrives identifies the task.
+//! key-value store, and one that emulates Docker's API. Each task has its own sockets.
 //!
-//! A socket must exist before its container starts. So this module intercepts the daemon's commands
-//! (`TaskCall`) to the runner, the process that starts and stops containers, and delays those about
-//! a task until its sockets exist. Socket files are created and removed by `disk`, a thread that
-//! runs file operations in order.
+//! A socket must exist before its container starts. So this module delays the daemon's commands to
+//! the runner (the process that starts and stops containers) until the task's sockets exist.
 
 use super::{
     docker::DockerApi,
@@ -47,7 +44,7 @@ const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct KeySockets {
     folder: PathBuf,
     /// For each task with sockets, the queue of its calls. Dropping it closes the sockets.
-    open: BTreeMap<TaskNumber, Sender<TaskCall>>,
+    call_queues: BTreeMap<TaskNumber, Sender<TaskCall>>,
     writers: ClientIdPool,
     disk: DiskQueue,
     runner: Sender<TaskCall>,
@@ -55,7 +52,13 @@ pub(crate) struct KeySockets {
 
 impl KeySockets {
     pub(crate) fn new(folder: PathBuf, disk: DiskQueue, runner: Sender<TaskCall>) -> KeySockets {
-        KeySockets { folder, open: BTreeMap::new(), writers: ClientIdPool::default(), disk, runner }
+        KeySockets {
+            folder,
+            call_queues: BTreeMap::new(),
+            writers: ClientIdPool::default(),
+            disk,
+            runner,
+        }
     }
 
     /// Opens the sockets of the tasks that an earlier daemon has left running, and deletes the
@@ -74,11 +77,11 @@ impl KeySockets {
         });
     }
 
-    /// Intercepts a command on its way to the runner. `Start` opens the task's sockets, and
-    /// `Forget`, which discards a task that has ended, removes them.
+    /// Intercepts a command on its way to the runner. `Start` begins to create the task's sockets,
+    /// and `Forget`, which discards a task that has ended, removes them.
     ///
-    /// If the task has sockets, the command is queued, to be forwarded once they exist, and `None`
-    /// is returned. Any other command is returned, and the caller must send it to the runner.
+    /// If the task needs sockets, queues the command until they are ready, and returns `None`.
+    /// Otherwise returns the command, which the caller must send to the runner.
     #[allow(clippy::disallowed_methods, reason = "deletes in the disk queue")]
     pub(crate) fn intercept_call(&mut self, api: &Arc<Api>, call: TaskCall) -> Option<TaskCall> {
         let task = match &call {
@@ -95,13 +98,14 @@ impl KeySockets {
                 return Some(call);
             }
         };
-        let Some(calls) = self.open.get(&task) else { return Some(call) };
+        let Some(calls) = self.call_queues.get(&task) else { return Some(call) };
 
         let is_forgotten = matches!(call, TaskCall::Forget { .. });
         let _ = calls.try_send(call);
         if is_forgotten {
-            self.open.remove(&task);
+            self.call_queues.remove(&task);
             let folder = self.folder_of(task);
+            // `disk` runs file operations in order, on another thread.
             self.disk.push(move || drop(fs::remove_dir_all(folder)));
         }
         None
@@ -111,24 +115,26 @@ impl KeySockets {
         self.folder.join(task.0.to_string())
     }
 
-    /// Creates and serves the sockets that the task in `order` needs. Also creates the queue that
-    /// delays the runner's commands about this task until the sockets exist. Does nothing if the
-    /// task needs no socket, or has its sockets already.
+    /// Creates and serves the sockets that the task in `order` needs. A request is attributed to
+    /// the task on whose socket it arrives. Does nothing if the task needs no socket, or has its
+    /// sockets.
+    ///
+    /// Also creates the queue that holds the task's commands to the runner until the sockets exist.
     fn open(&mut self, api: &Arc<Api>, order: &TaskOrder) {
         let task = order.number;
-        let has_keys = order.spec.key_access().is_some();
+        let uses_key_value_store = order.spec.key_access().is_some();
         // A task that mounts Docker's socket gets the emulation if this node has no real Docker, or
         // if its service explicitly asks for the emulation.
         let emulates_docker = order.spec.mounts_docker_socket()
             && (api.docker.is_none() || order.spec.chooses_docker_api());
-        if !(has_keys || emulates_docker) || self.open.contains_key(&task) {
+        if !(uses_key_value_store || emulates_docker) || self.call_queues.contains_key(&task) {
             return;
         }
 
         let (folder, service) = (self.folder_of(task), order.service.clone());
         let listeners = self.disk.run(move || {
             let create = |name| listen_or_log(&folder, name, &service, task);
-            let keys = if has_keys { create(key_socket::NAME) } else { None };
+            let keys = if uses_key_value_store { create(key_socket::NAME) } else { None };
             let docker = if emulates_docker { create(docker_api::NAME) } else { None };
             [keys, docker]
         });
@@ -137,7 +143,7 @@ impl KeySockets {
             api: api.clone(),
             task,
             project: ProjectName::from_full_name(&order.service),
-            // The pool of client ids under which tasks write to the key-value store.
+            // Each write to the key-value store needs a client id, which is taken from this pool.
             writers: self.writers.clone(),
         };
         let (calls, queued_calls) = async_channel::unbounded();
@@ -153,7 +159,7 @@ impl KeySockets {
             }
         };
         api.peers.spawner().0.spawn(serve).detach();
-        self.open.insert(task, calls);
+        self.call_queues.insert(task, calls);
     }
 }
 

@@ -1,13 +1,8 @@
-//! Streams the log lines of a service, either from this node alone or from all nodes. Besides the
-//! output of its tasks, a client can ask for the HTTP requests that the ingress (each node's
-//! reverse proxy) has recorded, or for the output of the configuration script, cluster.js.
+//! Streams the log lines of a service, from this node alone or from all nodes. A client can also
+//! ask for a service's recorded HTTP requests, or for the output of the configuration script.
 //!
-//! Lines from several nodes are merged by time. A node that sends nothing for a moment is left out
-//! of the merge until it sends a line again, so that it does not block the others. If a node cannot
-//! be reached, the merge adds a line about that failure and continues.
-//!
-//! Each node allows only a limited number of open streams. So a node that has only old logs of the
-//! service is read once, and its stream is reopened only if the service gets a task there.
+//! Lines from several nodes are merged by time. The merge does not wait long for a *silent* node,
+//! which is one that has sent nothing for a moment, so that it does not block the others.
 
 use super::{history_store::ingress_log_number, requests, usage};
 use crate::drivers::api::Api;
@@ -43,21 +38,25 @@ const SILENCE: Duration = Duration::from_millis(300);
 /// is still authorized.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How many lines from one node may be queued for the merge.
-const AHEAD: usize = 16;
+const QUEUED_LINES_MAX: usize = 16;
 
 /// Returns this node's log lines for `request`: the output of a service's tasks, or its recorded
 /// HTTP requests.
 ///
 /// # Errors
 /// `busy`: too many streams. `internal`: a log file cannot be read.
-pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, Status> {
+pub(crate) async fn serve_locally(
+    api: &Arc<Api>,
+    request: &v1::LogsRequest,
+) -> Result<Lines, Status> {
     let busy = || {
         refuse("busy", "this node already serves as many log streams as it can; try again later")
     };
+    // Every stream needs a `follower`, because it also serves as the permit for one open stream.
     let follower = api.logs.follow().ok_or_else(busy)?;
     let wants_http_requests = request.requests;
     if wants_http_requests {
-        return Ok(Box::pin(requests::here(api, request, follower)?.map(Ok)));
+        return Ok(Box::pin(requests::serve_locally(api, request, follower)?.map(Ok)));
     }
 
     let filter = LineFilter {
@@ -97,6 +96,7 @@ pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Li
         }
     });
 
+    // The HTTP proxy's warnings about failed requests get a label like `web.ingress`.
     let relabel = ingress_warning_labeller(&request.service);
     Ok(Box::pin(lines.map(move |line| line.map(&relabel))))
 }
@@ -326,9 +326,14 @@ impl Merge {
             let is_idle = node.is_idle;
             let idle_signal = self.known.entry(node.id).or_insert_with(|| {
                 let (idle_signal, while_idle) = async_channel::bounded(1);
-                let (line_sender, lines) = async_channel::bounded(AHEAD);
-                let carrier =
-                    carry(self.api.clone(), node, self.request.clone(), while_idle, line_sender);
+                let (line_sender, lines) = async_channel::bounded(QUEUED_LINES_MAX);
+                let carrier = forward_node_lines(
+                    self.api.clone(),
+                    node,
+                    self.request.clone(),
+                    while_idle,
+                    line_sender,
+                );
                 self.sources.add(lines, Some(self.api.peers.spawner().0.spawn(carrier)));
                 idle_signal
             });
@@ -424,12 +429,11 @@ impl Sources {
         }
     }
 
-    /// Waits until a line arrives at any source that has no pending line. `others_wait` means that
-    /// lines of other sources are ready. In that case, waits at most `SILENCE`. On timeout, every
-    /// source that still has no line is marked as silent.
-    async fn wait(&mut self, others_wait: bool) {
-        let silence = async {
-            if !others_wait {
+    /// Waits until a line arrives at any source that has no pending line. If other sources have
+    /// lines ready, waits at most `SILENCE`, and then marks every source without a line as silent.
+    async fn wait(&mut self, others_have_lines: bool) {
+        let timeout = async {
+            if !others_have_lines {
                 return std::future::pending().await;
             }
             async_io::Timer::after(SILENCE).await;
@@ -437,22 +441,23 @@ impl Sources {
         };
 
         // Race the timer, which yields `true`, against each source, which yields `false`.
-        let mut timed_out: Pin<Box<dyn Future<Output = bool> + Send + '_>> = Box::pin(silence);
+        let mut race: Pin<Box<dyn Future<Output = bool> + Send + '_>> = Box::pin(timeout);
         for source in self.0.iter_mut().filter(|source| source.head.is_none()) {
             let next_line = async {
-                // The next `poll_is_open` notices that the stream has ended.
+                // A stream that has ended also ends the wait. The caller deals with it.
                 if let Ok(line) = source.lines.recv().await {
                     (source.head, source.silent) = (Some(line), false);
                 }
                 false
             };
-            timed_out = Box::pin(next_line.or(timed_out));
+            race = Box::pin(next_line.or(race));
         }
-        if timed_out.await {
-            self.0
-                .iter_mut()
-                .filter(|source| source.head.is_none())
-                .for_each(|source| source.silent = true);
+
+        let has_timed_out = race.await;
+        if has_timed_out {
+            for source in self.0.iter_mut().filter(|source| source.head.is_none()) {
+                source.silent = true;
+            }
         }
     }
 }
@@ -475,9 +480,10 @@ impl LogSource {
 /// Sends one node's log lines to `out`. If reading fails, sends a last line that describes the
 /// error.
 ///
-/// When following, an idle node (one without a task of the service) is read once, and followed only
-/// after `while_idle` closes, because a node serves only a few streams.
-async fn carry(
+/// A node serves only a few streams at once. So an idle node, which has no task of the service, is
+/// read once without following. `while_idle` closes when the node gets a task, and following
+/// begins.
+async fn forward_node_lines(
     api: Arc<Api>,
     node: LogNode,
     request: v1::LogsRequest,
@@ -499,7 +505,8 @@ async fn carry(
         let _ = while_idle.recv().await;
     }
 
-    // Skip the lines that the first read has already sent.
+    // Skip the lines that the first read has already sent. From a task's first new line on, all its
+    // lines are new, so its entry in `ends` is removed.
     let is_new = |line: &v1::LogLine| {
         let is_new = ends.get(&line.task).is_none_or(|end| line.end > *end);
         if is_new {
@@ -533,7 +540,7 @@ async fn copy_lines(
 ) -> Result<(), Status> {
     let wants_requests = request.requests;
     let mut lines: Lines = if node.id == api.node {
-        here(api, &request).await?
+        serve_locally(api, &request).await?
     } else {
         Box::pin(api.peers.task_logs(node.id, &node.address, request).await?)
     };
@@ -563,7 +570,7 @@ mod tests {
     fn lines_of_several_nodes_come_by_time_until_all_have_ended() {
         let mut sources = Sources::default();
         for times in [&[1, 4, 5][..], &[], &[2, 3, 9]] {
-            let (out, lines) = async_channel::bounded(AHEAD);
+            let (out, lines) = async_channel::bounded(QUEUED_LINES_MAX);
             times.iter().for_each(|at_ms| out.try_send(line(*at_ms)).expect("the queue has space"));
             sources.add(lines, None);
         }
@@ -602,9 +609,9 @@ mod tests {
     #[test]
     fn a_silent_node_does_not_delay_the_others_for_long() {
         let mut sources = Sources::default();
-        let (silent, lines) = async_channel::bounded(AHEAD);
+        let (silent, lines) = async_channel::bounded(QUEUED_LINES_MAX);
         sources.add(lines, None);
-        let (out, lines) = async_channel::bounded(AHEAD);
+        let (out, lines) = async_channel::bounded(QUEUED_LINES_MAX);
         sources.add(lines, None);
         [5, 6, 7].iter().for_each(|at_ms| out.try_send(line(*at_ms)).expect("the queue has space"));
         let before = Instant::now();

@@ -11,19 +11,17 @@ use std::{collections::VecDeque, sync::Arc};
 use tonic::Status;
 
 /// Streams the HTTP requests that this node's ingress (its HTTP proxy) has recorded for a service,
-/// as log lines, for `disco logs --requests`.
+/// as log lines, for `disco logs --requests`. `follower` is the permit for one open log stream.
 ///
 /// # Errors
 /// `invalid`: the task name in the request does not end with a task number.
-pub(super) fn here(
+pub(super) fn serve_locally(
     api: &Arc<Api>,
     request: &v1::LogsRequest,
     follower: Follower,
 ) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
     // The task can be given as `web.3` or just as `3`.
-    let parse_number = |task: &str| {
-        task.rsplit('.').next().and_then(|parse_number| parse_number.parse().ok()).map(TaskNumber)
-    };
+    let parse_number = |task: &str| task.rsplit('.').next()?.parse().ok().map(TaskNumber);
     let task = match request.task.as_str() {
         "" => None,
         task => Some(
@@ -31,12 +29,18 @@ pub(super) fn here(
                 .ok_or_else(|| refuse("invalid", format!("`{task}` is not a task")))?,
         ),
     };
-    let service = request.service.clone();
-    let since_ms = request.since_ms;
-    let newest = request.tail;
+    let filter = RequestFilter {
+        service: request.service.clone(),
+        task,
+        since_ms: request.since_ms,
+        // `--tail N` selects the newest N requests.
+        newest: request.tail,
+        // Requests are numbered, and none has been read yet.
+        after: 0,
+    };
     let reading = Reading {
         api: api.clone(),
-        wanted: RequestFilter { service, task, since_ms, newest, after: 0 },
+        filter,
         read: VecDeque::new(),
         follower,
         follow: request.follow,
@@ -51,7 +55,7 @@ pub(super) fn here(
 
 struct Reading {
     api: Arc<Api>,
-    wanted: RequestFilter,
+    filter: RequestFilter,
     read: VecDeque<v1::LogLine>,
     follower: Follower,
     follow: bool,
@@ -73,19 +77,21 @@ impl Reading {
             if self.is_over {
                 return None;
             }
-            let batch = self.api.ingress.requests(self.wanted.clone()).await;
+            let batch = self.api.ingress.requests(self.filter.clone()).await;
             let mut notice = None;
             if std::mem::take(&mut self.reports_dropped) {
                 notice = self.dropped_notice(&batch).await;
             }
 
-            // Continue after this page. The limit of `--tail` applies only to the first page.
-            if let Some(newest) = batch.requests.last() {
-                (self.wanted.after, self.wanted.newest) = (newest.number, 0);
+            if let Some(last) = batch.requests.last() {
+                self.filter.after = last.number;
+                // Remove the limit of `--tail`, which applies only to the first page.
+                self.filter.newest = 0;
             }
             self.is_over = !batch.has_more && !self.follow;
 
-            // Only the page's first line reports how many requests were missed before it.
+            // The ingress may have evicted requests since the previous page. The first line of this
+            // page reports how many.
             let mut missed = batch.missed;
             self.read = batch
                 .requests
@@ -105,7 +111,7 @@ impl Reading {
     /// Returns a notice for the client if requests older than `first_page` are missing, because the
     /// ingress evicted them from its buffer or lost them in a restart.
     async fn dropped_notice(&self, first_page: &RequestPage) -> Option<v1::LogLine> {
-        let RequestFilter { service, since_ms, .. } = &self.wanted;
+        let RequestFilter { service, since_ms, .. } = &self.filter;
         let at_ms = match first_page.evicted_before_ms {
             Some(at_ms) => at_ms,
             None => {
@@ -130,7 +136,7 @@ impl Reading {
         // `asked` has the form `GET /index.html`.
         let (method, path) = request.asked.split_once(' ').unwrap_or_default();
         // `wanted` is the client's query.
-        let service = &self.wanted.service;
+        let service = &self.filter.service;
         v1::LogLine {
             at_ms: request.at_ms,
             task: request

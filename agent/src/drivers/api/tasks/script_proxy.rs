@@ -1,7 +1,7 @@
-//! Lets a script's `fetch` reach a service by its name, as `disco forward` would.
+//! Lets `fetch` in the user's script reach a service by its name, as `disco forward` would.
 //!
-//! The executor gets the address of a proxy on the loopback (RFC 9110, CONNECT). It leads to one port
-//! of one service, lasts for one call, and has a password, because other programs can connect too.
+//! The process that runs the script gets the URL of a temporary HTTP proxy (RFC 9110, CONNECT).
+//! Each proxy leads to one port of one service, and exists only for one call of `fetch`.
 
 use super::tunnel::{self, PIECE};
 use crate::drivers::api::Api;
@@ -59,7 +59,7 @@ impl ServiceProxy {
             while let Ok((socket, _)) = listener.accept().await {
                 connections.retain(|connection| !connection.is_finished());
                 if connections.len() < CONNECTIONS_MAX {
-                    let serving = target.clone().carry(Arc::new(socket));
+                    let serving = target.clone().serve_connection(Arc::new(socket));
                     connections.push(target.api.peers.spawner().0.spawn(serving));
                 }
             }
@@ -71,7 +71,7 @@ impl ServiceProxy {
 impl Target {
     /// Serves one connection to the proxy: checks the password, opens a tunnel to the service, and
     /// copies data both ways. The host in the CONNECT request is ignored.
-    async fn carry(self: Arc<Self>, socket: Arc<Async<TcpStream>>) -> io::Result<()> {
+    async fn serve_connection(self: Arc<Self>, socket: Arc<Async<TcpStream>>) -> io::Result<()> {
         let timeout = async {
             Timer::after(HEAD_TIMEOUT).await;
             Err(io::ErrorKind::TimedOut.into())
@@ -88,6 +88,7 @@ impl Target {
             data.truncate(bytes);
             Some((Ok(v1::TunnelPiece { data, ..Default::default() }), socket))
         });
+        // The field `task` also accepts the name of a service.
         let start =
             v1::TunnelPiece { task: self.service.clone(), port: self.port, ..Default::default() };
         let opened = tunnel::open(&self.api, self.principal.clone(), start, Box::pin(input)).await;

@@ -28,7 +28,7 @@ pub(super) const PIECE: usize = 16 * 1024;
 /// # Errors
 /// No such task is running, the task's node cannot be reached, or the task does not accept the
 /// connection.
-pub(crate) async fn anywhere(
+pub(crate) async fn serve_on_any_node(
     api: &Arc<Api>,
     principal: Principal,
     mut input: Streaming<v1::TunnelPiece>,

@@ -88,10 +88,9 @@ impl Container {
         let mut labels = BTreeMap::new();
         let mut env = BTreeMap::new();
 
-        // A reverse proxy that serves all projects reads its routes from labels and environment
-        // variables, so these could redirect other projects' traffic. Show the variables and the
-        // image's labels only if the service has the permission for that (`may_label`), and never
-        // for a one-off task.
+        // A shared reverse proxy takes its routes from labels and environment variables. A service
+        // could use either to steal another project's traffic, so both need the permission
+        // `may_label`. One-off tasks get no routes from their image or environment.
         let may_configure_proxy = view.settings.may_label && !is_one_off;
         if may_configure_proxy {
             labels.clone_from(&image.labels);
@@ -100,9 +99,10 @@ impl Container {
             env.extend(declared.map(|(name, value)| (name.as_str(), value.as_str())));
         }
         let env = env.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
-        // The declared labels need no check here, because a project without that permission gets an
-        // empty description. Then add the labels that Docker Compose would set.
+
+        // Without that permission, `view.description` arrives empty, so it adds no labels.
         labels.extend(description.labels);
+        // Add the labels that Docker Compose would set.
         labels.insert("com.docker.compose.container-number".into(), view.ordinal.to_string());
         labels.insert(
             "com.docker.compose.oneoff".into(),

@@ -50,8 +50,9 @@ impl Filters {
         self.0.contains_key(name)
     }
 
-    /// Returns whether a container passes the filters. All labels must match, and one value of each
-    /// other filter. `action` is the event's action, when filtering events.
+    /// Returns whether a container passes all filters. A filter can have several values: for
+    /// `label` all must match, and for other filters one is enough. `action` is the event's action,
+    /// when filtering events.
     pub(super) fn pass(&self, container: &Container, action: &str) -> bool {
         let matches = |filter: &str, value: &str| match filter {
             "label" => match value.split_once('=') {
@@ -68,11 +69,13 @@ impl Filters {
             "container" => container.id.starts_with(value) || container.name == value,
             "status" => container.state() == value,
             "health" => container.health().unwrap_or("none") == value,
+            // A network is given by its name or its id. The id is the digest of the name.
             "network" => container
                 .networks()
                 .keys()
                 .any(|name| short_name(name) == value || digest_of(name) == value),
             "type" => value == "container",
+            // The remaining filter is `event`. `health_status` matches `health_status: healthy`.
             _ => action == value || action.split(':').next() == Some(value),
         };
         self.all(matches)

@@ -85,7 +85,6 @@ impl DockerApi {
     }
 
     /// Routes a request of Docker's API to its handler. Only requests that read are supported.
-    /// Objects are looked up by name first, and then by a prefix of their id, as in Docker.
     async fn carry_out(self, head: &Parts) -> Result<Response<Chunks>, Status> {
         // The path may start with an API version, such as `/v1.44`, which is ignored.
         let is_version = |part: &&str| {
@@ -99,11 +98,11 @@ impl DockerApi {
         };
         let parameters: Parameters =
             head.uri.query().unwrap_or_default().split('&').filter_map(parse_pair).collect();
+        if ![Method::GET, Method::HEAD].contains(&head.method) {
+            return Err(refuse("denied", ONLY_READS));
+        }
 
         match path[..] {
-            _ if ![Method::GET, Method::HEAD].contains(&head.method) => {
-                Err(refuse("denied", ONLY_READS))
-            }
             ["_ping"] => {
                 Ok(respond("text/plain", Box::pin(stream::once(Bytes::from_static(b"OK")))))
             }
@@ -113,25 +112,7 @@ impl DockerApi {
                 &usage::here(&self.api).await?,
                 self.api.node,
             ))),
-            ["containers", "json"] => {
-                let filters = Filters::read(
-                    &parameters,
-                    &["id", "name", "label", "status", "health", "network"],
-                )?;
-                let is_listed = |container: &&Container| {
-                    container.runs() || is_set(&parameters, "all") || filters.has("status")
-                };
-                let containers = self.containers().await?;
-                Ok(document(
-                    &containers
-                        .iter()
-                        .rev()
-                        .filter(is_listed)
-                        .filter(|container| filters.pass(container, ""))
-                        .map(Container::summary)
-                        .collect(),
-                ))
-            }
+            ["containers", "json"] => self.list_containers(&parameters).await,
             ["containers", name, "json"] => Ok(document(&self.container(name).await?.details())),
             ["containers", name, "logs"] => {
                 streams::logs(&self.api, &self.container(name).await?, &parameters).await
@@ -139,51 +120,75 @@ impl DockerApi {
             ["containers", name, "stats"] => {
                 Ok(streams::stats(self.api.clone(), self.container(name).await?, &parameters))
             }
-            ["networks"] | ["networks", ""] => {
-                let filters = Filters::read(&parameters, &["id", "name", "scope", "label"])?;
-                let mut names = networks(&self.containers().await?);
-                names.retain(|name| filters.pass_network(name));
-                Ok(document(&names.iter().map(|name| documents::network(name, &[])).collect()))
-            }
-            ["networks", name_or_id] => {
-                let containers = self.containers().await?;
-                let names = networks(&containers);
-                let named = names.iter().find(|name| short_name(name) == name_or_id);
-                match named
-                    .or_else(|| names.iter().find(|name| digest_of(name).starts_with(name_or_id)))
-                {
-                    Some(name) => Ok(document(&documents::network(name, &containers))),
-                    None => Err(refuse("not_found", format!("network {name_or_id} not found"))),
-                }
-            }
-            ["images", "json"] => {
-                Filters::read(&parameters, &[])?;
-                let containers = self.containers().await?;
-                let container_by_image: BTreeMap<_, _> =
-                    containers.iter().map(|container| (container.image_id(), container)).collect();
-                Ok(document(
-                    &container_by_image
-                        .values()
-                        .map(|container| container.image_document(true))
-                        .collect(),
-                ))
-            }
-            ["images", ref name @ .., "json"] => {
-                let name = unescape(&name.join("/")).unwrap_or_default();
-                let id = format!("sha256:{}", name.trim_start_matches("sha256:"));
-                let containers = self.containers().await?;
-                let named = containers
-                    .iter()
-                    .rfind(|container| full_name(&container.view.image.name) == full_name(&name));
-                match named.or_else(|| {
-                    containers.iter().find(|container| container.image_id().starts_with(&id))
-                }) {
-                    Some(image_user) => Ok(document(&image_user.image_document(false))),
-                    None => Err(refuse("not_found", format!("No such image: {name}"))),
-                }
-            }
+            ["networks"] | ["networks", ""] => self.list_networks(&parameters).await,
+            ["networks", name_or_id] => self.inspect_network(name_or_id).await,
+            ["images", "json"] => self.list_images(&parameters).await,
+            ["images", ref name @ .., "json"] => self.inspect_image(name).await,
             ["events"] => streams::events(self, &parameters).await,
             _ => Err(refuse("denied", ONLY_READS)),
+        }
+    }
+
+    /// Answers `docker ps`. Stopped containers are listed only with `all` or a `status` filter.
+    async fn list_containers(&self, parameters: &Parameters) -> Result<Response<Chunks>, Status> {
+        let filters =
+            Filters::read(parameters, &["id", "name", "label", "status", "health", "network"])?;
+        let is_listed = |container: &&Container| {
+            container.runs() || is_set(parameters, "all") || filters.has("status")
+        };
+        let containers = self.containers().await?;
+        let listed = containers
+            .iter()
+            .rev()
+            .filter(is_listed)
+            .filter(|container| filters.pass(container, ""));
+        Ok(document(&listed.map(Container::summary).collect()))
+    }
+
+    /// Answers `docker network ls`.
+    async fn list_networks(&self, parameters: &Parameters) -> Result<Response<Chunks>, Status> {
+        let filters = Filters::read(parameters, &["id", "name", "scope", "label"])?;
+        let mut names = networks(&self.containers().await?);
+        names.retain(|name| filters.pass_network(name));
+        Ok(document(&names.iter().map(|name| documents::network(name, &[])).collect()))
+    }
+
+    /// Answers `docker network inspect`. As in Docker, a name takes precedence over a prefix of an
+    /// id. A network's id is the digest of its name.
+    async fn inspect_network(&self, name_or_id: &str) -> Result<Response<Chunks>, Status> {
+        let containers = self.containers().await?;
+        let names = networks(&containers);
+        let by_name = names.iter().find(|name| short_name(name) == name_or_id);
+        let by_id = || names.iter().find(|name| digest_of(name).starts_with(name_or_id));
+        match by_name.or_else(by_id) {
+            Some(name) => Ok(document(&documents::network(name, &containers))),
+            None => Err(refuse("not_found", format!("network {name_or_id} not found"))),
+        }
+    }
+
+    /// Answers `docker image ls` with the images that the containers use. No filter is supported.
+    async fn list_images(&self, parameters: &Parameters) -> Result<Response<Chunks>, Status> {
+        Filters::read(parameters, &[])?;
+        let containers = self.containers().await?;
+        let container_by_image: BTreeMap<_, _> =
+            containers.iter().map(|container| (container.image_id(), container)).collect();
+        let images = container_by_image.values().map(|container| container.image_document(true));
+        Ok(document(&images.collect()))
+    }
+
+    /// Answers `docker image inspect` for an image that a container uses. `name_parts` is the
+    /// image's name or id, split at slashes. A name takes precedence over a prefix of an id.
+    async fn inspect_image(&self, name_parts: &[&str]) -> Result<Response<Chunks>, Status> {
+        let name = unescape(&name_parts.join("/")).unwrap_or_default();
+        let id = format!("sha256:{}", name.trim_start_matches("sha256:"));
+        let containers = self.containers().await?;
+        let by_name = containers
+            .iter()
+            .rfind(|container| full_name(&container.view.image.name) == full_name(&name));
+        let by_id = || containers.iter().find(|container| container.image_id().starts_with(&id));
+        match by_name.or_else(by_id) {
+            Some(container) => Ok(document(&container.image_document(false))),
+            None => Err(refuse("not_found", format!("No such image: {name}"))),
         }
     }
 

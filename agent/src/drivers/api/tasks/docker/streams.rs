@@ -129,7 +129,7 @@ pub(super) async fn logs(
     };
 
     let lines = match container.view.node == api.node {
-        true => logs::here(api, &request).await?,
+        true => logs::serve_locally(api, &request).await?,
         false => logs::merged(api.clone(), Principal::Admin, request).await?,
     };
 

@@ -55,9 +55,10 @@ impl HistoryWriter {
         )?;
         let mut length = file.metadata()?.len();
 
-        // Unless this writer wrote the file's end, it may be a partly written frame, so cut that
-        // off. This also happens on each new day, which is the time to delete old files.
-        if self.written != Some((day, length)) {
+        // After a restart, a failed write or a change of day, the file may end with a torn frame.
+        // Cut that frame off, and use the occasion to delete old files.
+        let continues_last_write = self.written == Some((day, length));
+        if !continues_last_write {
             length = intact_length(&file)?;
             file.set_len(length)?;
             self.delete_old_files(day)?;

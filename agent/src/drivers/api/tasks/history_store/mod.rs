@@ -1,30 +1,8 @@
 //! Keeps a week of each service's processor time, memory and requests on this node, by the minute.
-//! `disco top --since` and `disco ui` show it.
+//! `disco top --since` and `disco ui` show this history. A *block* holds consecutive minutes.
 //!
 //! `meter` measures a minute, `recording` collects minutes into blocks, and `files` stores the
-//! blocks. The history has no timer: the node's self-test calls [`History::record_if_due`]. Files
-//! are accessed only on helper threads, and a full or hanging disk costs nothing but history.
-//!
-//! If at least 5 requests of a service, and 1 % of them, fail on a node within a minute,
-//! `disco logs` gets a line from `web.ingress`:
-//! `disco: 30 of 40 requests failed in the last minute, most often /export (status 500)`. The line
-//! is not sent to log receivers, and `logs -f` follows it only on nodes that have a task of the
-//! service.
-//!
-//! While one of several nodes has no data, the charts show only what the others measured. Further
-//! limits:
-//!
-//! - sampling: CPU and memory are read once a minute, so a task that runs for seconds may not
-//!   appear. Changes of memory below 512 KiB or 1.6 % are recorded once they add up.
-//! - writes: a node appends to `history/` in its data folder every ten minutes, after a minute with
-//!   such a log line, and when the daemon stops. It writes nothing while all its services are idle:
-//!   no requests, under 1 % CPU, and steady memory.
-//! - a power cut: loses what was not written: up to ten active minutes, and the idle time before
-//!   them. That time is shown as not measured.
-//! - disk space: about 40 kB a day for a busy service, and at most 16 MiB a day for the node. While
-//!   the disk is full, the newest minutes wait in memory.
-//! - a removed service: loses the requests of its last minute.
-//! - a removed node: takes its history with it.
+//! blocks. Files are accessed only on helper threads, so a full or hanging disk costs only history.
 
 mod files;
 mod meter;
@@ -59,6 +37,28 @@ use std::{
 /// How long a stopping daemon waits for its history to be written.
 const SAVED_WITHIN: Duration = Duration::from_secs(1);
 
+/// The usage history of this node's services. It has no timer of its own: the daemon must call
+/// [`History::record_if_due`] regularly.
+///
+/// If at least 5 requests of a service fail on a node within a minute, and they are at least 1 % of
+/// its requests, `disco logs` shows a warning under a name like `web.ingress`:
+/// `disco: 30 of 40 requests failed in the last minute, most often /export (status 500)`. The
+/// warning is not sent to log receivers, and `logs -f` follows it only on nodes that have a task of
+/// the service.
+///
+/// # Limits
+/// - While one of several nodes has no data, the charts show only what the others measured.
+/// - CPU and memory are read once a minute, so a task that runs for seconds may not appear. Changes
+///   of memory below 512 KiB or 1.6 % are recorded once they add up.
+/// - A node appends to `history/` in its data folder every ten minutes, after a minute with a
+///   warning, and when the daemon stops. It writes nothing while all its services are idle: no
+///   requests, under 1 % CPU, and steady memory.
+/// - A power cut loses what was not written: up to ten active minutes, and the idle time before
+///   them. That time is shown as not measured.
+/// - A busy service needs about 40 kB of disk a day, and the node at most 16 MiB a day. While the
+///   disk is full, the newest minutes wait in memory.
+/// - A removed service loses the requests of its last minute. A removed node takes its history
+///   with it.
 pub(crate) struct History {
     folder: PathBuf,
     logs: Arc<Logs>,
@@ -71,6 +71,9 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Creates the history whose files are in `folder`. `runner` measures processor time and
+    /// memory, `ingress` (the HTTP proxy) counts requests, and `logs` gets the warnings about
+    /// failed requests.
     pub(crate) fn new(
         folder: PathBuf,
         logs: Arc<Logs>,
@@ -117,8 +120,11 @@ impl History {
             if let Some(current) = with_timeout(SAVED_WITHIN / 2, meter.so_far()).await {
                 self.recording().add(current);
             }
+
+            // Closing the current block queues it for writing.
             self.recording().close();
-            self.clone().write(self.writer.lock_arc().await).await;
+            let writer = self.writer.lock_arc().await;
+            self.clone().write(writer).await;
         };
         with_timeout(SAVED_WITHIN, Box::pin(save)).await;
     }
@@ -147,6 +153,7 @@ impl History {
             async move {
                 if blocks.is_empty() {
                     let read = move || reader.next_blocks().map(|blocks| (blocks, reader));
+                    // `on_disk` runs the read on a helper thread.
                     (blocks, reader) = logs.on_disk(read).await?;
                 }
                 Ok(blocks.pop().map(|block| (block, (blocks, reader))))
@@ -169,6 +176,7 @@ impl History {
             v1::HistoryRequest { since_ms, until_ms: started_ms, service: service.into() };
         let has_requests = |block: v1::HistoryBlock| {
             let mut entries = block.services.iter().flat_map(|service| &service.entries);
+            // A block may begin before `since_ms`, so ignore its entries that have ended by then.
             block.ingress_started_ms != started_ms
                 && entries.any(|entry| {
                     entry.requests > 0 && block.minute_range_of(entry).end > minute_of(since_ms)

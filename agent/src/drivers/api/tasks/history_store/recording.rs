@@ -1,10 +1,8 @@
 //! Collects the usage history of services (processor time, memory and HTTP requests per minute) in
 //! memory, and decides when it is written to disk. This module does no I/O.
 //!
-//! A block holds one or more consecutive minutes, and new minutes are appended to the open block. A
-//! minute in which a service is idle only extends the service's previous entry. So while all
-//! services are idle, the open block does not grow, and nothing is written. It reaches the disk
-//! after the next activity, or when the daemon stops.
+//! A *block* holds consecutive minutes. New minutes are appended to the *open* block. Closing that
+//! block queues it for writing, which happens after some activity, or when the daemon stops.
 
 use super::meter::Measurement;
 use disco_model::base::{
@@ -68,8 +66,7 @@ impl Recording {
         let warnings: Vec<BadMinute> = services.filter_map(|it| bad_minute(minute, it)).collect();
 
         let mut one_minute = block_of(measurement);
-        // If the HTTP proxy restarted in this minute, it has lost some counts. Mark them as
-        // unknown.
+        // Check whether the HTTP proxy restarted in this minute, which makes its counts incomplete.
         self.invalidate_partial_request_counts(&mut one_minute);
         self.append(one_minute);
 
@@ -83,7 +80,8 @@ impl Recording {
         }
 
         // A stopping daemon may add its last minute more than once, but must warn only once.
-        if !warnings.is_empty() && self.logged_minute.replace(minute) != Some(minute) {
+        if !warnings.is_empty() && self.logged_minute != Some(minute) {
+            self.logged_minute = Some(minute);
             self.unwritten_lines.extend(warnings);
             self.unwritten_lines.truncate(UNWRITTEN_LINES_MAX);
         }
@@ -106,15 +104,18 @@ impl Recording {
     }
 
     /// Appends `next`, a block of one minute, to the open block of the usage history. For a service
-    /// that stays idle, the last entry is extended instead of adding one, which keeps idle periods
-    /// small.
+    /// that stays idle, the last entry is extended instead of adding one. So while all services are
+    /// idle, the block does not grow, and nothing is written.
     fn append(&mut self, next: v1::HistoryBlock) {
         // A block covers consecutive minutes with the same kinds of measurement, and the same HTTP
         // proxy process (known by its start time). Start a new block after a gap or a change.
-        let sources = |it: &v1::HistoryBlock| (it.has_usage, it.has_traffic, it.ingress_started_ms);
-        if self.open.as_ref().is_some_and(|open| {
-            open.minute_range().end != next.first_minute || sources(open) != sources(&next)
-        }) {
+        let fits_into = |open: &v1::HistoryBlock| {
+            open.minute_range().end == next.first_minute
+                && open.has_usage == next.has_usage
+                && open.has_traffic == next.has_traffic
+                && open.ingress_started_ms == next.ingress_started_ms
+        };
+        if self.open.as_ref().is_some_and(|open| !fits_into(open)) {
             self.close();
         }
         let empty = v1::HistoryBlock { minutes: 0, services: Vec::new(), ..next };
@@ -125,13 +126,14 @@ impl Recording {
         let recorded_kib = mem::take(&mut self.memory_kib);
         let mut is_active = recorded_kib.len() != next.services.len();
         for v1::ServiceHistory { service, entries } in next.services {
+            // A block of one minute has one entry for each service.
             let mut entry = v1::HistoryEntry { offset: open.minutes, ..entries[0] };
             let previous_kib = recorded_kib.get(&service).copied().flatten();
             // A service is idle if it had no requests and hardly used the processor (`is_quiet`),
             // and its RAM usage is close to the recorded value.
             let is_idle = is_quiet(&entry) && is_close(previous_kib, entry.memory_kib);
 
-            // Repeat the old RAM value. Slow growth then adds up until it is worth recording.
+            // Keep comparing with the recorded value, so that many small changes are noticed too.
             if is_idle {
                 entry.memory_kib = previous_kib;
             }
