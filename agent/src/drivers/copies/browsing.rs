@@ -41,8 +41,7 @@ const OOM_SCORE: i32 = 1000;
 
 /// Runs `discod __browse`, the child process that reads a volume's backup for `disco cp`. It gets
 /// its instructions and the repository's files over the socket on standard input, and writes the
-/// results to descriptor 3. Without a file operation, it lists the snapshots whose ids start with
-/// the given text.
+/// results to descriptor 3.
 pub(crate) fn main() -> ExitCode {
     syscall::tune_memory();
     let _ = syscall::set_oom_score(OOM_SCORE);
@@ -52,6 +51,8 @@ pub(crate) fn main() -> ExitCode {
     ) else {
         return ExitCode::FAILURE;
     };
+    // The instructions are the repository's key, a snapshot's id, and a file operation. Without an
+    // operation, the job is to list the snapshots whose ids start with `snapshot`.
     let Ok(Some((secret, snapshot, work))) =
         receive::<(SecretValue, String, Option<FilesWork>)>(&mut repository_socket)
     else {
@@ -60,8 +61,10 @@ pub(crate) fn main() -> ExitCode {
     let Ok(secret) = secret.as_bytes().try_into().map(RepositorySecret) else {
         return ExitCode::FAILURE;
     };
+    // `false` turns progress reports off.
     let mut files = RemoteRepository::new(repository_socket, false);
 
+    // A successful result is the number of files that were skipped.
     let result = match work {
         Some(work) => send_files(&daemon, &mut files, &secret, &snapshot, &work),
         None => send_snapshots(&daemon, &mut files, &secret, &snapshot).map(|()| 0),

@@ -1,13 +1,8 @@
 //! Stores the files of a backup repository in an S3 bucket.
 //!
-//! Only the leader talks to S3. The process that backs up a volume has no access to S3, for two
-//! reasons: it runs as root, and a hijacked worker with the bucket's key could delete the backups
-//! of all volumes. The leader keeps each file on its own disk until S3 has stored it, so that a
-//! failed upload can be repeated.
-//!
-//! Disco retries a throttled request (429 or 503) for more than nine minutes, and pauses no service
-//! during that time. Other temporary failures, such as a lost connection or `400 RequestTimeout`,
-//! are retried three times. `disco restore` prints each wait.
+//! Only the leader talks to S3, because a hijacked worker with the bucket's key could delete the
+//! backups of all volumes. The leader keeps each file on its own disk until S3 has stored it, so
+//! that a failed upload can be repeated.
 
 use super::{keeper::RepositoryStore, place::PlaceFiles};
 use disco_copies::{GET_BYTES_MAX, RepositoryStorage, is_name};
@@ -29,6 +24,12 @@ const FILES_MAX: usize = 2_000_000;
 /// An object with a longer name is not ours.
 const NAME_BYTES_MAX: usize = 100;
 
+/// A backup repository in a bucket. The process that backs up a volume never uses this directly,
+/// also because it runs as root.
+///
+/// A throttled request (429 or 503) is retried for more than nine minutes, and no service is paused
+/// during that time. Other temporary failures, such as a lost connection or `400 RequestTimeout`,
+/// are retried three times. `disco restore` prints each wait.
 pub(crate) struct BucketFiles {
     s3: S3,
     /// The prefix of all the repository's keys. It ends with a slash.
@@ -44,7 +45,7 @@ impl BucketFiles {
     /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no
     /// folder after the bucket.
     pub(crate) fn new(
-        BucketAccess { folder, key }: &BucketAccess,
+        BucketAccess { folder, key: credentials }: &BucketAccess,
         spool: PathBuf,
     ) -> io::Result<BucketFiles> {
         let (bucket, prefix) = folder.path.split_once('/').ok_or_else(|| {
@@ -58,13 +59,14 @@ impl BucketFiles {
                 Client::builder(&folder.region).build().map_err(io::Error::other)?,
             )
         } else {
+            // `folder.key` is the name of the secret that holds the credentials.
             let format_error = || {
                 io::Error::other(format!(
                     "the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY",
                     folder.key
                 ))
             };
-            let (id, secret) = key.as_login().ok_or_else(format_error)?;
+            let (id, secret) = credentials.as_login().ok_or_else(format_error)?;
             S3::new(
                 &folder.endpoint,
                 &folder.region,
@@ -72,6 +74,7 @@ impl BucketFiles {
                 Credentials::new(id.trim(), secret.trim(), None),
             )
         };
+        // Each connection gets a pacer, which regulates its speed.
         Ok(BucketFiles { s3: s3.watching(blocking_pacer), prefix: format!("{prefix}/"), spool })
     }
 

@@ -221,10 +221,13 @@ pub(crate) fn serve(
     requests: &Receiver<Vec<u8>>,
     answers: &Sender<Vec<u8>>,
 ) {
+    // The lock is exclusive for pruning, and otherwise shared. Only pruning deletes files, and it
+    // must not run without the lock.
     let lock = files.lock(is_pruning);
+    let lacks_required_lock = is_pruning && lock.is_err();
     while let Ok(request) = requests.recv_blocking() {
         let result = match codec::decode::<FromChild>(&request) {
-            _ if is_pruning && lock.is_err() => {
+            _ if lacks_required_lock => {
                 Err(io::Error::other("the backup repository cannot be locked"))
             }
             Ok(FromChild::Request(request)) => {
@@ -261,11 +264,11 @@ fn answer(
     match request {
         FileRequest::Put { name, length } => {
             // `content` reads the file's `length` bytes from the next messages in `requests`.
-            let mut content = Content { asks: requests, left: length, piece: Vec::new(), read: 0 };
+            let mut content = Content { requests, left: length, piece: Vec::new(), position: 0 };
 
-            // The files under `data/` are restic packs, which hold the backed-up data and may reach
-            // 4 GiB: the listing of a large folder cannot be split. All other files must be small
-            // enough to read with one request.
+            // The files under `data/` hold the backed-up data. They may have up to 4 GiB, because
+            // the whole listing of a huge folder must fit into one of them. All other files must be
+            // small enough to read with one request.
             let length_max =
                 if name.starts_with("data/") { u32::MAX.into() } else { GET_BYTES_MAX };
             // Never overwrite an existing file, so that even the node that holds the volume cannot
@@ -354,23 +357,25 @@ fn has_room(files: &dyn RepositoryStore, is_pruning: bool, length: u64) -> io::R
 
 /// The content of a file that arrives in pieces.
 struct Content<'a> {
-    asks: &'a Receiver<Vec<u8>>,
+    requests: &'a Receiver<Vec<u8>>,
     left: u64,
     piece: Vec<u8>,
     /// How much of the piece was read.
-    read: usize,
+    position: usize,
 }
 
 impl Read for Content<'_> {
     /// Reads the file's content from the `Data` messages that follow its `Put` request, until the
     /// announced length is reached.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.read == self.piece.len() {
+        if self.position == self.piece.len() {
             if self.left == 0 {
                 return Ok(0);
             }
-            let next =
-                self.asks.recv_blocking().map_err(|_| io::Error::from(ErrorKind::UnexpectedEof))?;
+            let next = self
+                .requests
+                .recv_blocking()
+                .map_err(|_| io::Error::from(ErrorKind::UnexpectedEof))?;
             self.piece = match codec::decode::<FromChild>(&next) {
                 Ok(FromChild::Request(FileRequest::Data(piece)))
                     if !piece.is_empty() && piece.len() as u64 <= self.left =>
@@ -381,18 +386,18 @@ impl Read for Content<'_> {
                 _ => {
                     self.left = 0;
                     self.piece.clear();
-                    self.read = 0;
+                    self.position = 0;
                     return Err(io::Error::new(
                         ErrorKind::InvalidData,
                         "the file's data is incomplete",
                     ));
                 }
             };
-            (self.left, self.read) = (self.left - self.piece.len() as u64, 0);
+            (self.left, self.position) = (self.left - self.piece.len() as u64, 0);
         }
-        let count = buffer.len().min(self.piece.len() - self.read);
-        buffer[..count].copy_from_slice(&self.piece[self.read..self.read + count]);
-        self.read += count;
+        let count = buffer.len().min(self.piece.len() - self.position);
+        buffer[..count].copy_from_slice(&self.piece[self.position..self.position + count]);
+        self.position += count;
         Ok(count)
     }
 }
