@@ -1,9 +1,9 @@
-//! DNS records in Amazon's Route 53.
+//! Sets DNS records in Amazon's Route 53: the addresses of the cluster's names, and the TXT records
+//! that prove control of a name to a certificate authority.
 //!
-//! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the
-//! cluster's id and a digest of these addresses. The marker shows which addresses the cluster has
-//! set itself. The cluster never changes address records that do not match the marker. This also
-//! holds if someone has replaced the cluster's own records with others.
+//! Along with the addresses of a name, the cluster sets a *marker*: a TXT record with the cluster's
+//! id and a digest of these addresses. The cluster never changes addresses that do not match the
+//! marker, because someone else has set them.
 
 use super::DnsError;
 use disco_model::{
@@ -22,8 +22,8 @@ use std::{
 const TTL_SECS: u32 = 30;
 /// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes a few
 /// seconds.
-const KNOWN_MAX: Duration = Duration::from_secs(90);
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for this name in Route 53";
 
 /// Sets the A and AAAA records of `name` in Route 53 to `addresses`; an empty list deletes them.
@@ -154,10 +154,10 @@ pub(super) fn set_text(
     // After adding a value, wait until Route 53's servers have it.
     let started_at = Instant::now();
     while should_exist && !client.is_change_known(&change)? {
-        if started_at.elapsed() > KNOWN_MAX {
+        if started_at.elapsed() > PROPAGATION_TIMEOUT {
             return Err("the servers of Route 53 do not have the new record yet".to_owned().into());
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
