@@ -53,7 +53,8 @@ pub struct DockerWatch {
     runner: Option<PathBuf>,
     links: Links,
     replica: ReplicaHandle,
-    due: (Sender<()>, Receiver<()>),
+    /// A message on this channel triggers a new listing.
+    list_requests: (Sender<()>, Receiver<()>),
     known: Mutex<KnownContainers>,
 }
 
@@ -67,6 +68,8 @@ struct KnownContainers {
 }
 
 impl DockerWatch {
+    /// Creates a watcher for the Docker daemon at `socket`. `runner` is the socket of a runner that
+    /// has more rights than this process, if there is one.
     pub(crate) fn new(
         socket: PathBuf,
         runner: Option<PathBuf>,
@@ -78,7 +81,7 @@ impl DockerWatch {
             runner,
             links,
             replica,
-            due: async_channel::bounded(1),
+            list_requests: async_channel::bounded(1),
             known: Mutex::default(),
         })
     }
@@ -93,7 +96,7 @@ impl DockerWatch {
     /// Returns the last known list of Docker's containers, and the reason if it may be outdated.
     /// Also triggers a new listing in the background.
     pub(crate) fn containers(&self) -> (Vec<Container>, Option<String>) {
-        let _ = self.due.0.try_send(());
+        let _ = self.list_requests.0.try_send(());
         let state = self.known();
         let problem = state
             .trouble
@@ -135,7 +138,7 @@ impl DockerWatch {
     /// content is ignored.
     async fn trigger_listing_on_events(&self, mut events: Async<UnixStream>) {
         while let Ok(1..) = events.read(&mut [0; 1024]).await {
-            let _ = self.due.0.try_send(());
+            let _ = self.list_requests.0.try_send(());
         }
     }
 
@@ -153,7 +156,8 @@ impl DockerWatch {
                 Err(error) => state.trouble = Some(error.to_string()),
             });
             Timer::after(MIN_LIST_INTERVAL).await;
-            had_event = with_timeout(pause, self.due.1.recv()).await.is_some();
+            let (_, list_requests) = &self.list_requests;
+            had_event = with_timeout(pause, list_requests.recv()).await.is_some();
         }
     }
 

@@ -1,4 +1,5 @@
-//! Finds containers and their bind mounts without their engine, in proc_pid_mountinfo(5).
+//! Finds the containers on this machine and their bind mounts by reading `/proc/PID/mountinfo`.
+//! This needs no help from Docker or any other container engine.
 
 #![allow(clippy::disallowed_methods, reason = "runs in a child process")]
 
@@ -39,10 +40,10 @@ pub(super) fn other_containers(
     let host_mounts = String::from_utf8_lossy(&host_mounts);
     let host_mounts = parse(&host_mounts);
     let mut others = namespaces()?;
-    // `container` below recognizes this cluster's tasks by the cluster's id. Tasks from old
-    // releases (up to commit 88f832cc) do not show that id, so exclude them here by their recorded
-    // pids. In a local cluster, several nodes share the machine, and each has its own folder of
-    // records.
+
+    // The tasks of `cluster` normally show its id in their mounts. Tasks from old releases (up to
+    // commit 88f832cc) do not, so exclude them by their recorded pids. Several nodes can share this
+    // machine, each with its own folder of records.
     for task in runners_of_cluster(runner).iter().flat_map(|it| record::all_in(it)).flatten() {
         if disco_os::syscall::process_started(task.pid) == Some(task.started)
             && let Some(namespace) = namespace_of(task.pid)
@@ -113,7 +114,7 @@ fn identify(
     pid: u32,
 ) -> Option<NeighbourIdentity> {
     // The kernel ignores the source field of the `/dev/pts` mount, which is normally `devpts`.
-    // Disco uses it to label each task with `CONTAINER_LABEL_PREFIX` followed by `CLUSTER,SERVICE,IMAGE`.
+    // Disco stores a label there for each task: a prefix, followed by `CLUSTER,SERVICE,IMAGE`.
     if let Some(label) =
         container_mounts.iter().find_map(|mount| mount.source.strip_prefix(CONTAINER_LABEL_PREFIX))
     {
@@ -129,10 +130,11 @@ fn identify(
         };
     }
 
-    // Disco creates two sorts of containers without that label: those of `disco cp`, and the tasks
-    // of earlier releases. Only the latter have an ordinary `devpts` mount.
+    // A container of `disco cp` has no label and no `devpts` mount. A task of an earlier release
+    // has no label either, but does have that mount.
     let has_devpts = container_mounts.iter().any(|mount| mount.source == "devpts");
-    if is_mounted_by_disco(root_mount) && !has_devpts {
+    let is_for_disco_cp = is_mounted_by_disco(root_mount) && !has_devpts;
+    if is_for_disco_cp {
         return None;
     }
     let program = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();

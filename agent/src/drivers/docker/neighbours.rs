@@ -95,20 +95,22 @@ fn answer(
     }
 
     let docker_answer = socket_of(docker_host).and_then(|socket| {
-        // On a thread, because the mount of any container may hang.
+        // `ask_docker` also examines the folders that containers mount. Such a folder may hang, so
+        // use a thread that can be abandoned after a timeout.
         let (sender, answer) = mpsc::channel();
         let query = query.clone();
         thread::spawn(move || _ = sender.send(smol::block_on(ask_docker(&socket, &query))));
         answer.recv_timeout(DOCKER_MAX).ok()?.ok()
     });
-    let DockerAnswer { ids, mut neighbours, mut report } = docker_answer.unwrap_or_default();
+    let DockerAnswer { ids: docker_ids, mut neighbours, mut report } =
+        docker_answer.unwrap_or_default();
     if !query.folders.is_empty() {
-        neighbours.extend(mounts::other_containers(runner, cluster, &ids)?);
+        neighbours.extend(mounts::other_containers(runner, cluster, &docker_ids)?);
     }
 
     for folder in &query.folders {
         // A container that Compose started from the same project folder is probably another
-        // instance of the same service.
+        // instance of the same service. `shared_with` marks it as `is_second_writer`.
         let project =
             query.project_folder.as_deref().or_else(|| enclosing_project_folder(&folder.path));
         for shared in
