@@ -45,7 +45,7 @@ impl Queue {
 
     /// Notes the log's length. Returns how many unsent bytes were lost because the whole log was
     /// deleted or emptied.
-    pub(super) fn look(&mut self) -> io::Result<u64> {
+    pub(super) fn poll_log_file(&mut self) -> io::Result<u64> {
         let metadata = self.log.metadata()?;
         let mut lost = 0;
         if metadata.len() < self.length {

@@ -39,6 +39,7 @@ impl Requests {
                 lines.push(self.line(request, lost_bytes));
             }
             match lines.last() {
+                // Get the next page. In these lines, `end` is the number of the request.
                 Some(last) if batch.has_more && lines.len() < BATCH_LINES => {
                     filter.after = last.end
                 }

@@ -1,9 +1,9 @@
-//! Sends the logs of one service's tasks on this node to an external log collector (the receiver).
-//! Takes a batch from each task in turn, retries after failures, and counts the output that is
-//! lost.
+//! Sends the logs of one service's tasks on this node to an external log collector (the
+//! *receiver*). Takes a batch from each task in turn, retries after failures, and counts the output
+//! that is lost.
 //!
-//! The cluster logic provides a `DrainOrder`, the sender's current instructions. It names the
-//! receiver and the service's current tasks, and says whether to send the HTTP request log too.
+//! A `DrainOrder` is the configuration of such a log drain: the receiver, the service's current
+//! tasks, and whether to send the service's HTTP request log too.
 
 use super::{
     queue::Queue,
@@ -24,7 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// With more than this waiting, the next batch follows without a pause.
 const BEHIND_BYTES: u64 = 16 * 1024;
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -54,14 +54,29 @@ pub(super) struct DrainSender {
     tasks_without_queue: Option<BTreeSet<TaskNumber>>,
     queues: BTreeMap<TaskNumber, Queue>,
     connection: Option<Connection>,
-    /// Since when, and why.
-    failure: Option<(Instant, String)>,
-    /// When last, and how many bytes in all.
-    dropped: Option<(Instant, u64)>,
-    reported: (Instant, Vec<DrainProblem>),
+    failure: Option<Failure>,
+    dropped: Option<DroppedOutput>,
+    problems_checked_at: Instant,
+    reported_problems: Vec<DrainProblem>,
+}
+
+/// An unbroken series of failed attempts to send.
+struct Failure {
+    since: Instant,
+    /// The reason for the latest failure.
+    reason: String,
+}
+
+/// Output that will never reach the receiver.
+#[derive(Clone, Copy)]
+struct DroppedOutput {
+    last_at: Instant,
+    total_bytes: u64,
 }
 
 impl DrainSender {
+    /// Creates the sender for the logs of `service`. `requests` supplies the service's HTTP request
+    /// log. The tasks' log files are opened later, when sending begins.
     pub(super) fn new(
         logs: Arc<Logs>,
         requests: Requests,
@@ -69,22 +84,20 @@ impl DrainSender {
         node: String,
         order: DrainOrder,
     ) -> DrainSender {
-        let ordered_at = Instant::now();
-        let queues = BTreeMap::new();
-        let reported = (Instant::now(), Vec::new());
         DrainSender {
             logs,
             requests,
             service,
             node,
             order,
-            order_changed_at: ordered_at,
+            order_changed_at: Instant::now(),
             tasks_without_queue: None,
-            queues,
+            queues: BTreeMap::new(),
             connection: None,
             failure: None,
             dropped: None,
-            reported,
+            problems_checked_at: Instant::now(),
+            reported_problems: Vec::new(),
         }
     }
 
@@ -94,8 +107,8 @@ impl DrainSender {
     pub(super) fn handle_order(&mut self, order: Option<DrainOrder>) {
         match order {
             Some(order) if order != self.order => {
-                // Note the tasks whose log files must be looked for. Before the first search this
-                // is `None`, and that search covers all tasks anyway.
+                // Remember to open the log files of these tasks. The set is `None` until the log
+                // folder is first scanned, and that scan finds the files of all tasks anyway.
                 if let Some(tasks) = &mut self.tasks_without_queue {
                     tasks.extend(&order.tasks);
                 }
@@ -118,53 +131,65 @@ impl DrainSender {
     /// Sends one batch of each task's log, and one of the HTTP request log, to the external
     /// receiver. Returns how long to pause before the next call.
     pub(super) fn send_some(&mut self) -> Duration {
-        match self
+        let sent = self
             .update_queues()
             .and_then(|()| self.send_batches())
-            .and_then(|()| self.send_requests())
-        {
+            .and_then(|()| self.send_requests());
+        let request_count = match sent {
+            Ok(request_count) => request_count,
             Err(error) => {
                 self.connection = None;
-
                 // Back off: wait about as long as the failures have lasted.
-                self.note_failure(error.to_string()).clamp(LOOK_EVERY, RETRY_MAX)
+                let failing_for = self.note_failure(error.to_string());
+                return failing_for.clamp(POLL_INTERVAL, RETRY_MAX);
             }
-            Ok(_) if self.queues.values().any(|queue| queue.waiting_bytes() > BEHIND_BYTES) => {
-                Duration::ZERO
-            }
+        };
 
-            // Poll sooner on a busy site, because the ingress keeps only its latest requests.
-            Ok(request_count) => LOOK_EVERY / (1 + request_count as u32 / 8),
+        let has_backlog = self.queues.values().any(|queue| queue.waiting_bytes() > BEHIND_BYTES);
+        if has_backlog {
+            return Duration::ZERO;
         }
+        // The HTTP proxy keeps only its latest requests, so poll a busy site sooner: twice as often
+        // after 8 requests, three times as often after 16, and so on.
+        POLL_INTERVAL / (1 + request_count as u32 / 8)
     }
 
-    /// Returns the current problems with sending the logs, a lasting failure and the number of lost
-    /// bytes, if they differ from the last report. Checks at most every `REPORT_EVERY`.
+    /// Returns the current problems with sending the logs, if they differ from the last report.
+    /// There can be two problems: sending keeps failing, or output was lost. Checks at most every
+    /// `REPORT_EVERY`.
     pub(super) fn poll_troubles(&mut self) -> Option<Vec<DrainProblem>> {
-        let (last_checked_at, _) = &self.reported;
-        if last_checked_at.elapsed() < REPORT_EVERY {
+        if self.problems_checked_at.elapsed() < REPORT_EVERY {
             return None;
         }
-        // `dropped` has the time of the last loss, and the total of lost bytes. After a long time
-        // without a further loss, stop showing it as a problem, and leave a note in the log
-        // instead.
-        if let Some((_, bytes)) = self.dropped.take_if(|(at, _)| at.elapsed() > GIVE_UP_AFTER) {
+        self.expire_old_loss();
+        let lost_bytes = self.dropped.map_or(0, |dropped| dropped.total_bytes)
+            + self.queues.values().map(Queue::overflow_bytes).sum::<u64>();
+
+        let mut problems = Vec::new();
+        if let Some(failure) = &self.failure
+            && failure.since.elapsed() >= FAILURE_GRACE_PERIOD
+        {
+            problems.push(DrainProblem::Fails { reason: failure.reason.clone() });
+        }
+        if lost_bytes > 0 {
+            problems.push(DrainProblem::Dropped { bytes: lost_bytes });
+        }
+
+        self.problems_checked_at = Instant::now();
+        let previous = std::mem::replace(&mut self.reported_problems, problems.clone());
+        (problems != previous).then_some(problems)
+    }
+
+    /// Stops showing lost output as a problem if nothing more was lost for a long time. Leaves a
+    /// note in the daemon's log instead.
+    fn expire_old_loss(&mut self) {
+        let expired = self.dropped.take_if(|dropped| dropped.last_at.elapsed() > GIVE_UP_AFTER);
+        if let Some(DroppedOutput { total_bytes: bytes, .. }) = expired {
             log::warn!(
                 "{bytes} bytes of the output of {} have not reached `logs.to`",
                 self.service
             );
         }
-        let bytes = self.dropped.map_or(0, |(_, bytes)| bytes)
-            + self.queues.values().map(Queue::overflow_bytes).sum::<u64>();
-        let lasting_failure =
-            self.failure.iter().filter(|(since, _)| since.elapsed() >= FAILURE_GRACE_PERIOD);
-        let mut problems: Vec<_> = lasting_failure
-            .map(|(_, reason)| DrainProblem::Fails { reason: reason.clone() })
-            .collect();
-        problems.extend((bytes > 0).then_some(DrainProblem::Dropped { bytes }));
-        let (_, previous) =
-            std::mem::replace(&mut self.reported, (Instant::now(), problems.clone()));
-        (problems != previous).then_some(problems)
     }
 
     /// Returns whether the sender's thread can exit: nothing is left to send, and no problem is
@@ -173,22 +198,20 @@ impl DrainSender {
         let has_work = self.has_log_sources()
             || !self.queues.is_empty()
             || self.order_changed_at.elapsed() <= FINAL_OUTPUT_DELAY;
-        !has_work && self.dropped.is_none() && self.reported.1.is_empty()
+        !has_work && self.dropped.is_none() && self.reported_problems.is_empty()
     }
 
     /// Brings the send queues (one per task log) up to date: opens new logs, checks each for new or
     /// lost output, and removes the queues of ended tasks once they are empty.
     fn update_queues(&mut self) -> io::Result<()> {
-        // The time since the last new instructions. They change whenever a task ends, so all ended
-        // tasks have been gone for at least this long.
+        // The order lists the current tasks. So any task that it does not list ended at least this
+        // long ago.
         let order_age = self.order_changed_at.elapsed();
         self.find_logs()?;
         let mut lost_bytes = 0;
         for queue in self.queues.values_mut() {
-            // `look` checks the log file. If it was deleted or emptied, `look` returns how many
-            // unsent bytes were lost.
-            let deleted_bytes = queue.look()?;
-            lost_bytes += deleted_bytes;
+            // Unsent bytes are lost if the log file was deleted or emptied.
+            lost_bytes += queue.poll_log_file()?;
 
             // The service left this node long ago, so stop trying to send the rest.
             if self.order.tasks.is_empty() && order_age > GIVE_UP_AFTER {
@@ -264,6 +287,7 @@ impl DrainSender {
             match posted {
                 Posted::Taken => {
                     self.failure = None;
+                    // A line with `deleted` is a notice about bytes that were deleted unread.
                     self.count_dropped(lines.iter().map(|line| line.deleted).sum());
                 }
                 Posted::Refused(reason) => {
@@ -328,8 +352,8 @@ impl DrainSender {
         if self.failure.is_none() {
             log::warn!("cannot send the output of {} to `logs.to`: {reason}", self.service);
         }
-        let since = self.failure.as_ref().map_or_else(Instant::now, |(since, _)| *since);
-        self.failure = Some((since, reason));
+        let since = self.failure.as_ref().map_or_else(Instant::now, |failure| failure.since);
+        self.failure = Some(Failure { since, reason });
         since.elapsed()
     }
 
@@ -343,8 +367,8 @@ impl DrainSender {
                     self.service
                 );
             }
-            self.dropped =
-                Some((Instant::now(), self.dropped.map_or(0, |(_, total)| total) + bytes));
+            let total_bytes = self.dropped.map_or(0, |dropped| dropped.total_bytes) + bytes;
+            self.dropped = Some(DroppedOutput { last_at: Instant::now(), total_bytes });
         }
     }
 }
