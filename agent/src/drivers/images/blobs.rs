@@ -283,8 +283,10 @@ impl BlobStore {
     }
 
     /// Deletes all records, blobs and proofs, except those that `images` need and those that have
-    /// arrived since `new_since`. Returns the layer digests of the remaining images for which
-    /// `is_unpacked` is true, which are the layers that must stay unpacked.
+    /// arrived since `new_since`.
+    ///
+    /// `is_unpacked` says whether a remaining image must also stay unpacked. Returns the layer
+    /// digests of those images.
     ///
     /// # Errors
     /// Some files cannot be deleted.
@@ -294,7 +296,7 @@ impl BlobStore {
         new_since: SystemTime,
         is_unpacked: impl Fn(&Digest) -> bool,
     ) -> io::Result<BTreeSet<Digest>> {
-        // A time far ahead is from a wrong clock.
+        // A file that is dated over a minute into the future is not new: the clock was wrong.
         let recent_period = new_since..SystemTime::now() + Duration::from_secs(60);
         let is_new = |entry: &DirEntry| {
             entry

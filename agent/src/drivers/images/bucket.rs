@@ -1,12 +1,6 @@
-//! Stores pushed images beside the cluster's backup in a bucket or a folder, in the form of
-//! [`disco_model::services::image_backup`].
-//!
-//! The bucket's listing is the only record of what is stored. So a new leader sends nothing twice,
-//! and a lost object is sent again.
-//!
-//! Each digest is stored once, encrypted with a key from the cluster backup. Corrupted content is
-//! detected only during a restore. An image is deleted when no cluster backup has needed it for the
-//! `keep` period.
+//! Backs up the images that users have uploaded (*pushed*) to the cluster, because no registry has
+//! them. They go to the same bucket or folder as the cluster's backup. Each file is stored once, in
+//! encrypted pieces. [`disco_model::services::image_backup`] describes the format.
 
 use super::{ANY_ORIGIN, Images, blobs::BlobStore, manifest::Blob};
 use crate::drivers::copies::place::PlaceFiles;
@@ -30,6 +24,11 @@ use std::{
 /// The passphrase has 256 random bits, so scrypt need not make guesses slow.
 const SCRYPT_WORK_FACTOR: u8 = 1;
 
+/// The stored images. The bucket's listing is the only record of them, so a new leader sends
+/// nothing twice, and a lost object is sent again.
+///
+/// The encryption key comes from the cluster backup. Corrupted content is detected only during a
+/// restore. An image is deleted when no cluster backup has needed it for the `keep` period.
 struct Folder {
     bucket: Arc<dyn PlaceFiles>,
     store: BlobStore,
@@ -124,8 +123,13 @@ impl Folder {
             .filter(|(name, _, bytes)| !self.has(name, *bytes))
             .collect();
 
-        // A stored piece is never replaced, so verify the local blob before uploading.
-        if !missing.is_empty() && self.store.delete_damaged(&file.digest)? {
+        if missing.is_empty() {
+            return Ok(());
+        }
+
+        // A stored piece is never replaced, so check the local blob's digest before uploading.
+        let was_damaged = self.store.delete_damaged(&file.digest)?;
+        if was_damaged {
             return Err(io::Error::other("a file of the image was damaged on the leader's disk"));
         }
         for (name, offset, bytes) in missing {

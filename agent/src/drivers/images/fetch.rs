@@ -1,11 +1,9 @@
 //! The hidden command `discod __fetch`: does one job for the daemon, such as downloading or
 //! importing an image, and then exits. It is a separate process because TLS and JSON need memory
-//! that the daemon would not release afterwards. It gets its job over the socket at descriptor 3,
-//! and exits when the daemon does. A later process resumes unfinished downloads.
+//! that the daemon would not release afterwards.
 //!
-//! All projects share the node's store of blobs, and knowing a digest must not give access to
-//! another project's private image. So the store records which origins (registry and repository,
-//! like `ghcr.io/acme/app`) have supplied each blob, and a download reuses it only for those.
+//! An *origin* is a repository, like `ghcr.io/acme/app`. A *proof* records that an origin has a
+//! blob. Stored blobs are reused only with a proof, so a digest alone unlocks no private image.
 
 #![allow(clippy::disallowed_methods, reason = "runs in a child process")]
 
@@ -57,6 +55,8 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 /// Runs `discod __fetch`, the child process that does one job on images for the daemon. It reads
 /// its order from the socket at descriptor 3, and sends progress and the result back there. A
 /// failed job is reported that way too, and still exits with success.
+///
+/// The process exits when the daemon does. A later process resumes unfinished downloads.
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     let Some(mut socket) = syscall::take_descriptor_3().map(UnixStream::from) else {
@@ -175,20 +175,23 @@ impl Job {
                         .map(FetchReport::Platforms)
                 })
             }
-            // Import an archive. `joins` lists stored images for other architectures to combine
-            // with it, and `readable` the stored images whose blobs the sender may reuse.
-            FetchWork::Import { name, joins, readable } => archive::read(
-                io::stdin().lock(),
-                &self.store,
-                name.as_deref(),
-                joins.as_deref(),
-                readable.as_deref(),
-            )
-            .map(FetchReport::Resolved),
+            // Import an archive, and report the digest of its image. The image is combined with the
+            // stored images in `other_platforms`, and may reuse the blobs of `reusable_images`.
+            FetchWork::Import { name, joins: other_platforms, readable: reusable_images } => {
+                archive::read(
+                    io::stdin().lock(),
+                    &self.store,
+                    name.as_deref(),
+                    other_platforms.as_deref(),
+                    reusable_images.as_deref(),
+                )
+                .map(FetchReport::Resolved)
+            }
             // Parse the JSON documents of an image that the daemon has copied from another node.
             FetchWork::Read { digest } => {
                 self.store.parse_and_store_record(&digest).map(|_| FetchReport::Done)
             }
+            // Have the runner unpack the image's `missing` layers.
             FetchWork::Unpack { runner, layers, blobs, missing } => self
                 .unpack(Path::new(&runner), &layers, &blobs, &missing)
                 .map(|()| FetchReport::Done),
@@ -337,7 +340,17 @@ impl Job {
         self.daemon.done.store(0, Ordering::Relaxed);
         syscall::give_back_memory();
 
-        // Download the missing blobs on several threads.
+        self.download_blobs(&registry, missing)?;
+        self.store.record_origin_has_image(&digest, &registry.origin).map_err(ImageStoreError::Disk)
+    }
+
+    /// Downloads the `missing` blobs from `registry` on several threads. Returns at the first
+    /// error.
+    fn download_blobs(
+        &self,
+        registry: &Arc<Registry>,
+        missing: Vec<Blob>,
+    ) -> Result<(), ImageStoreError> {
         let (result_sender, results) = mpsc::channel();
         let count = missing.len();
         let queue = Arc::new(Mutex::new(missing.into_iter()));
@@ -349,8 +362,7 @@ impl Job {
             let work = move || {
                 let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
                 while let Some(blob) = next() {
-                    // `send` fails if the download of another layer has failed. Then leave the
-                    // remaining layers to the next source.
+                    // `results` is dropped at the first error, which makes all threads stop here.
                     if result_sender.send(job.layer(&registry, blob)).is_err() {
                         break;
                     }
@@ -363,8 +375,7 @@ impl Job {
         }
         drop(result_sender);
 
-        results.into_iter().collect::<Result<(), _>>()?;
-        self.store.record_origin_has_image(&digest, &registry.origin).map_err(ImageStoreError::Disk)
+        results.into_iter().collect()
     }
 
     /// Reads a document from the store, or else from the registry. A query about an image needs no
@@ -377,9 +388,9 @@ impl Job {
         self.store.document(document).or_else(|_| self.proven_document(registry, document))
     }
 
-    /// Returns an image's index, manifest or configuration, and makes sure that `registry.origin`
-    /// really has it. The stored copy is used only if that was shown before. Otherwise this
-    /// downloads the document, verifies its digest, stores it, and records that the origin has it.
+    /// Returns an image's index, manifest or configuration. Uses the stored copy only if there is a
+    /// proof that `registry.origin` has this document. Otherwise downloads the document, verifies
+    /// its digest, stores it, and records the proof.
     fn proven_document(
         &self,
         registry: &Registry,
@@ -407,7 +418,8 @@ impl Job {
             return Err(digest_mismatch_error(&digest));
         }
 
-        // Two tags of one image would write the same temporary file.
+        // Other threads may fetch the same document for another tag. Without this lock, they would
+        // write the same temporary file.
         static ADDING: Mutex<()> = Mutex::new(());
         let _lock = ADDING.lock();
         if stored().is_none() {
@@ -517,9 +529,9 @@ impl Job {
         }
     }
 
-    /// Has the runner (the root process, at the socket `runner`) unpack the `missing` layers,
-    /// lowest first. `layers` lists the digests of all of the image's unpacked layers, and `blobs`
-    /// the stored archives in the same order.
+    /// Has the runner (the root process, at the socket `runner`) unpack the `missing` layers of an
+    /// image, lowest first. `layers` has the digest of each layer's uncompressed content, and
+    /// `blobs` has the stored archives in the same order.
     fn unpack(
         &self,
         runner: &Path,
@@ -541,8 +553,8 @@ impl Job {
             match provide(&self.store, runner, blob, *layer, &layers[..index]) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add_progress(blob.bytes),
                 Ok(Some(LayerAnswer::Full { reason })) => {
-                    // This asks the daemon to free disk space, so that the next attempt can
-                    // succeed.
+                    // A failed check has a side effect: it asks the daemon to free disk space. The
+                    // next attempt can then succeed.
                     let _ = self.store.check_space(UNPACKED_SIZE_FACTOR * blob.bytes);
                     return Err(format!("cannot unpack the layer {}: {reason}", blob.digest).into());
                 }

@@ -64,26 +64,24 @@ impl Http {
         Http { agent: disco_http::agent_with_connector(config(is_local), connector), is_local }
     }
 
-    /// Whether `host`, a server on this machine, speaks HTTPS.
+    /// Probes whether `host`, a server on this machine, speaks HTTPS.
     ///
     /// # Errors
     /// It cannot be reached, or its certificate is not trusted.
     pub(super) fn is_encrypted(&self, host: &str) -> Result<bool, HttpError> {
-        let url = format!("https://{host}/v2/");
-        match self.run(
-            &HttpRequest {
-                method: &Method::HEAD,
-                url: &url,
-                accept: "*/*",
-                authorizations: &BTreeMap::new(),
-                from: 0,
-            },
-            &url,
-        ) {
+        let probe = HttpRequest {
+            method: &Method::HEAD,
+            url: &format!("https://{host}/v2/"),
+            accept: "*/*",
+            authorizations: &BTreeMap::new(),
+            from: 0,
+        };
+        match self.run(&probe, probe.url) {
             Ok(_) => Ok(true),
             Err(error) if certificate_error(&error).is_some() || is_unreachable(&error) => {
                 Err(failure(host, &error))
             }
+            // The server is there, but the request has failed. Assume that it speaks plain HTTP.
             Err(_) => Ok(false),
         }
     }

@@ -250,6 +250,55 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
     }
 }
 
+/// The `rootfs` object of an image's configuration.
+#[derive(Deserialize)]
+struct RootFs {
+    /// The digests of the uncompressed layers.
+    diff_ids: Vec<String>,
+}
+
+/// The `config` object of an image's configuration: the defaults for its containers.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Settings {
+    user: Option<String>,
+    env: Option<Vec<String>>,
+    entrypoint: Option<Vec<String>>,
+    cmd: Option<Vec<String>>,
+    working_dir: Option<String>,
+    stop_signal: Option<String>,
+    volumes: Option<BTreeMap<String, IgnoredAny>>,
+    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
+    healthcheck: Option<Healthcheck>,
+    shell: Option<Vec<String>>,
+}
+
+/// Converts an image's `settings` into the form that Disco stores. Of the exposed ports, only the
+/// lowest TCP port is kept. Fails if one of the `layer_digests` is malformed.
+fn to_image_config(settings: Settings, layer_digests: &[String]) -> Result<ImageConfig, String> {
+    Ok(ImageConfig {
+        layers: layer_digests.iter().map(|digest| digest.parse()).collect::<Result<_, _>>()?,
+        entrypoint: settings.entrypoint.unwrap_or_default(),
+        command: settings.cmd.unwrap_or_default(),
+        env: settings.env.unwrap_or_default(),
+        user: settings.user.unwrap_or_default(),
+        cwd: settings.working_dir.unwrap_or_default(),
+        stop_signal: settings.stop_signal.unwrap_or_default(),
+        volumes: settings.volumes.unwrap_or_default().into_keys().collect(),
+        port: settings
+            .exposed_ports
+            .iter()
+            .flatten()
+            .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
+            .filter(|port| *port != 0)
+            .min(),
+        start_period_ms: settings.healthcheck.as_ref().map(|check| check.start_period_ms()),
+        health: settings
+            .healthcheck
+            .and_then(|check| check.read(&settings.shell.unwrap_or_default())),
+    })
+}
+
 /// Parses an image's configuration. `layer_count` is the number of layers in its manifest. If
 /// `required_platform` is given, an image for another platform is rejected.
 ///
@@ -266,26 +315,6 @@ pub(crate) fn parse_config(
         architecture: Option<String>,
         config: Option<Settings>,
         rootfs: Option<RootFs>,
-    }
-
-    #[derive(Deserialize)]
-    struct RootFs {
-        diff_ids: Vec<String>,
-    }
-
-    #[derive(Default, Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Settings {
-        user: Option<String>,
-        env: Option<Vec<String>>,
-        entrypoint: Option<Vec<String>>,
-        cmd: Option<Vec<String>>,
-        working_dir: Option<String>,
-        stop_signal: Option<String>,
-        volumes: Option<BTreeMap<String, IgnoredAny>>,
-        exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
-        healthcheck: Option<Healthcheck>,
-        shell: Option<Vec<String>>,
     }
 
     let document: Document = serde_json::from_slice(json)
@@ -309,27 +338,7 @@ pub(crate) fn parse_config(
     }
 
     let settings = document.config.unwrap_or_default();
-    let config = ImageConfig {
-        layers: digests.iter().map(|digest| digest.parse()).collect::<Result<_, _>>()?,
-        entrypoint: settings.entrypoint.unwrap_or_default(),
-        command: settings.cmd.unwrap_or_default(),
-        env: settings.env.unwrap_or_default(),
-        user: settings.user.unwrap_or_default(),
-        cwd: settings.working_dir.unwrap_or_default(),
-        stop_signal: settings.stop_signal.unwrap_or_default(),
-        volumes: settings.volumes.unwrap_or_default().into_keys().collect(),
-        port: settings
-            .exposed_ports
-            .iter()
-            .flatten()
-            .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
-            .filter(|port| *port != 0)
-            .min(),
-        start_period_ms: settings.healthcheck.as_ref().map(|check| check.start_period_ms()),
-        health: settings
-            .healthcheck
-            .and_then(|check| check.read(&settings.shell.unwrap_or_default())),
-    };
+    let config = to_image_config(settings, &digests)?;
 
     match codec::encode(&config).len() {
         0..=IMAGE_CONFIG_BYTES_MAX => Ok(config),

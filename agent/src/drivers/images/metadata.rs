@@ -45,16 +45,16 @@ impl Images {
     }
 }
 
-/// Reads what Docker's API shows about a stored image, such as its labels and exposed ports. The
-/// image's parsed record lacks these, so they come from its configuration document. Returns `None`
-/// if either is missing.
+/// Reads what Docker's API shows about a stored image, such as its labels and exposed ports, from
+/// the image's configuration document. Returns `None` if the store lacks the image or that
+/// document.
 #[allow(clippy::disallowed_methods, reason = "runs on helper threads")]
 fn read(store: &BlobStore, digest: Digest) -> Option<ImageMetadata> {
     #[derive(Deserialize)]
     struct Configuration {
         created: Option<String>,
         config: Option<Settings>,
-        /// An index and a manifest lack it.
+        /// Only a configuration has this field, which tells it apart from an index or a manifest.
         rootfs: Option<IgnoredAny>,
     }
     #[derive(Default, Deserialize)]
@@ -71,6 +71,8 @@ fn read(store: &BlobStore, digest: Digest) -> Option<ImageMetadata> {
     })?;
     let settings = document.config.unwrap_or_default();
     let labels = settings.labels.into_iter().flatten();
+
+    // The API needs no layers, and shows only the variables from which proxies take their routes.
     let mut config = ImageConfig { layers: Vec::new(), ..record.config };
     config.env.retain(|variable| shows_variable(variable));
     Some(ImageMetadata {

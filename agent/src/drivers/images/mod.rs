@@ -1,25 +1,8 @@
-//! Fetches container images into this node's store, and passes their layers to the runner, which
-//! unpacks them. An image can come from another node, from a registry or from an archive.
+//! Fetches container images into this node's store, from another node, a registry or an archive.
+//! Passes their layers to the runner, the process that unpacks them and runs containers.
 //!
 //! The daemon only coordinates this. Short-lived child processes do the work that needs a lot of
-//! memory or parses untrusted data: `fetch` talks to registries, and `unpack` reads archives and
-//! writes their files.
-//!
-//! - Each mirror is tried before Docker Hub, and never gets credentials. `disco pull` and
-//!   `disco up --pull always` fail if the registry does not respond.
-//! - A secret `registry/HOST` takes precedence over the node's role for ECR.
-//! - A pull leaves a twentieth of the disk free, up to 2 GB.
-//! - Prefetching. While a service waits for a dependency, a backup or a migration, Disco pulls its
-//!   image if the node is already known. The node is known if the service has a volume or a task
-//!   there, or if no other node could run the service.
-//! - Concurrency. Disco resolves eight tags at a time. After a registry has failed, its remaining
-//!   tags get one attempt each. Each layer is verified and unpacked while the next layers download.
-//! - Layer reuse. A node downloads a layer once from each registry, even if it has the layer from
-//!   another source. This prevents access to a private layer by someone who only knows its digest.
-//!   For another repository in the same registry, the node only checks that the repository has the
-//!   layer.
-//! - Redirects. If a registry redirects requests for manifests, Disco sends the stored login to the
-//!   new registry. If only layers are redirected, the login is not sent.
+//! memory or parses untrusted data.
 
 mod archive;
 mod blobs;
@@ -104,8 +87,8 @@ use std::{
 
 /// How long to keep retrying if a registry does not answer. The limit for `resolve` is shorter,
 /// because a user waits for the result.
-const FETCH_PATIENCE: Duration = Duration::from_secs(30);
-const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
+const FETCH_RETRY_LIMIT: Duration = Duration::from_secs(30);
+const RESOLVE_RETRY_LIMIT: Duration = Duration::from_secs(5);
 /// How often to report progress to a caller that is waiting for another caller's download.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -133,14 +116,31 @@ pub struct ImageSettings {
     /// A PEM file with the certificates of additional authorities. If `None`, the certificates
     /// installed on this machine are used.
     pub authorities: Option<PathBuf>,
-    /// How long to keep retrying if a registry does not answer. If `None`, `FETCH_PATIENCE` or
-    /// `RESOLVE_PATIENCE` applies.
+    /// How long to keep retrying if a registry does not answer. If `None`, `FETCH_RETRY_LIMIT` or
+    /// `RESOLVE_RETRY_LIMIT` applies.
     pub patience: Option<Duration>,
     /// The URLs of registries to ask before Docker Hub.
     pub mirrors: Vec<String>,
 }
 
 /// The images of this node.
+///
+/// # Pulling from registries
+/// - Each mirror is tried before Docker Hub, and never gets credentials. `disco pull` and
+///   `disco up --pull always` fail if the registry does not respond.
+/// - For Amazon ECR, a secret `registry/HOST` takes precedence over the node's IAM role.
+/// - A pull leaves a twentieth of the disk free, up to 2 GB.
+/// - While a service waits for a dependency, a backup or a migration, Disco pulls its image if the
+///   node is already known. The node is known if the service has a volume or a task there, or if no
+///   other node could run the service.
+/// - Disco resolves eight tags at a time. After a registry has failed, its remaining tags get one
+///   attempt each. Each layer is verified and unpacked while the next layers download.
+/// - A node downloads a layer once from each registry, even if it has the layer from another
+///   source. This prevents access to a private layer by someone who only knows its digest. For
+///   another repository in the same registry, the node only checks that the repository has the
+///   layer.
+/// - If a registry redirects requests for manifests, Disco sends the stored login to the new
+///   registry. If only layers are redirected, the login is not sent.
 pub struct Images {
     setting: ImageSettings,
     store: BlobStore,
@@ -199,6 +199,7 @@ impl Images {
             setting,
             store,
             transfers: Default::default(),
+            // Lists of images that callers have protected from cleanup.
             pins: Default::default(),
             transfer_permits: permits,
             neighbours,
@@ -247,7 +248,10 @@ impl Images {
         }
         let names: Vec<String> = queries.iter().map(|query| query.name.clone()).collect();
         let fail_all = |reason: String| vec![Err(ResolveError::Other(reason)); names.len()];
-        let answers = match self.child(RESOLVE_PATIENCE, FetchWork::LookUp(queries), |_| {}).await {
+        let answers = match self
+            .child(RESOLVE_RETRY_LIMIT, FetchWork::LookUp(queries), |_percent| {})
+            .await
+        {
             Ok(FetchReport::LookedUp(answers)) if answers.len() == names.len() => answers,
             Ok(_) => fail_all("cannot resolve the image name to a digest".into()),
             Err(error) => fail_all(error.into()),
@@ -255,9 +259,11 @@ impl Images {
         names.into_iter().zip(answers).collect()
     }
 
-    /// Returns an image's configuration, in which at least `volumes` and `port` are set. Avoids
-    /// downloading layers unless the image `is_pushed`, that is, uploaded to the cluster and in no
-    /// registry.
+    /// Returns an image's configuration, in which at least `volumes` and `port` are set.
+    ///
+    /// `is_pushed` means that a user has uploaded the image to the cluster. No registry can
+    /// describe such an image, so it is fetched in full. For other images, no layers are
+    /// downloaded.
     ///
     /// A stored record is used if `is_record_sufficient` accepts it; one from an earlier release
     /// may lack fields.
@@ -283,14 +289,10 @@ impl Images {
         if is_pushed {
             return self.fetch(image, None, |_| {}).await;
         }
-        match self
-            .child(
-                RESOLVE_PATIENCE,
-                FetchWork::Volumes { name: image.name.clone(), digest, login },
-                |_| {},
-            )
-            .await?
-        {
+
+        // Ask the registry only for the volumes and the port that the image declares.
+        let work = FetchWork::Volumes { name: image.name.clone(), digest, login };
+        match self.child(RESOLVE_RETRY_LIMIT, work, |_percent| {}).await? {
             FetchReport::Volumes(volumes, port) => {
                 Ok(ImageConfig { volumes, port, ..ImageConfig::default() })
             }
@@ -364,7 +366,7 @@ impl Images {
                         )
                         .into());
                     }
-                    self.child(FETCH_PATIENCE, work, progress).await?;
+                    self.child(FETCH_RETRY_LIMIT, work, progress).await?;
                 }
                 self.config(digest)
                     .await
@@ -381,7 +383,13 @@ impl Images {
             };
             let unpacked = async {
                 if let Some(runner) = runner {
-                    unpacking::during(download_ended, &self.store, digest, runner).await;
+                    unpacking::unpack_while_downloading(
+                        download_ended,
+                        &self.store,
+                        digest,
+                        runner,
+                    )
+                    .await;
                 }
             };
             zip(fetched, unpacked).await.0
@@ -399,8 +407,7 @@ impl Images {
         runner: &Path,
         progress: impl Fn(u8),
     ) -> Result<(), ImageStoreError> {
-        let record =
-            self.record_if_complete(digest).await.ok_or("the image is not on this node")?;
+        let record = self.complete_record(digest).await.ok_or("the image is not on this node")?;
         if !record.manifests.is_empty() && !record.manifests.contains_key(ARCH) {
             return Err(
                 format!("the image was not built for {ARCH}; `disco apply` builds it").into()
@@ -417,6 +424,7 @@ impl Images {
         let unpack = async |_: &Transfer| match missing().await? {
             missing if missing.is_empty() => Ok(()),
             missing => {
+                // `layers` are the digests of the uncompressed layers, and `blobs` their archives.
                 let layers = record.config.layers.clone();
                 let blobs = record.layers.clone();
                 let work = FetchWork::Unpack {
@@ -425,10 +433,11 @@ impl Images {
                     blobs,
                     missing,
                 };
-                self.child(FETCH_PATIENCE, work, &progress).await.map(drop)
+                self.child(FETCH_RETRY_LIMIT, work, &progress).await.map(drop)
             }
         };
-        // Unpacking does not depend on which registry the image came from, hence `ANY_ORIGIN`.
+        // Waiting callers share an error if they name the same origin (repository). Unpacking does
+        // not depend on the origin.
         self.with_image_lock(digest, ANY_ORIGIN, &progress, unpack).await
     }
 
@@ -456,10 +465,10 @@ impl Images {
     /// Returns the configuration of an image, or `None` if any part of the image is missing on this
     /// node.
     pub async fn config(&self, digest: Digest) -> Option<ImageConfig> {
-        self.record_if_complete(digest).await.map(|record| record.config)
+        self.complete_record(digest).await.map(|record| record.config)
     }
 
-    async fn record_if_complete(&self, digest: Digest) -> Option<ImageRecord> {
+    async fn complete_record(&self, digest: Digest) -> Option<ImageRecord> {
         self.usable(digest, ANY_ORIGIN).await
     }
 
@@ -486,6 +495,7 @@ impl Images {
         kind: CleanUp,
         runner: Option<&Path>,
     ) -> io::Result<()> {
+        // Recent files may belong to a download that is still going on, so they are spared.
         let protected_since = self.new_files_protected_since(kind);
         used.extend(self.in_transfer());
         let store = self.store.clone();
@@ -641,8 +651,9 @@ impl Images {
 
     /// Runs `work` in a `discod __fetch` child process with `input` as its standard input, and
     /// returns the child's result. Passes on its progress and its requests for disk space.
-    /// `retry_limit` is how long it retries network failures, unless the node's settings override
-    /// that.
+    ///
+    /// The child retries network failures for `retry_limit`. The node's setting `patience`
+    /// overrides that limit.
     async fn child_with(
         &self,
         retry_limit: Duration,
@@ -665,6 +676,7 @@ impl Images {
         loop {
             match child.next().await.map_err(ImageStoreError::Child)? {
                 FetchReport::Percent(percent) => progress(percent),
+                // Ask the node's disk cleaner to free that much space.
                 FetchReport::LacksRoom(bytes) => self.room.want(bytes),
                 FetchReport::Failed(reason) => return Err(reason.into()),
                 result => return Ok(result),

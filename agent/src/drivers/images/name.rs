@@ -143,19 +143,20 @@ impl FromStr for ImageName {
 /// Formats the name in the short form that users write.
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Without `docker.io`, a first part like `a.b` would be a host.
+        // Names on Docker Hub are written without the registry. But `docker.io/a.b/app` must keep
+        // it, because in `a.b/app` the part `a.b` would be read as a host.
         let seems_host = self
             .repository
             .split('/')
             .next()
             .is_some_and(|first| first.contains('.') || first == "localhost");
         if self.registry == HUB && !seems_host {
-            f.write_str(
-                self.repository
-                    .strip_prefix(HUB_FOLDER)
-                    .filter(|rest| !rest.contains('/'))
-                    .unwrap_or(&self.repository),
-            )?;
+            // Shorten `library/nginx` to `nginx`. `library/a/b` stays, because `a/b` is another
+            // image.
+            match self.repository.strip_prefix(HUB_FOLDER) {
+                Some(short) if !short.contains('/') => f.write_str(short)?,
+                _ => f.write_str(&self.repository)?,
+            }
         } else {
             write!(f, "{}/{}", self.registry, self.repository)?;
         }

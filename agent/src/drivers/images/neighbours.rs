@@ -1,12 +1,9 @@
-//! Gets images from other nodes of the cluster. A node tries this before it asks a registry. The
-//! JSON documents (index, manifest, configuration) that another node sends are not trusted: this
-//! node verifies their digests, and has a child process parse them to find the image's layers.
+//! Gets images from other nodes of the cluster. A node tries this before it asks a registry. It
+//! verifies the digests of everything that it receives.
 //!
 //! An image's *origin* is the repository in its name, like `ghcr.io/acme/app`. A node hands out an
-//! image only if it knows that the requested origin really has that image. Otherwise anyone who
-//! knows a digest could get a private image. `ANY_ORIGIN` skips that check, for the cluster's own
-//! purposes. A *pushed* image is one that a user has uploaded to the cluster, so no registry has
-//! it.
+//! image only if it knows that the requested origin has it, so that a digest alone unlocks no
+//! private image. `ANY_ORIGIN` skips that check. A *pushed* image is one that a user has uploaded.
 
 use super::{
     ANY_ORIGIN, Images, blobs::PartialBlob, error::ImageStoreError, manifest::Blob,
@@ -203,14 +200,13 @@ impl Images {
             neighbours.peers.image_source(node, address, digest, ANY_ORIGIN, forbids_forwarding);
 
         // This runs under the image's lock, so that concurrent callers copy the image only once.
-        // `config` returns `Some` if the whole image is in the local store.
-        let copy = async |_: &_| match self.config(digest).await {
-            Some(_) => Ok(()),
-            None => {
-                let reply =
-                    source.documents().await.map_err(|status| status.message().to_owned())?;
-                self.copy_files(&source, &reply.documents, digest, &progress).await
+        let copy = async |_transfer: &_| {
+            let is_stored = self.config(digest).await.is_some();
+            if is_stored {
+                return Ok(());
             }
+            let reply = source.documents().await.map_err(|status| status.message().to_owned())?;
+            self.copy_files(&source, &reply.documents, digest, &progress).await
         };
         self.with_image_lock(digest, ANY_ORIGIN, &progress, copy).await
     }
@@ -242,15 +238,17 @@ impl Images {
         digest: Digest,
     ) -> Result<(), ImageStoreError> {
         let is_small = |(_, bytes): &(Digest, u64)| *bytes <= IMAGE_MANIFEST_BYTES_MAX as u64;
+        // Treat a list that exceeds the limits like an empty one.
         if documents.is_empty()
             || documents.len() > DOCUMENTS_MAX
             || !documents.iter().all(is_small)
         {
             return Err("it does not have the image".into());
         }
-        for (digest, bytes) in documents {
-            self.copy_file(source, Blob { digest: *digest, bytes: *bytes }, &|_| {}).await?;
+        for &(document, bytes) in documents {
+            self.copy_file(source, Blob { digest: document, bytes }, &|_| {}).await?;
         }
+        // The duration is for retrying network failures. Parsing needs no network.
         self.child(Duration::ZERO, FetchWork::Read { digest }, |_| {}).await?;
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Finds out before an apply that no node can run an image, because it is for another processor.
 
 use super::{
-    Images, Neighbours, RESOLVE_PATIENCE, RegistryLogin,
+    Images, Neighbours, RESOLVE_RETRY_LIMIT, RegistryLogin,
     manifest::Platform,
     order::{FetchReport, FetchWork},
 };
@@ -38,7 +38,8 @@ impl Images {
         }
 
         let work = FetchWork::Platforms { name: name.to_owned(), digest, login };
-        let Ok(FetchReport::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await
+        let Ok(FetchReport::Platforms(offered)) =
+            self.child(RESOLVE_RETRY_LIMIT, work, |_| {}).await
         else {
             return Ok(());
         };

@@ -193,8 +193,10 @@ impl ImageRecord {
     }
 }
 
-/// Returns the configuration of the image `digest`, loading its documents with `read`. Falls back
-/// to another architecture than this node's, because the leader asks on behalf of all nodes.
+/// Returns the configuration of the image `digest`, loading its documents with `read`.
+///
+/// Prefers this node's platform, but accepts any. The leader needs the configuration even if only
+/// other nodes can run the image.
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
@@ -211,18 +213,17 @@ pub(crate) fn config_of(
                     .digest
             }
             Manifest::Image { config, layers } => {
-                return Ok(parse_config(
-                    &read(Document::Config(config.digest))?,
-                    layers.len(),
-                    None,
-                )?);
+                let json = read(Document::Config(config.digest))?;
+                // `None` accepts any platform.
+                return Ok(parse_config(&json, layers.len(), None)?);
             }
         }
     }
     Err("its indexes are nested too deeply".into())
 }
 
-/// The platforms for which there is an image, like `linux/amd64`. Empty: it may run on any.
+/// Returns the platforms for which the image `digest` was built, like `linux/amd64`. An empty list
+/// means that the image may run on any platform.
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
@@ -230,6 +231,7 @@ pub(crate) fn platforms_of(
     digest: Digest,
     mut read: impl FnMut(Document) -> Result<Vec<u8>, ImageStoreError>,
 ) -> Result<Vec<String>, ImageStoreError> {
+    // This is `None` if any manifest of the image names no platform.
     let platforms: Option<Vec<Platform>> = match parse(&read(Document::Manifest(digest))?)? {
         Manifest::Index(choices) => choices.into_iter().map(|choice| choice.platform).collect(),
         Manifest::Image { config, .. } => {
@@ -238,6 +240,7 @@ pub(crate) fn platforms_of(
                 .map(|platform| vec![platform])
         }
     };
+    // `family` drops the variant, so that `linux/arm64/v8` becomes `linux/arm64`.
     let families: std::collections::BTreeSet<String> =
         platforms.iter().flatten().filter_map(Platform::family).collect();
     Ok(families.into_iter().collect())

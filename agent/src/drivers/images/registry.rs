@@ -64,7 +64,10 @@ struct Challenge {
 }
 
 impl Registry {
-    /// Creates a client for the image's registry. For `authorities`, see [`Http::new`].
+    /// Creates a client for the image's registry. `authorities` is a file with more CA
+    /// certificates.
+    ///
+    /// A registry on this machine may use plain HTTP, so this probes it with a request.
     ///
     /// # Errors
     /// A registry on this machine does not answer.
@@ -217,8 +220,7 @@ impl Registry {
     }
 
     /// Returns the Basic credentials for `host`, the server that a request for `path` has reached
-    /// after redirects. The stored login goes only to the registry and to the server of its
-    /// manifests, never to a server that only stores blobs.
+    /// after redirects. The stored login is never sent to a server that only stores blobs.
     fn basic(&self, host: &str, path: &str) -> Result<Option<String>, HttpError> {
         // Without a stored login, only Amazon ECR gets credentials: a token for this machine's
         // role.
@@ -232,10 +234,12 @@ impl Registry {
                 .transpose();
         };
         // `host()` is the registry's real server, such as `registry-1.docker.io` for `docker.io`.
-        let is_registry = host == self.name.host()
-            || path.starts_with("manifests/")
-            || self.serves_manifest(host)?;
-        Ok(is_registry.then(|| format!("Basic {}", BASE64.encode(format!("{user}:{password}")))))
+        let is_registry = host == self.name.host();
+        // If the registry redirects requests for manifests to `host`, that host acts as the
+        // registry.
+        let gets_login =
+            is_registry || path.starts_with("manifests/") || self.serves_manifest(host)?;
+        Ok(gets_login.then(|| format!("Basic {}", BASE64.encode(format!("{user}:{password}")))))
     }
 
     /// Whether a request for this image's manifest ends up at `host`, after any redirects. Sends a
@@ -266,7 +270,8 @@ impl Registry {
             return basic_credentials.ok_or_else(|| self.needs_login());
         }
 
-        // After a redirect, the repository may have another name.
+        // After a redirect, the repository may have another name. Take it from the path: for
+        // `/v2/acme/app/manifests/latest`, it is `acme/app`.
         let repository = request_url
             .path()
             .strip_prefix("/v2/")
@@ -280,15 +285,25 @@ impl Registry {
         let separator = if challenge.realm.contains('?') { '&' } else { '?' };
         let url = format!("{}{separator}{service}scope={}", challenge.realm, encode(&scope));
 
-        // The token server gets the credentials, if there are any. Otherwise the token is
-        // anonymous.
-        let authorizations =
-            &url.parse().ok().map(|uri| host_of(&uri)).zip(basic_credentials).into_iter().collect();
+        self.request_token(&url, basic_credentials)
+    }
+
+    /// Gets a bearer token from the token server at `url`, and returns it as the value of an
+    /// `Authorization` header. Without `basic_credentials`, the token is anonymous.
+    fn request_token(
+        &self,
+        url: &str,
+        basic_credentials: Option<String>,
+    ) -> Result<String, HttpError> {
+        let mut credentials_by_host = std::collections::BTreeMap::new();
+        if let (Ok(uri), Some(credentials)) = (url.parse::<Uri>(), basic_credentials) {
+            credentials_by_host.insert(host_of(&uri), credentials);
+        }
         let (mut response, _) = self.http.send(&HttpRequest {
             method: &Method::GET,
-            url: &url,
+            url,
             accept: "application/json",
-            authorizations,
+            authorizations: &credentials_by_host,
             from: 0,
         })?;
         match response.status().as_u16() {

@@ -19,7 +19,7 @@ impl Images {
     /// if a project has pushed the same image.
     pub(crate) async fn withholds(&self, digest: Digest, origin: &str) -> bool {
         !self.pushed.is_shared(&digest)
-            && self.record_if_complete(digest).await.is_some()
+            && self.complete_record(digest).await.is_some()
             && self.usable(digest, origin).await.is_none()
     }
 

@@ -27,16 +27,17 @@ use std::{
 
 /// A cancelled fetch hands over at most this much more.
 const STEP_BYTES: u64 = 1 << 20;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Few layers grow to more than this many times their size.
 pub(super) const UNPACKED_SIZE_FACTOR: u64 = 4;
 
-/// Unpacks each layer that has arrived, from whatever source, until `download` closes. It takes one
-/// at a time and from the lowest up, because a folder may get its owner from a layer below.
+/// Unpacks the layers of `image` while the image is still downloading. The channel `download`
+/// carries no messages, and closes when the download ends.
 ///
-/// What is left, or has failed, is the job of `Images::unpack`, which also reports errors.
+/// Layers are unpacked one at a time, lowest first, because a folder may inherit its owner from a
+/// lower layer. Errors are ignored: `Images::unpack` later unpacks the rest, and reports them.
 #[allow(clippy::disallowed_methods, reason = "calls the store on a helper thread")]
-pub(super) async fn during(
+pub(super) async fn unpack_while_downloading(
     download: Receiver<()>,
     store: &BlobStore,
     image: Digest,
@@ -58,7 +59,8 @@ pub(super) async fn during(
         };
         match helpers::unblock(step).await {
             Ok(true) => unpacked += 1,
-            Ok(false) => _ = with_timeout(LOOK_EVERY, download.recv()).await,
+            // The next layer is not ready yet, so wait a moment.
+            Ok(false) => _ = with_timeout(POLL_INTERVAL, download.recv()).await,
             Err(_) => return,
         }
     }

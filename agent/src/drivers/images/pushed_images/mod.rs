@@ -74,10 +74,9 @@ impl Images {
         let digest = self
             .import_with(archive, FetchWork::Import { name: Some(name), joins, readable })
             .await?;
-        // From here on, this handle protects the image by its digest, also after this call returns.
+        // Cleanup spares an image for as long as a transfer of it is registered.
         let transfer = self.transfer(digest);
-        let record =
-            self.record_if_complete(digest).await.ok_or("some of its files are missing")?;
+        let record = self.complete_record(digest).await.ok_or("some of its files are missing")?;
         let store = self.store.clone();
         let synced =
             disco_os::helpers::unblock(move || store.sync(&digest, &record).map(|()| record)).await;
@@ -110,7 +109,7 @@ impl Images {
     /// Returns all files of an image, or `None` if this node lacks any of them. The documents that
     /// describe the image come first, followed by its layers.
     pub(super) async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
-        self.record_if_complete(digest).await.map(|known| known.files().copied().collect())
+        self.complete_record(digest).await.map(|known| known.files().copied().collect())
     }
 
     /// Sets the pushed `images` (those that users have uploaded to the cluster) that this manager
@@ -120,8 +119,9 @@ impl Images {
         let entry = |image: &Image| Some((image.digest?, owner(&image.name).is_none()));
         let digests = images.iter().filter_map(entry).collect();
         let neighbours = if images.is_empty() { None } else { self.neighbours.as_ref() };
-        let copying = neighbours
-            .map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
+        let copying = neighbours.map(|neighbours| {
+            neighbours.peers.spawner().0.spawn(self.clone().copy_missing(images))
+        });
         let mut copies = self.pushed.lock();
         copies.wanted = digests;
         // The assignment drops, and thereby cancels, the async task that the previous call started.
@@ -147,10 +147,10 @@ impl Images {
 
     /// Copies those of the pushed `images` that this manager lacks from other nodes, retrying until
     /// it has all. Keeps the list of lacking images up to date for the leader.
-    async fn get(self: Arc<Images>, mut images: Vec<Image>) {
-        // An image that an administrator has pushed is for all projects, but they can use this
-        // node's copy only once it is marked as shared. Mark the images that are here first, so
-        // that they need not wait for a slow download below.
+    async fn copy_missing(self: Arc<Images>, mut images: Vec<Image>) {
+        // An administrator's image is for all projects, but they can use this node's copy only once
+        // it is marked as shared. Do that before any slow download. `mark_shared` skips the images
+        // that have not arrived yet.
         for image in &images {
             let _ = self.mark_shared(image).await;
         }
@@ -158,7 +158,7 @@ impl Images {
         let mut lacking = Vec::new();
         for image in &images {
             if let Some(digest) = image.digest
-                && self.record_if_complete(digest).await.is_none()
+                && self.complete_record(digest).await.is_none()
             {
                 lacking.push(digest);
             }
@@ -210,11 +210,11 @@ impl Images {
         .await
     }
 
-    /// Keeps a node that is shutting down from taking the only copy of a pushed image with it.
+    /// Delays this node's shutdown while it has the only copy of a pushed image that another
+    /// manager needs.
     ///
-    /// The node's decision logic (`replica`) delays the shutdown while the last `ImagesAwaited`
-    /// that it got is true. This function reports true at once if the node has pushed images. It
-    /// then keeps reporting, in the background, whether another manager still needs one.
+    /// Reporting `ImagesAwaited(true)` to the cluster logic delays the shutdown, and `false` lets
+    /// it continue. This reports `true` at once, and then keeps checking in the background.
     pub(crate) fn watch_handover(self: &Arc<Images>) {
         let mut unconfirmed = self.pushed.digests();
         if unconfirmed.is_empty() {
@@ -229,12 +229,12 @@ impl Images {
         let images = self.clone();
         let replica = neighbours.replica.clone();
         let watching = async move {
-            // Start with false. If no other manager ever answers, the whole cluster is probably
-            // stopping, and waiting would be pointless.
+            // If no other manager answers the first check, let the shutdown continue: the whole
+            // cluster is probably stopping.
             let mut are_awaited = false;
             while !unconfirmed.is_empty() {
-                // Without an answer, keep the last result: a manager that is busy copying may be
-                // slow.
+                // The check removes the images that are safe from `unconfirmed`. If it gets no
+                // answer, keep the last result, because a manager that is copying may be slow.
                 are_awaited = images
                     .is_only_source_for_a_manager(&mut unconfirmed)
                     .await
@@ -247,14 +247,14 @@ impl Images {
     }
 
     /// Returns whether this node, which is about to leave, has the only copy of a pushed image that
-    /// another manager needs. Returns `None` if the answers leave that open.
+    /// another manager needs. Returns `None` if no other manager answers.
     ///
     /// `unchecked` lists the images to examine. Those that need no handover are removed from it, so
     /// that the next call does not ask about them again.
     async fn is_only_source_for_a_manager(&self, unchecked: &mut Vec<Digest>) -> Option<bool> {
         let neighbours = self.neighbours.as_ref()?;
         while let Some(digest) = unchecked.last().copied() {
-            let is_stored_here = self.record_if_complete(digest).await.is_some();
+            let is_stored_here = self.complete_record(digest).await.is_some();
             if is_stored_here {
                 // `sources.nodes` are the other nodes that might have the image. Ask them for a
                 // copy from any registry or upload (`ANY_ORIGIN`). They must answer for themselves,
@@ -264,8 +264,8 @@ impl Images {
                 let (node_with_copy, answers) =
                     neighbours.ask(digest, ANY_ORIGIN, &sources.nodes, forbids_forwarding).await;
                 if node_with_copy.is_none() {
-                    // No node has a copy. Only managers know which images were pushed, so an answer
-                    // with `is_pushed` comes from a manager that still needs this one.
+                    // No other node has a copy. Only managers set `is_pushed` in their answers, and
+                    // every manager needs a copy of each pushed image.
                     if answers.is_pushed {
                         return Some(true);
                     }
