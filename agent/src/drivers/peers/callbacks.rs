@@ -82,8 +82,8 @@ impl Peers {
     /// connection to it. Runs with the leader's `reply` to each status report, so a broken stream
     /// is soon reopened.
     ///
-    /// The stream to the leader shares `reports`, the existing channel, because the leader budgets
-    /// only one connection per node.
+    /// The stream to the leader uses `reports`, the channel on which this node sends its reports.
+    /// That way, the leader needs no second connection for each node.
     pub(super) fn offer_callbacks(
         &self,
         local_node: NodeId,
@@ -91,17 +91,20 @@ impl Peers {
         reports: &Channel,
         reply: &v1::ReportReply,
     ) {
-        // Keep the streams for a while after the last request, to bridge a change of leader.
-        let mut requested_at = locked(&self.0.callbacks.asked);
-        *requested_at = if reply.calls_back {
+        // `calls_back` means that the leader needs the streams. Keep them for a while after the
+        // last such reply, to bridge a change of leader.
+        let mut last_needed_at = locked(&self.0.callbacks.asked);
+        *last_needed_at = if reply.calls_back {
             Some(Instant::now())
         } else {
-            requested_at.filter(|at| at.elapsed() < KEPT_FOR)
+            last_needed_at.filter(|at| at.elapsed() < KEPT_FOR)
         };
 
-        let managers = requested_at
-            .and_then(|_| from_proto::peers(reply.managers.clone()).ok())
-            .unwrap_or_default();
+        let managers = if last_needed_at.is_some() {
+            from_proto::peers(reply.managers.clone()).unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         let others = managers
             .into_iter()
             .filter(|manager| manager.node != local_node)

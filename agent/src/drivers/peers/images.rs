@@ -33,8 +33,10 @@ pub struct ImageDocuments {
 }
 
 impl Peers {
-    /// Returns a handle for downloading an image from `node`. If `only_here` is set, that node must
-    /// not ask other nodes for the image.
+    /// Returns a handle for downloading an image from `node`.
+    ///
+    /// `origin` is the repository in the image's name, like `ghcr.io/acme/app`. With `only_here`,
+    /// `node` must serve its own copy, and not ask further nodes for the image.
     pub(crate) fn image_source(
         &self,
         node: NodeId,

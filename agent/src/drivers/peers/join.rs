@@ -55,9 +55,8 @@ pub enum Answer {
 /// Asks the node at `address` to let this node join its cluster, and classifies the answer. The
 /// request is signed with `token`.
 ///
-/// Without a token, this only probes the address. The token names the CA to trust, so any server
-/// that answers then counts as untrusted (`Answer::OtherCa`). If none answers, the result is
-/// `Answer::Silent`.
+/// Without a token, this node trusts no CA, so the call only probes the address. The result is
+/// `Answer::OtherCa` if a server answers, and `Answer::Silent` if none does.
 pub async fn ask(
     spawner: &Spawner,
     address: &str,

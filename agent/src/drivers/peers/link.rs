@@ -93,8 +93,9 @@ impl PeerLink {
             cluster_ms: clocks.cluster_ms,
             // How long its slowest disk write of the last minute took.
             disk_slowest_ms: clocks.disk_slowest_ms,
+            // Only earlier releases set this field.
             disk_free: None,
-            // Facts about this node's copy of the replicated state.
+            // A summary of this node's replicated state, which the leader compares with its own.
             state: clocks.state.as_ref().map(codec::encode).unwrap_or_default(),
         };
         let mut batch = new_batch();
@@ -106,7 +107,10 @@ impl PeerLink {
             }
             batch.messages.push(message);
         }
-        all_queued & (batch.messages.is_empty() || self.push_batch(batch))
+        if !batch.messages.is_empty() {
+            all_queued &= self.push_batch(batch);
+        }
+        all_queued
     }
 
     /// Queues `batch`, or returns `false` if that would exceed the queue's limit in bytes or

@@ -1,11 +1,8 @@
-//! The gRPC connections (links) to other nodes: all requests and messages from this node to other
-//! nodes pass through here.
+//! The gRPC connections to other nodes. All requests and messages to other nodes pass through here.
 //!
-//! There is one channel to each node. It opens with the first message and closes after `IDLE_MAX`
-//! without traffic. Raft messages have their own stream with a short queue (`link`). When the queue
-//! is full, messages are dropped: Raft tolerates lost messages. Slow calls run as async tasks. When
-//! such a call finishes, it reports its result as exactly one `Input` to the replica (this node's
-//! cluster logic).
+//! There is one connection (a *link*) to each node. It opens with the first message, and closes
+//! after `IDLE_MAX` without traffic. Slow calls run in the background. Each reports its result as
+//! exactly one `Input` to the *replica*, which is this node's cluster logic.
 
 mod callbacks;
 mod images;
@@ -79,32 +76,33 @@ struct PeersState {
     tls: TlsFor,
     links: Mutex<BTreeMap<NodeId, PeerLink>>,
     /// The node that got the last report, and its channel: kept open for the next report.
-    reporting: Mutex<Option<(ReportTarget, Channel)>>,
+    report_channel: Mutex<Option<(ReportTarget, Channel)>>,
     last_reply: LastReply<ReportTarget>,
     detour: Mutex<Option<report::SeedFallback>>,
     seeds: Mutex<seeds::ResolvedSeeds>,
     /// Set once we have logged that a seed does not know this node.
-    is_unknown: AtomicBool,
+    has_logged_unknown_node: AtomicBool,
     callbacks: callbacks::CallbackStreams,
     /// Set once we have logged that this node and its peers reject each other's certificates.
-    rejected: AtomicBool,
+    has_logged_rejection: AtomicBool,
 }
 
 impl Peers {
     /// Starts without links. Broken links and the results of calls are reported through `replica`.
+    /// `tls` creates the TLS settings for a connection to a given server.
     pub fn new(spawner: Spawner, replica: ReplicaHandle, tls: TlsFor) -> Peers {
         Peers(Arc::new(PeersState {
             spawner,
             replica,
             tls,
             links: Mutex::default(),
-            reporting: Mutex::default(),
+            report_channel: Mutex::default(),
             last_reply: LastReply::default(),
             detour: Mutex::default(),
             seeds: Mutex::default(),
-            is_unknown: AtomicBool::new(false),
+            has_logged_unknown_node: AtomicBool::new(false),
             callbacks: Default::default(),
-            rejected: AtomicBool::new(false),
+            has_logged_rejection: AtomicBool::new(false),
         }))
     }
 
@@ -112,7 +110,7 @@ impl Peers {
     /// rejected our certificate, or we have rejected theirs. In that situation, this node cannot
     /// rejoin without an administrator's help.
     fn note_rejected(&self, rejected: bool, reason: &str) {
-        let was_rejected = self.0.rejected.swap(rejected, Ordering::Relaxed);
+        let was_rejected = self.0.has_logged_rejection.swap(rejected, Ordering::Relaxed);
         if rejected && !was_rejected {
             log::warn!(
                 "this node and the other nodes do not accept each other's certificates: {reason}. If \
@@ -451,7 +449,7 @@ impl Peers {
     /// The channel for reports. It is kept until a report goes to another node.
     fn channel_to(&self, target: &ReportTarget) -> Channel {
         let mut reporting =
-            self.0.reporting.lock().expect("no code that holds this lock can panic");
+            self.0.report_channel.lock().expect("no code that holds this lock can panic");
         match &*reporting {
             Some((cached_target, channel)) if cached_target == target => channel.clone(),
             _ => {

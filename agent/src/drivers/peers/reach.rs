@@ -1,9 +1,8 @@
 //! Tests whether a node accepts connections at its address.
 //!
 //! Each test makes a new connection, because an existing connection would not prove that the port
-//! is still reachable. The test sends a small request and then a large request. The large request
-//! detects a wrong MTU on the path, which lets small packets through but drops large ones. It is
-//! no larger than that takes, because the test is repeated every minute, also over metered links.
+//! is still reachable. The test runs every minute, also over metered links, so it sends little
+//! data.
 
 use super::Peers;
 use disco_model::{
@@ -37,8 +36,8 @@ impl Peers {
     }
 
     /// Checks on a new connection whether a node can be called at `address`, and reports the result
-    /// as `ReachabilityTested`. A small request comes first. A large one follows, to detect a path that drops
-    /// large packets because of a wrong MTU.
+    /// as `ReachabilityTested`. A small request comes first. A large one follows, to detect a path
+    /// that drops large packets because of a wrong MTU.
     pub fn test(&self, node: NodeId, address: String) {
         let channel = self.channel(&address, ExpectedServer::Node(node));
         let replica = self.0.replica.clone();

@@ -37,143 +37,180 @@ pub(super) struct SeedFallback {
 const DETOUR_FOR: Duration = Duration::from_secs(10);
 
 /// Sends this node's regular report to one address after the other, until the leader answers.
-/// Returns the input for the replica: the leader's answer, `Removed`, or else an answer without
-/// orders that at most names the leader.
+/// Returns the input for the replica (this node's cluster logic): the leader's answer, `Removed`,
+/// or else an answer without orders that at most names the leader.
 ///
-/// The addresses in `try_in_order` come first, and then `others`, where the server must prove that
-/// it is a manager. If a node only names the leader, the leader is tried next. If it is unknown
-/// which node is at an address, the server there must also prove that it is a manager. No orders
-/// are taken from it: the managers that it names are asked directly, and their identity is
-/// verified.
+/// The addresses in `try_in_order` come first, and then `others`. A server that is not one of the
+/// known managers in `try_in_order` must prove that it is a manager.
 pub(super) async fn send(
     peers: &Peers,
     report: &NodeReport,
     try_in_order: Vec<ManagerAddress>,
     others: Vec<ManagerAddress>,
 ) -> Input {
-    let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|target| target.node).collect();
-    let mut pending: Vec<ManagerAddress> = try_in_order.into_iter().chain(others).rev().collect();
-    let mut tried: Vec<ManagerAddress> = Vec::new();
-    let mut fallback = none_of(None);
-    let mut certificate_errors: Vec<String> = Vec::new();
+    let mut search = LeaderSearch {
+        report: report.clone(),
+        pending: try_in_order.into_iter().chain(others).rev().collect(),
+        tried: Vec::new(),
+        fallback: none_of(None),
+        certificate_errors: Vec::new(),
+    };
 
-    while let Some(target) = pending.pop()
-        && tried.len() < TRIES_MAX
-    {
-        if tried.contains(&target) {
-            continue;
-        }
-
-        // Replace a seed (an address given for joining) by the addresses that it resolves to.
-        if let Some(addresses) = peers.behind_seed(&target).await {
-            pending.extend(
-                addresses
-                    .into_iter()
-                    .rev()
-                    .filter(|address| *address != report.address)
-                    .map(ManagerAddress::unknown),
-            );
-            continue;
-        }
-
-        // Skip an address at which the leader recently failed to answer, and use the one that
-        // worked.
-        if let Some(instead) = peers.detour_of(&target.address) {
-            report.unreachable_managers.push(target.address.clone());
-            tried.push(target);
-            pending.push(instead);
-            continue;
-        }
-
-        let is_known_manager = target.node.is_some_and(|node| managers.contains(&node));
-        match ask(peers, &report, &ReportTarget { way: target.clone(), known: is_known_manager })
-            .await
-        {
-            Ok(Input::ReportAnswered { leader: None, managers, .. }) => {
-                let other_members = managers.iter().filter(|peer| peer.node != report.node);
-                pending.extend(
-                    other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())),
-                );
-            }
-            Ok(Input::ReportAnswered {
-                leader: Some((leader, leader_address)), managers, ..
-            }) if target.node.is_none() => {
-                // If the answer names managers, the leader itself has answered. It may be reachable
-                // only at this address, and not at the one that it advertises.
-                let here = (!managers.is_empty())
-                    .then(|| ManagerAddress::to(leader, target.address.clone()));
-                pending.extend(
-                    managers
-                        .into_iter()
-                        .map(|peer| ManagerAddress::to(peer.node, peer.address))
-                        .chain(here),
-                );
-                pending.push(ManagerAddress::to(leader, leader_address));
-            }
-            Ok(Input::ReportAnswered {
-                leader: Some((leader, leader_address)), managers, ..
-            }) if managers.is_empty() => {
-                pending.push(ManagerAddress::to(leader, leader_address.clone()));
-                fallback = none_of(Some((leader, leader_address)));
-            }
+    while let Some(target) = search.next_target(peers).await {
+        let known = target.node.is_some_and(|node| managers.contains(&node));
+        match ask(peers, &search.report, &ReportTarget { way: target.clone(), known }).await {
             Ok(answer) => {
-                peers.note_rejected(false, "");
-                if let Input::ReportAnswered { leader: Some((_, advertised)), .. } = &answer
-                    && report.unreachable_managers.contains(advertised)
-                    && target.address != *advertised
-                {
-                    peers.take_detour(SeedFallback {
-                        advertised: advertised.clone(),
-                        instead: target,
-                        until: Instant::now() + DETOUR_FOR,
-                    });
+                if let Some(answer) = search.accept_or_follow(&target, answer) {
+                    peers.note_rejected(false, "");
+                    remember_working_address(peers, &search.report, target, &answer);
+                    return answer;
                 }
-                return answer;
             }
             // Accept this answer from a seed address too, because the server there has proved that
             // it is a manager. If all managers that this node knows have moved or are gone, it can
             // learn of its removal only from the seeds.
             Err(status) if code_of(&status) == "removed" => return Input::Removed,
+            // Another process seems to report with this node's identity.
             Err(status) if code_of(&status) == DOUBLED => {
                 peers.0.replica.report(Input::DuplicateDetected(target.node));
-                // `DOUBLED` means that another process seems to report with this node's identity.
-                // If another node (the leader) says so, the cause may just be that this node has a
-                // new address. Stop here, because a second report with `is_duplicate` set would be
-                // refused too.
-                if !report.is_duplicate && target.node.is_some_and(|node| node != report.node) {
-                    return fallback;
+                // If another node says so, this node may just have a new address. Stop here,
+                // because a second report with `is_duplicate` set would be refused too.
+                let is_other_node = target.node.is_some_and(|node| node != search.report.node);
+                if is_other_node && !search.report.is_duplicate {
+                    return search.fallback;
                 }
-                // Continue with `is_duplicate` set, so that the leader learns about this duplicate
-                // process and can show it in the status.
-                report.is_duplicate = true;
+                // Continue, so that the leader learns of the duplicate and shows it in the status.
+                search.report.is_duplicate = true;
             }
-            Err(status) => {
-                log::debug!("report to {}: {}", target.address, status.message());
-                record_if_unreachable(peers, &mut report, &target, &status);
-                warn_if_not_recognized(peers, &target, &status);
-                let is_worker =
-                    matches!(TransportError::verdict(&status), Some(PkiError::NotAManager(_)));
-                if TransportError::rejected(&status).is_some() && !is_worker {
-                    certificate_errors.push(status.message().to_owned());
-                }
-            }
+            Err(status) => search.record_failure(peers, &target, &status),
         }
-        tried.push(target);
+        search.tried.push(target);
     }
 
     // Unreachable nodes may come back, but rejected certificates stay rejected. So warn only if the
     // certificate check failed with every node that we asked.
-    if let Some(message) = certificate_errors.last()
-        && certificate_errors.len() == tried.len()
+    if let Some(message) = search.certificate_errors.last()
+        && search.certificate_errors.len() == search.tried.len()
     {
         peers.note_rejected(true, message);
     }
-    fallback
+    search.fallback
+}
+
+/// The state of one attempt to deliver a report to the leader.
+struct LeaderSearch {
+    report: NodeReport,
+    /// The addresses that remain, as a stack: the last one is tried next.
+    pending: Vec<ManagerAddress>,
+    tried: Vec<ManagerAddress>,
+    /// The result if the leader never answers.
+    fallback: Input,
+    certificate_errors: Vec<String>,
+}
+
+impl LeaderSearch {
+    /// Returns the next address to send the report to, or `None` if the search must give up.
+    async fn next_target(&mut self, peers: &Peers) -> Option<ManagerAddress> {
+        while let Some(target) = self.pending.pop()
+            && self.tried.len() < TRIES_MAX
+        {
+            if self.tried.contains(&target) {
+                continue;
+            }
+
+            // Replace a seed (an address given for joining) by the addresses that it resolves to.
+            if let Some(addresses) = peers.resolve_seed(&target).await {
+                let of_other_nodes =
+                    addresses.into_iter().rev().filter(|address| *address != self.report.address);
+                self.pending.extend(of_other_nodes.map(ManagerAddress::unknown));
+                continue;
+            }
+
+            // Skip an address at which the leader recently failed to answer, and use the one that
+            // worked.
+            if let Some(instead) = peers.detour_of(&target.address) {
+                self.report.unreachable_managers.push(target.address.clone());
+                self.tried.push(target);
+                self.pending.push(instead);
+                continue;
+            }
+            return Some(target);
+        }
+        None
+    }
+
+    /// Returns `answer` if `target` is the verified leader. Otherwise queues the nodes that the
+    /// answer names, so that they are tried next, and returns `None`.
+    fn accept_or_follow(&mut self, target: &ManagerAddress, answer: Input) -> Option<Input> {
+        match answer {
+            // The target knows no leader, and names the Raft members instead.
+            Input::ReportAnswered { leader: None, managers, .. } => {
+                let other_members = managers.iter().filter(|peer| peer.node != self.report.node);
+                self.pending.extend(
+                    other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())),
+                );
+            }
+            // It is unknown which node has answered, so take no orders from it. Ask the nodes that
+            // it names directly, which verifies their identity.
+            Input::ReportAnswered { leader: Some((leader, leader_address)), managers, .. }
+                if target.node.is_none() =>
+            {
+                // If the answer names managers, the leader itself has answered. It may be reachable
+                // only at this address, and not at the one that it advertises.
+                let leader_at_target = (!managers.is_empty())
+                    .then(|| ManagerAddress::to(leader, target.address.clone()));
+                let managers =
+                    managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address));
+                self.pending.extend(managers.chain(leader_at_target));
+                self.pending.push(ManagerAddress::to(leader, leader_address));
+            }
+            // The target is not the leader, but names the leader.
+            Input::ReportAnswered { leader: Some((leader, leader_address)), managers, .. }
+                if managers.is_empty() =>
+            {
+                self.pending.push(ManagerAddress::to(leader, leader_address.clone()));
+                self.fallback = none_of(Some((leader, leader_address)));
+            }
+            answer => return Some(answer),
+        }
+        None
+    }
+
+    /// Logs and records that the report to `target` has failed with `status`.
+    fn record_failure(&mut self, peers: &Peers, target: &ManagerAddress, status: &Status) {
+        log::debug!("report to {}: {}", target.address, status.message());
+        record_if_unreachable(peers, &mut self.report, target, status);
+        warn_if_not_recognized(peers, target, status);
+        let is_worker = matches!(TransportError::verdict(status), Some(PkiError::NotAManager(_)));
+        if TransportError::rejected(status).is_some() && !is_worker {
+            self.certificate_errors.push(status.message().to_owned());
+        }
+    }
+}
+
+/// If the leader has sent its `answer` from `target`, but was unreachable at the address that it
+/// advertises, makes the reports of the next `DETOUR_FOR` go to `target`.
+fn remember_working_address(
+    peers: &Peers,
+    report: &NodeReport,
+    target: ManagerAddress,
+    answer: &Input,
+) {
+    if let Input::ReportAnswered { leader: Some((_, advertised)), .. } = answer
+        && report.unreachable_managers.contains(advertised)
+        && target.address != *advertised
+    {
+        peers.take_detour(SeedFallback {
+            advertised: advertised.clone(),
+            instead: target,
+            until: Instant::now() + DETOUR_FOR,
+        });
+    }
 }
 
 /// If the error `status` means that the node at `target` is unavailable, tells this node's cluster
-/// logic. A node that receives Raft messages but sends none has no other way to notice the failure.
+/// logic. If this node sends no Raft messages, a failed report is its only sign of that failure.
 fn record_if_unreachable(
     peers: &Peers,
     report: &mut NodeReport,
@@ -198,7 +235,7 @@ fn warn_if_not_recognized(peers: &Peers, target: &ManagerAddress, status: &Statu
     if target.node.is_some() || code_of(status) != "unauthenticated" {
         return;
     }
-    let has_warned = peers.0.is_unknown.swap(true, Ordering::Relaxed);
+    let has_warned = peers.0.has_logged_unknown_node.swap(true, Ordering::Relaxed);
     if !has_warned {
         log::warn!(
             "the manager at {} does not recognize this node. If that manager has started from the \
@@ -246,49 +283,44 @@ impl Peers {
 }
 
 /// Sends this node's status `report` to `target`, and returns the answer as an input for the
-/// replica, this node's cluster logic. Also passes on to the replica what the reply says about the
-/// state of Raft on the answering node.
+/// replica, this node's cluster logic. Also tells the replica about the target's Raft log.
 async fn ask(peers: &Peers, report: &NodeReport, target: &ReportTarget) -> Result<Input, Status> {
     let channel = peers.channel_to(target);
     let mut client = channel.peer_client();
-    // Replies rarely change, so the last one is cached, as with an HTTP ETag. `send` makes the
-    // request, given the fingerprint of the cached reply.
-    let send = |fingerprint| async move {
+
+    // Replies rarely change, so the last one is cached. Its `edition` works like an HTTP ETag:
+    // `exchange` passes it to `send`, and returns the cached reply if that is still current.
+    let send = |edition| async move {
         let request =
-            // The protocol calls the fingerprint an edition.
-            v1::ReportRequest { known_edition: Some(fingerprint), ..to_proto::report(report) };
+            v1::ReportRequest { known_edition: Some(edition), ..to_proto::report(report) };
         client.report(request).await.map(tonic::Response::into_inner)
     };
-    // Call `send`, and substitute the cached reply if the manager answers "unchanged".
     let reply = peers.0.last_reply.exchange(target, send).await?;
-    // Decode the answering node's Raft term, its role, and the position at which its log ends.
+
+    // `log` has the target's Raft term, its role, and the position at which its log ends.
     let mut log: LogFacts = from_proto::records("log", &reply.log)?;
-    // The target's node id, or `None` if only its address is known.
-    let target_node = target.way.node;
-    if let Some(node) = target_node {
-        // An older release does not set `log.is_leader`, so derive the value from the reply. Only a
-        // leader names both the leader and the managers.
-        let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
-        log.is_leader |= leads;
-        if leads {
-            // Managers may be unable to connect to this node, for example because of NAT. Keep
-            // streams open on which they can ask this node to connect to them.
+    // The target's node id is `None` if only its address is known.
+    if let Some(node) = target.way.node {
+        // Older releases do not set `is_leader`. But only a leader names both leader and managers.
+        let is_leader = !reply.leader.is_empty() && !reply.managers.is_empty();
+        log.is_leader |= is_leader;
+        if is_leader {
+            // If managers cannot connect to this node, let them ask this node to connect to them.
             peers.offer_callbacks(report.node, node, &channel, &reply);
         }
-        // Tell the replica how far that node's Raft log has got.
         peers.0.replica.report(Input::LogSeen(node, log));
     }
-    // Convert the reply to the replica's input.
-    let answer = answered(reply)?;
-    // A manager that knows no leader answers with the list of Raft members instead.
-    if let Input::ReportAnswered { leader: None, managers, .. } = &answer {
-        peers.0.replica.report(Input::MembersNamed(managers.clone(), log));
+
+    let answer = decode_reply(reply)?;
+    // A manager that knows no leader lists the Raft members in the field `managers`.
+    if let Input::ReportAnswered { leader: None, managers: members, .. } = &answer {
+        peers.0.replica.report(Input::MembersNamed(members.clone(), log));
     }
     Ok(answer)
 }
 
 /// Converts the reply to a report into `Input::ReportAnswered`. Fails if it is malformed.
-fn answered(reply: v1::ReportReply) -> Result<Input, Status> {
+fn decode_reply(reply: v1::ReportReply) -> Result<Input, Status> {
     // The nodes that were removed from the cluster.
     let removed = reply
         .removed
@@ -298,7 +330,7 @@ fn answered(reply: v1::ReportReply) -> Result<Input, Status> {
     // The tasks that this node must run.
     let orders: NodeOrders = from_proto::records("orders", &reply.orders)?;
     Ok(Input::ReportAnswered {
-        // A manager that knows no leader names only the other managers.
+        // The field is empty if the answering manager knows no leader.
         leader: if reply.leader.is_empty() {
             None
         } else {
@@ -306,9 +338,9 @@ fn answered(reply: v1::ReportReply) -> Result<Input, Status> {
         },
         managers: from_proto::peers(reply.managers)?,
         removed,
-        // A lease lets this node run tasks with failover volumes for a limited time. Old leaders
-        // send it inside the orders. Newer ones send it separately, so that the orders can be
-        // cached.
+        // The lease says how long this node may keep running tasks that another node could take
+        // over. Old leaders send it inside the orders, and newer ones separately, so that the
+        // orders can be cached.
         orders: NodeOrders { lease: reply.lease.or(orders.lease), ..orders },
         // The certificate authorities to trust.
         authorities: from_proto::records("authorities", &reply.authorities)?,

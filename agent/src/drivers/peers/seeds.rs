@@ -1,8 +1,7 @@
 //! Resolves this node's *seeds*: the configured entries through which it finds the managers. A seed
 //! is an IP address, a DNS name, or the URL of a file that lists such addresses.
 //!
-//! Seeds are looked up only while no known manager leads, and in the background, so that a dead
-//! name server delays no election.
+//! Seeds are needed only while none of the managers that this node knows answers as the leader.
 
 use super::Peers;
 use disco_model::{cluster::seeds::is_list, query::ManagerAddress};
@@ -26,10 +25,10 @@ impl Peers {
     /// Returns the socket addresses to which a seed's DNS name or URL resolves. Returns `None` if
     /// `target` is a known node or already an IP address.
     ///
-    /// Results are cached. A due lookup is awaited only for `WAIT` and then continues in the
-    /// background, so that a dead name server cannot delay an election. The list may thus be stale
-    /// or empty.
-    pub(super) async fn behind_seed(&self, target: &ManagerAddress) -> Option<Vec<String>> {
+    /// Results are cached until `refresh_at`. A dead name server must not delay an election, so
+    /// this waits only briefly for a new lookup, which then continues in the background. The
+    /// returned list may thus be stale or empty.
+    pub(super) async fn resolve_seed(&self, target: &ManagerAddress) -> Option<Vec<String>> {
         if target.node.is_some() || target.address.parse::<SocketAddr>().is_ok() {
             return None;
         }
