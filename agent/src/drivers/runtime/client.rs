@@ -100,8 +100,6 @@ impl Client {
         // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and
         // would mistake a new call with the same id for a repeated call.
         let last_id = u64::from_be_bytes(disco_pki::random_bytes());
-        let known = BTreeMap::new();
-        let open = BTreeMap::new();
         let client = Client {
             location,
             node,
@@ -109,11 +107,12 @@ impl Client {
             report,
             logs,
             fetches,
-            is_running_by_task: known,
-            unconfirmed_calls: open,
+            is_running_by_task: BTreeMap::new(),
+            unconfirmed_calls: BTreeMap::new(),
             last_id,
             has_reported_initial_tasks: !may_have_tasks,
             failures: 0,
+            // The runner announces its features when it connects.
             has_leases: false,
             runner_feature_level: 0,
             building: BTreeSet::new(),
@@ -122,7 +121,7 @@ impl Client {
         };
 
         if client.has_reported_initial_tasks {
-            client.fetches.begin_to_clean_up();
+            client.fetches.start_image_cleanup();
             (client.report)(Input::TasksFound { orders: Vec::new() });
         }
         client
@@ -188,7 +187,7 @@ impl Client {
     /// confirms it. Returns its new id. Does not send it.
     ///
     /// Also tracks which tasks are started and stopped, because each task's log records whether it
-    /// ended by failing or on request.
+    /// ended by failing or on request. For a restart, records the failure in the log at once.
     fn track_call(&mut self, call: TaskCall) -> u64 {
         match &call {
             TaskCall::Start { order, restarts, .. } => {
@@ -204,9 +203,9 @@ impl Client {
             TaskCall::Stop { number, .. } => drop(self.stop_requested.insert(*number)),
             // A lease says how long tasks that can fail over to another node may keep running here.
             // Only the newest lease matters, so drop the earlier ones that are still unconfirmed.
-            TaskCall::Lease { .. } => {
-                self.unconfirmed_calls.retain(|_, open| !matches!(open, TaskCall::Lease { .. }))
-            }
+            TaskCall::Lease { .. } => self
+                .unconfirmed_calls
+                .retain(|_, earlier| !matches!(earlier, TaskCall::Lease { .. })),
             _ => {}
         }
         self.last_id = self.last_id.wrapping_add(1);
@@ -214,9 +213,14 @@ impl Client {
         self.last_id
     }
 
-    /// Reports all waiting tasks as not started, because the node must not wait for them for ever.
-    /// If the runner did start one of them, the next call to start it finds the running task.
+    /// Reports every unconfirmed `Start` call as failed. This is called after each failure to reach
+    /// the runner, from the `FAILURES_MAX`th in a row on, so that the cluster does not wait for
+    /// ever.
+    ///
+    /// If the runner did start one of these tasks, the next call to start it finds the running
+    /// task.
     fn fail_pending_starts(&mut self, error: &io::Error) {
+        // Log the problem only the first time.
         if self.failures == FAILURES_MAX {
             log::error!(
                 "cannot reach the runner (the process that runs this node's tasks): {error}"
@@ -313,14 +317,15 @@ impl Client {
                     return Ok(());
                 }
                 // `disco restart` can upload new files for a task's volumes. An older runner would
-                // apply them by the wrong rules, so leave them out, and remember which they are.
+                // apply these uploads wrongly, so withhold them.
                 if self.runner_feature_level < RESTART_UPLOADS_FEATURE_LEVEL {
                     order.spec.withhold_restart_uploads();
                 }
+                // Remember what the order withholds, if anything, in order to report it later.
                 self.note_withheld_uploads(order);
             }
-            // A lease limits how long tasks that can fail over may keep running. A runner without
-            // that feature has no such tasks.
+            // A lease limits how long a task may keep running if another node could take it over. A
+            // runner that does not support leases has no such tasks.
             TaskCall::Lease { .. } if !self.has_leases => {
                 self.unconfirmed_calls.remove(&id);
                 return Ok(());
@@ -369,14 +374,18 @@ impl Client {
             match replies.recv().await {
                 Err(_) => return false,
                 // The greeting's last message, whose fields say which features the runner has.
-                Ok(Reply::AllFound { has_leases, keeps_files, kinds_known }) => {
-                    self.record_runner_features(kinds_known, has_leases, keeps_files);
+                Ok(Reply::AllFound {
+                    has_leases,
+                    keeps_files: has_newer_options,
+                    kinds_known: feature_level,
+                }) => {
+                    self.record_runner_features(feature_level, has_leases, has_newer_options);
                     break;
                 }
                 // One of the runner's tasks. Protect its images from cleanup, and note any uploaded
                 // files that were left out of its order because the runner was too old for them.
                 Ok(Reply::Found { order, event }) => {
-                    self.fetches.uses_images_of(&order);
+                    self.fetches.protect_images_of(&order);
                     self.note_withheld_uploads(&order);
                     states.insert(order.number, event);
                     orders.push(*order);
@@ -389,7 +398,7 @@ impl Client {
             self.report_changes_since_disconnect(&states);
         } else {
             self.has_reported_initial_tasks = true;
-            self.fetches.begin_to_clean_up();
+            self.fetches.start_image_cleanup();
             states.into_iter().for_each(|(number, event)| self.report_task_event(number, event));
             (self.report)(Input::TasksFound { orders });
         }
@@ -400,8 +409,8 @@ impl Client {
     /// misread.
     ///
     /// `feature_level` grows with each release that adds features. Older releases announced theirs
-    /// with flags: `has_leases` for failover, and `has_newer_options` for a set of container
-    /// options.
+    /// with flags: `has_leases` for failover, and `has_newer_options` for several features that
+    /// came in one release. A runner without `has_newer_options` counts as old.
     fn record_runner_features(
         &mut self,
         feature_level: u32,
@@ -413,16 +422,16 @@ impl Client {
         self.fetches.has_old_runner.store(is_old_runner, Ordering::Relaxed);
         self.has_leases = has_leases;
 
-        // The user can limit the share of the machine's resources that all tasks together may use.
-        // A runner this old cannot enforce that, so report the problem.
+        // `share` is the user's limit on the resources of all tasks together. An old runner cannot
+        // enforce it, so report that the tasks are uncapped.
         if is_old_runner && self.node.share.is_set() {
             (self.report)(Input::ShareTrouble(ShareProblem { is_uncapped: true, is_full: false }));
         }
     }
 
-    /// Reports the tasks that have ended, or finished building, while the runner was disconnected.
-    /// `states` is the runner's current list. Unconfirmed calls need no handling here: they are
-    /// repeated, and the runner answers them.
+    /// Reports what has happened to the tasks while the runner was disconnected. `states` is the
+    /// runner's current list. Unconfirmed calls need no handling here: they are repeated, and the
+    /// runner answers them.
     fn report_changes_since_disconnect(&mut self, states: &BTreeMap<TaskNumber, TaskEvent>) {
         let running: Vec<TaskNumber> = self
             .is_running_by_task
@@ -437,6 +446,7 @@ impl Client {
                 None => self.report_task_event(number, TaskEvent::Ended(ProcessExit::Unknown)),
             }
         }
+        // `building` has the tasks whose containers were being set up. Report their current state.
         for number in self.building.clone() {
             self.report_task_event(
                 number,
@@ -467,8 +477,6 @@ impl Client {
                 if let Some(TaskCall::Forget { number }) = self.unconfirmed_calls.remove(&id) {
                     self.is_running_by_task.remove(&number);
                     self.stop_requested.remove(&number);
-                    // The user's uploaded files that were not passed on, because the runner is too
-                    // old.
                     self.withheld_uploads.remove(&number);
                     self.fetches.forget(number);
                     self.prune_logs();
@@ -509,51 +517,50 @@ impl Client {
     }
 
     /// Reports a task's `event` to this node's cluster logic, and records in the task's log how it
-    /// ended. Also tracks whether the task is running, or its container is still being set up
-    /// (`Building`).
+    /// ended.
     fn report_task_event(&mut self, number: TaskNumber, mut event: TaskEvent) {
-        // Users can upload files, like `./config`, into a task's volume. `HeldFiles` lists the
-        // uploads that the runner has not applied. Add those that the daemon itself has withheld,
-        // because the runner is too old to apply them safely.
+        // `HeldFiles` lists the user's uploaded files that the runner has not put into the task's
+        // volumes. Add the files that the daemon never sent, because the runner is too old for
+        // them.
         if let TaskEvent::HeldFiles(held) = &mut event {
             held.extend(self.withheld_uploads.get(&number).into_iter().flatten().cloned());
         }
         if let Some(ending) = ending_of(&event, self.stop_requested.contains(&number)) {
             self.record_ending_in_log(number, ending);
         }
-        if matches!(
-            event,
-            TaskEvent::Up { .. }
-                | TaskEvent::Ended(_)
-                | TaskEvent::Failed { .. }
-                | TaskEvent::NotStarted { .. }
-        ) {
-            self.building.remove(&number);
-        }
+        self.track_task_state(number, &event);
+        (self.report)(Input::Task { number, event });
+    }
 
+    /// Remembers whether the task is running after `event`, and whether its container is still
+    /// being set up (`Building`).
+    fn track_task_state(&mut self, number: TaskNumber, event: &TaskEvent) {
         match event {
-            TaskEvent::Up { .. } => drop(self.is_running_by_task.insert(number, true)),
+            TaskEvent::Building => {
+                self.building.insert(number);
+                self.is_running_by_task.insert(number, false);
+            }
+            TaskEvent::Up { .. } => {
+                self.building.remove(&number);
+                self.is_running_by_task.insert(number, true);
+            }
             TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => {
-                _ = self.is_running_by_task.insert(number, false);
+                self.building.remove(&number);
+                self.is_running_by_task.insert(number, false);
             }
             // The other events do not say whether the task runs.
             TaskEvent::OutputLost { .. }
             | TaskEvent::Checked { .. }
             | TaskEvent::LacksSecrets
             | TaskEvent::Exiting
-            | TaskEvent::Listening(_) => {}
-            TaskEvent::HeldFiles(_) | TaskEvent::NewVolume(_) => {}
-            TaskEvent::Building => {
-                self.is_running_by_task.insert(number, false);
-                self.building.insert(number);
-            }
-            TaskEvent::Fetching(_)
+            | TaskEvent::Listening(_)
+            | TaskEvent::HeldFiles(_)
+            | TaskEvent::NewVolume(_)
+            | TaskEvent::Fetching(_)
             | TaskEvent::Fetched
             | TaskEvent::NotFetched { .. }
             | TaskEvent::Next { .. } => {}
         }
-
-        (self.report)(Input::Task { number, event });
     }
 }
 

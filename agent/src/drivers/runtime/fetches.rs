@@ -48,8 +48,8 @@ pub(crate) struct Fetches {
     node: NodeInfo,
     spawner: Spawner,
     report: EventCallback,
-    used: Mutex<Used>,
-    begun: Mutex<Begun>,
+    image_usage: Mutex<Used>,
+    task_fetches: Mutex<Begun>,
     /// Held during each prefetch, so that tasks never wait for a place behind them.
     prefetching: smol::lock::Mutex<()>,
     /// The images whose prefetch has not ended. Each name of an image needs its own proof.
@@ -59,9 +59,11 @@ pub(crate) struct Fetches {
 }
 
 impl Fetches {
+    /// Creates the image fetcher for this node's tasks. It reports progress and results to
+    /// `report`.
     pub(super) fn new(
         images: Arc<Images>,
-        place: RunnerLocation,
+        runner_location: RunnerLocation,
         node: NodeInfo,
         spawner: Spawner,
         report: EventCallback,
@@ -71,12 +73,12 @@ impl Fetches {
             knows_tasks: Default::default(),
             is_cleanup_disabled: Default::default(),
             images,
-            runner_location: place,
+            runner_location,
             node,
             spawner,
             report,
-            used: Default::default(),
-            begun: Default::default(),
+            image_usage: Default::default(),
+            task_fetches: Default::default(),
             prefetching: Default::default(),
             queued: Default::default(),
             upcoming_pin: Default::default(),
@@ -142,7 +144,7 @@ impl Fetches {
         };
 
         let fetch = self.spawner.0.spawn(fetch);
-        self.begun().insert((number, version.is_some()), fetch);
+        self.task_fetches().insert((number, version.is_some()), fetch);
     }
 
     /// Fetches images for the mirror of a volume. Each call keeps them for one more clean-up.
@@ -167,9 +169,9 @@ impl Fetches {
     /// Queues images to be fetched before a task needs them, one at a time. Failures are only
     /// logged.
     ///
-    /// `purpose` says why they are needed: for a volume's mirror, or for an upcoming task. It is
-    /// stored with each queued image, replacing any earlier one. Until the download begins, another
-    /// method can cancel it by changing the stored purpose to `Cancelled`.
+    /// `purpose` says why the images are needed, for example for an upcoming task. Queueing an
+    /// image again only replaces its purpose. An image is skipped if its purpose has become
+    /// `Cancelled` by the time that its download would begin.
     fn enqueue(self: &Arc<Fetches>, images: Vec<(Image, Option<SecretValue>)>, purpose: Purpose) {
         for (image, login) in images {
             let Some(digest) = image.digest else { continue };
@@ -239,11 +241,11 @@ impl Fetches {
     pub(crate) async fn config_for(&self, call: &TaskCall) -> Option<Box<ImageConfig>> {
         let TaskCall::Start { order, .. } = call else { return None };
         let container = order.spec.container.as_ref()?;
-        self.uses_images_of(order);
+        self.protect_images_of(order);
         self.images.config(container.image.digest?).await.map(Box::new)
     }
 
-    pub(super) fn uses_images_of(&self, order: &TaskOrder) {
+    pub(super) fn protect_images_of(&self, order: &TaskOrder) {
         self.uses(
             order.number,
             order.spec.container.iter().flat_map(|container| container.digests()),
@@ -260,7 +262,7 @@ impl Fetches {
     /// Forgets which images a task needs. Also cancels its fetches, because a node fetches only a
     /// few images at a time, and other fetches may be waiting.
     pub(crate) fn forget(&self, number: TaskNumber) {
-        self.begun().retain(|(task, _), _| *task != number);
+        self.task_fetches().retain(|(task, _), _| *task != number);
         let mut used = self.image_usage();
         used.by_task.retain(|(task, _)| *task != number);
         used.earlier.remove(&number);
@@ -268,7 +270,7 @@ impl Fetches {
 
     /// Starts to remove unused images at regular intervals. Call this only when all tasks on this
     /// node are known.
-    pub(crate) fn begin_to_clean_up(self: &Arc<Fetches>) {
+    pub(crate) fn start_image_cleanup(self: &Arc<Fetches>) {
         self.knows_tasks.store(true, Ordering::Relaxed);
         let fetches = self.clone();
         let clean_up = async move {
@@ -299,14 +301,13 @@ impl Fetches {
     /// also the previous image of each task's service, for a rollback. `kind` says whether this is
     /// the routine cleanup or the disk needs space.
     async fn clean_up(&self, needed_images: Vec<Digest>, kind: CleanUp) {
-        // Cleanup is off on a node that has lost its Raft store. Such a node does not know which images
-        // users have uploaded, and may have their only copies.
+        // Cleanup is off on a node that has lost its Raft store. Such a node does not know which
+        // images users have uploaded, and may have their only copies.
         if self.is_cleanup_disabled.load(Ordering::Relaxed) {
             return;
         }
-        // The runner deletes the unpacked layers. But if the daemon started the runner, the runner
-        // exits when no task is running, and its layers stay on the disk. So start the runner again
-        // if necessary.
+        // Only the runner can delete unpacked layers, and it may have exited for lack of tasks.
+        // `connect` starts it again if necessary.
         let runner = if self.may_have_layers().await {
             connect(&self.runner_location, self.node.node).await.ok()
         } else {
@@ -341,12 +342,12 @@ impl Fetches {
         self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begun(&self) -> MutexGuard<'_, Begun> {
-        self.begun.lock().unwrap_or_else(PoisonError::into_inner)
+    fn task_fetches(&self) -> MutexGuard<'_, Begun> {
+        self.task_fetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn image_usage(&self) -> MutexGuard<'_, Used> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.image_usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

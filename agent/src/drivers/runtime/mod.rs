@@ -74,6 +74,7 @@ impl TaskRuntime {
         report: EventCallback,
     ) -> io::Result<TaskRuntime> {
         let logs = Logs::new(location.logs.clone());
+        // An old release kept the logs beside the task records. Move them to the log folder.
         if location.tasks.exists() {
             super::compat::old_logs::take_over(&location.tasks, &location.logs)?;
         }
@@ -82,6 +83,7 @@ impl TaskRuntime {
         let may_have_tasks = location.service.is_some() || has_records(&location.tasks)?;
         let runner = Arc::new(RunnerHandle::new(&location, &node));
         let (calls, call_receiver) = async_channel::unbounded();
+        // This downloads the images that tasks need, and deletes unused ones.
         let fetches = Fetches::new(
             images.clone(),
             location.clone(),
@@ -100,8 +102,8 @@ impl TaskRuntime {
         );
         // This channel tells the client whether the node is part of a container network. The runner
         // hosts that network's virtual switch, and must then run even without tasks.
-        let (needs_switch, network_updates) = async_channel::bounded(1);
-        spawner.0.spawn(client.run(call_receiver, network_updates)).detach();
+        let (needs_switch, needs_switch_receiver) = async_channel::bounded(1);
+        spawner.0.spawn(client.run(call_receiver, needs_switch_receiver)).detach();
         Ok(TaskRuntime { calls, needs_switch, logs, runner, images, fetches })
     }
 

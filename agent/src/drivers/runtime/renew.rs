@@ -29,8 +29,11 @@ pub enum RenewOutcome {
 }
 
 /// Asks the runner that listens on `socket` to switch to the binary that this process runs, while
-/// its tasks keep running. Does nothing if it runs that binary already. `daemon_digest` returns the
-/// binary's digest; it runs on a helper thread, because it may have to hash the file.
+/// its tasks keep running. Returns `Now` if the runner has switched, and `Before` if it already had
+/// that binary.
+///
+/// `daemon_digest` returns the binary's digest. It may hash the file, so it runs on a helper
+/// thread.
 ///
 /// # Errors
 /// The runner refuses, or the new program exited before it found the tasks.
@@ -41,16 +44,18 @@ pub async fn renew(
     let Some(stream) = connect(socket).await? else { return Ok(RenewOutcome::NoRunner) };
     let daemon_digest = helpers::unblock(daemon_digest).await?;
 
-    // Allow the long timeout, because the runner may have to hash its binary first. Giving up early
-    // would replace it needlessly.
-    if program_within(ANSWERS_WITHIN, socket)
-        .await
-        .is_ok_and(|program| program.is_some_and(|program| program == daemon_digest.as_str()))
-    {
+    // Wait long for the runner's digest, because the runner may have to hash its binary first.
+    // Giving up early would replace the runner needlessly.
+    let is_up_to_date = matches!(
+        runner_digest_within(ANSWERS_WITHIN, socket).await,
+        Ok(Some(runner_digest)) if runner_digest == daemon_digest.as_str()
+    );
+    if is_up_to_date {
         return Ok(RenewOutcome::Before);
     }
-    let program = env::current_exe()?.to_string_lossy().into_owned();
-    frame::send(&mut &stream, &Request::Renew { program }).await?;
+
+    let path = env::current_exe()?.to_string_lossy().into_owned();
+    frame::send(&mut &stream, &Request::Renew { program: path }).await?;
     match in_time(ANSWERS_WITHIN, frame::receive(&mut &stream)).await? {
         Some(RenewResult::Done) => Ok(RenewOutcome::Now),
         Some(RenewResult::Refused(reason)) => Err(io::Error::other(reason)),
@@ -66,10 +71,10 @@ pub async fn renew(
 /// # Errors
 /// The runner does not answer, or does not know this request.
 pub async fn program_of(socket: &Path) -> io::Result<Option<String>> {
-    program_within(TELLS_WITHIN, socket).await
+    runner_digest_within(TELLS_WITHIN, socket).await
 }
 
-async fn program_within(limit: Duration, socket: &Path) -> io::Result<Option<String>> {
+async fn runner_digest_within(limit: Duration, socket: &Path) -> io::Result<Option<String>> {
     let Some(stream) = connect(socket).await? else { return Ok(None) };
     frame::send(&mut &stream, &Request::Program).await?;
     in_time(limit, frame::receive(&mut &stream))

@@ -23,7 +23,7 @@ use std::{
 /// after a failure, and while only root can help, which may last for months.
 const SOON: Duration = Duration::from_millis(200);
 const OFTEN: Duration = Duration::from_secs(2);
-const SELDOM: Duration = Duration::from_secs(10);
+const LONG_RECHECK_DELAY: Duration = Duration::from_secs(10);
 const WHILE_WAITING_FOR_ROOT: Duration = Duration::from_secs(60);
 /// How long the runner's renewal waits for that of `discod links`.
 const LINKS_FIRST: Duration = Duration::from_secs(10);
@@ -66,8 +66,8 @@ impl Renewals {
         }
     }
 
-    /// Keeps checking for processes that still run an old program, and upgrades them where
-    /// possible. Calls `report` with the first list of old processes, and whenever the list
+    /// Keeps checking for helper processes that still run an old binary, and upgrades them where
+    /// possible. Calls `report` with the first list of such processes, and whenever the list
     /// changes.
     pub async fn run(
         self: Arc<Self>,
@@ -75,11 +75,11 @@ impl Renewals {
         programs: ProgramStore,
         report: impl Fn(Vec<OldProcess>),
     ) {
-        let mut state = Memory { waits_since: None, failure: None };
+        let mut state = RunnerUpgradeState { waits_since: None, failure: None };
         let mut woken_at = Instant::now();
         loop {
             let result = Box::pin(self.upgrade_helpers(&runner, &programs, &mut state)).await;
-            let retry_after = result.is_err().then_some(SELDOM);
+            let retry_after = result.is_err().then_some(LONG_RECHECK_DELAY);
             let outdated = result.unwrap_or_else(|error| {
                 let level = if error.kind() == io::ErrorKind::NotConnected {
                     log::Level::Debug
@@ -125,7 +125,7 @@ impl Renewals {
         &self,
         runner: &RunnerHandle,
         programs: &ProgramStore,
-        state: &mut Memory,
+        state: &mut RunnerUpgradeState,
     ) -> io::Result<Vec<OldProcess>> {
         let mut residents = self.residents.lock().await;
         let runner_digest = match renew::program_of(runner.socket()).await {
@@ -194,7 +194,7 @@ impl Renewals {
 /// when the daemon started or last asked for a check, for example because its binary was confirmed.
 fn recheck_delay(process: &OldProcess, is_on_trial: bool, woken_at: Instant) -> Duration {
     match process.reason {
-        OldProcessCause::Pending if is_on_trial => SELDOM,
+        OldProcessCause::Pending if is_on_trial => LONG_RECHECK_DELAY,
         // Check quickly at first, because the runner's upgrade waits up to `LINKS_FIRST` for that
         // of `discod links`.
         OldProcessCause::Pending if woken_at.elapsed() < LINKS_FIRST => SOON,
@@ -202,12 +202,12 @@ fn recheck_delay(process: &OldProcess, is_on_trial: bool, woken_at: Instant) -> 
         // Only root can upgrade a runner that is a system service, and the proxies get their binary
         // from that runner. This wait may last for months.
         OldProcessCause::NeedsRoot | OldProcessCause::FollowsRunner => WHILE_WAITING_FOR_ROOT,
-        OldProcessCause::Failed(_) => SELDOM,
+        OldProcessCause::Failed(_) => LONG_RECHECK_DELAY,
     }
 }
 
-/// What one look at the runner leaves for the next.
-struct Memory {
+/// What one attempt to upgrade the runner must remember for the next attempt.
+struct RunnerUpgradeState {
     waits_since: Option<Instant>,
     failure: Option<(String, Instant)>,
 }
