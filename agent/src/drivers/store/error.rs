@@ -59,8 +59,8 @@ impl StoreError {
     ) -> StoreError {
         match error.into() {
             redb::Error::Corrupted(what) => StoreError::corrupt(path, what),
-            // Only our own callback in `verify` aborts a repair. It does so when the newest
-            // transaction is damaged and redb would roll it back.
+            // The store aborts redb's repair of a file if that would roll back the newest
+            // transaction, because the transaction is damaged.
             redb::Error::RepairAborted => {
                 StoreError::corrupt(path, "the checksums of its newest transaction are wrong")
             }
@@ -68,7 +68,7 @@ impl StoreError {
                 StoreError::corrupt(path, format!("redb file format {version}"))
             }
             redb::Error::DatabaseAlreadyOpen => StoreError::InUse { path: path.into() },
-            // `Overlay` returns this error when redb reads past the end of a truncated file.
+            // redb has tried to read past the end of a truncated file.
             redb::Error::Io(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
                 StoreError::corrupt(path, "the file is incomplete")
             }

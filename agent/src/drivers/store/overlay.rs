@@ -52,7 +52,7 @@ impl Overlay {
     }
 
     /// Reads `[offset, offset + out.len())` from the file itself; bytes after `file_len` are zeros.
-    fn read_below(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read_from_file(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let in_file =
             usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
         let (from_file, past_end) = out.split_at_mut(in_file);
@@ -88,7 +88,7 @@ impl StorageBackend for Overlay {
         if offset.checked_add(out.len() as u64).is_none_or(|end| end > written.len) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.read_below(written.file_len, offset, out)?;
+        self.read_from_file(written.file_len, offset, out)?;
         for (number, in_page, range) in by_page(offset, out.len()) {
             if let Some(page) = written.pages.get(&number) {
                 let len = range.len();
@@ -121,13 +121,15 @@ impl StorageBackend for Overlay {
     /// change more than `PAGES_MAX` pages.
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
         let mut written = self.written();
+        // `data[range]` belongs at the position `in_page` of the page `number`.
         for (number, in_page, range) in by_page(offset, data.len()) {
             if !written.pages.contains_key(&number) {
                 if written.pages.len() == PAGES_MAX {
                     return Err(io::Error::other("the repair would change too many pages"));
                 }
                 let mut page = Box::new([0; PAGE as usize]);
-                self.read_below(written.file_len, number * PAGE, &mut page[..])?;
+                // The file supplies only the first `file_len` bytes. Later bytes start as zeros.
+                self.read_from_file(written.file_len, number * PAGE, &mut page[..])?;
                 written.pages.insert(number, page);
             }
             let page = written.pages.get_mut(&number).expect("the lines above have inserted it");

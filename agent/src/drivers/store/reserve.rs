@@ -1,10 +1,8 @@
 //! The file of the Raft store (a redb database). It preallocates disk space beyond its end, so that
 //! a manager can still write after other programs have filled the disk.
 //!
-//! Deleting a spare file once the disk is full would not be enough. ext4 reserves some blocks for
-//! root, and a container that runs as root can use those up too. Freed blocks then only refill that
-//! reserve, which the unprivileged daemon cannot use. For the same reason, this file does not
-//! shrink while disk space is short.
+//! The space must belong to this file. Blocks that are freed on a full ext4 disk may only refill
+//! the reserve for root, which a container can use up but the unprivileged daemon cannot use.
 
 use disco_model::base::limits::DISK_RESERVE_BYTES;
 use disco_os::{free_space, reserve::DiskReserve};
@@ -85,8 +83,11 @@ impl StorageBackend for ReservingFile {
         let on_disk = self.inner.len()?;
 
         // If the file was not shrunk earlier, it still has old data where redb expects zeros.
-        for offset in (old_length..length.min(on_disk)).step_by(4096) {
-            self.write(offset, &[0; 4096][..4096.min(length.min(on_disk) - offset) as usize])?;
+        const ZEROS: &[u8] = &[0; 4096];
+        let stale_end = length.min(on_disk);
+        for offset in (old_length..stale_end).step_by(ZEROS.len()) {
+            let count = (stale_end - offset).min(ZEROS.len() as u64);
+            self.write(offset, &ZEROS[..count as usize])?;
         }
         let must_grow = length > on_disk;
         let may_shrink = length < on_disk && self.disk_has_free_space();
