@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-const LOOKS_FOR: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 const SEARCH: u32 = 0o001;
 const WRITE: u32 = 0o002;
@@ -24,17 +24,17 @@ const READ: u32 = 0o004;
 pub(crate) async fn lost(paths: Vec<String>) -> String {
     // Run only one check at a time. If the disk hangs, further checks would block all helper
     // threads, which other work needs.
-    static LOOKS: AtomicBool = AtomicBool::new(false);
-    if LOOKS.swap(true, Ordering::Relaxed) {
+    static IS_CHECKING: AtomicBool = AtomicBool::new(false);
+    if IS_CHECKING.swap(true, Ordering::Relaxed) {
         return String::new();
     }
     let check = helpers::unblock(move || {
         let lost = lost_to_others(&paths);
-        LOOKS.store(false, Ordering::Relaxed);
+        IS_CHECKING.store(false, Ordering::Relaxed);
         lost
     });
     let timeout = async {
-        async_io::Timer::after(LOOKS_FOR).await;
+        async_io::Timer::after(CHECK_TIMEOUT).await;
         String::new()
     };
     check.or(timeout).await

@@ -1,16 +1,6 @@
-//! The queues through which all outside events reach the replica, each as an `Input`. The replica
-//! is this node's cluster logic, a state machine without I/O. An event loop (the pump) takes inputs
-//! from the queues and passes them to the replica. The replica responds with effects, which are I/O
-//! actions for the drivers to perform.
-//!
-//! There are three queues, because overload is handled differently for each kind of input:
-//! - `results`: reports from this node's drivers, mostly results of effects (persisted, launched,
-//!   unreachable …). An effect has at most one result, so the queue needs no bound. The queue must
-//!   never drop a report, because the replica might then wait for that report for ever.
-//! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so
-//!   does its sender.
-//! - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at
-//!   once.
+//! The queues through which all outside events reach the *replica*, each as an `Input`. The replica
+//! is this node's cluster logic, a state machine without I/O. The daemon's event loop (the *pump*)
+//! takes the inputs from the queues, and passes them to the replica.
 
 use async_channel::{Receiver, Sender, TrySendError};
 use disco_model::{
@@ -43,7 +33,16 @@ pub fn open() -> (ReplicaHandle, Inbox) {
     (handle, Inbox { results: results_out, peers: peers_out, requests: requests_out })
 }
 
-/// The receiving end, read by the pump.
+/// The receiving end, read by the pump. There are three queues, because overload is handled
+/// differently for each kind of input:
+///
+/// - `results`: reports from this node's drivers, mostly results of the I/O actions (effects) that
+///   the replica has ordered. An effect has at most one result, so the queue needs no bound. The
+///   queue must never drop a report, because the replica might then wait for that report for ever.
+/// - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so
+///   does its sender.
+/// - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at
+///   once.
 pub struct Inbox {
     pub results: Receiver<Input>,
     pub peers: Receiver<Input>,
@@ -148,6 +147,7 @@ impl ReplicaHandle {
         match sent {
             Ok(()) => reply.recv().await.unwrap_or_else(|_| stopping()),
             Err(answer) => {
+                // The replica never got the request, so stop expecting its reply.
                 self.waiting().replies.remove(&pending.ticket);
                 answer
             }

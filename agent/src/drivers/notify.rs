@@ -1,16 +1,5 @@
-//! Sends notices about problems, and the heartbeat, to addresses outside the cluster.
-//!
-//! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others
-//! read `text`, and Discord reads `content`. Programs read the other fields. Google Chat refuses
-//! fields that it does not know, and gets only `text`.
-//! `docs/reference/json.md` describes all of them.
-//!
-//! The first message confirms that the URL works. A failed post is retried, at first after seconds
-//! and later every 10 minutes. A manager that has reported a missing leader also posts when the
-//! problem is resolved, unless it has restarted or is no longer a manager.
-//!
-//! After a problem or a failed heartbeat, the leader tries again every 20 seconds. A new leader
-//! waits 20 seconds before its first heartbeat.
+//! Sends notices about the cluster's problems to the user's webhook, and a regular heartbeat to the
+//! user's monitoring service. `docs/reference/json.md` describes the JSON of a notice.
 
 use disco_http::{certificate_error, untrusted};
 use disco_model::cluster::notice::{Notice, NoticeLine, shown};
@@ -29,11 +18,19 @@ const GOOGLE_CHAT: &str = "chat.googleapis.com";
 /// # Errors
 /// The receiver cannot be reached, or does not accept the notice. The error message omits the
 /// secret parts of the URL.
+///
+/// # When notices are posted
+/// The first notice confirms that the URL works. A failed post is retried, at first after seconds
+/// and later every 10 minutes. A manager that has reported a missing leader also posts when the
+/// problem is resolved, unless it has restarted or is no longer a manager.
 pub async fn post(notice: Notice) -> Result<(), String> {
     helpers::unblock(move || send(&notice.url, Some(&body(&notice)))).await
 }
 
 /// Sends a heartbeat as a GET request, which all monitoring services accept.
+///
+/// After a problem or a failed heartbeat, the leader tries again every 20 seconds. A new leader
+/// waits 20 seconds before its first heartbeat.
 ///
 /// # Errors
 /// As [`post`].
@@ -60,8 +57,9 @@ fn send(url: &str, body: Option<&Value>) -> Result<(), String> {
     }
 }
 
-/// Returns the JSON for a webhook. One object serves Slack (`text`), Discord (`content`) and
-/// programs (the other fields). Google Chat rejects unknown fields, so it gets only `text`.
+/// Returns the JSON for a webhook. One object serves Slack and Mattermost (`text`), Discord
+/// (`content`) and programs (the other fields). Google Chat rejects unknown fields, so it gets only
+/// `text`.
 fn body(notice: &Notice) -> Value {
     let text = text(notice);
     let uri: Uri = notice.url.parse().unwrap_or_default();
@@ -83,6 +81,7 @@ fn body(notice: &Notice) -> Value {
         "cluster": notice.cluster,
         "begun": list(&notice.begun),
         "ended": list(&notice.ended),
+        // How many further problems have begun, but did not fit into the list.
         "more": notice.more,
     })
 }

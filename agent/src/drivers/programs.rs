@@ -1,13 +1,9 @@
-//! Stores the `discod` binaries ("programs") that upgrades send to this node, and chooses which
-//! program runs.
+//! Stores the `discod` binaries (*programs*) that upgrades send to this node, and chooses which one
+//! runs. In the data dir, `programs/SHA256/discod` is a program, and `programs/record` is the
+//! choice.
 //!
-//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one
-//! runs (`model::cluster::program`). The machine's service manager always starts the originally
-//! installed program. That program then replaces itself with the chosen program through execve(2),
-//! so the process keeps its pid and the tasks keep running. A new program first runs on trial. If
-//! the upgrade does not confirm it within the trial time, an alarm signal kills the process, and
-//! the node returns to the previous program. The kernel keeps the alarm across execve(2), so the
-//! alarm also kills a program that hangs at its first instruction.
+//! A new program first runs on *trial*. Unless the upgrade confirms it in time, an alarm signal
+//! kills the process, and the node returns to the previous program.
 
 #![allow(
     clippy::disallowed_methods,
@@ -60,14 +56,15 @@ struct ProgramStoreState {
     folder: PathBuf,
     artifacts: Artifacts,
     record: Mutex<InstalledPrograms>,
-    /// Held while the record is written. Readers lock only `record`, so they never wait for the disk.
-    changing: Mutex<()>,
+    /// Held while the record is written. Readers lock only `record`, so they never wait for the
+    /// disk.
+    record_write_lock: Mutex<()>,
     switches_program_after_stop: AtomicBool,
     /// Whether the running program must restart after it has stopped its work.
     reruns_same_program_after_stop: AtomicBool,
     commands_known: u32,
     /// Counts the files written so far, so that each unfinished file has its own name.
-    writes: AtomicU32,
+    files_written: AtomicU32,
 }
 
 /// What a program reports about itself.
@@ -123,19 +120,15 @@ impl ProgramStore {
             }
         }
 
-        let record = Mutex::new(record);
-        let restarts = AtomicBool::new(false);
-        let writes = AtomicU32::new(0);
-        let starts_again = AtomicBool::new(false);
         Ok(ProgramStore(Arc::new(ProgramStoreState {
             folder,
             artifacts,
-            record,
-            changing: Mutex::default(),
-            switches_program_after_stop: restarts,
-            reruns_same_program_after_stop: starts_again,
+            record: Mutex::new(record),
+            record_write_lock: Mutex::default(),
+            switches_program_after_stop: AtomicBool::new(false),
+            reruns_same_program_after_stop: AtomicBool::new(false),
             commands_known,
-            writes,
+            files_written: AtomicU32::new(0),
         })))
     }
 
@@ -253,6 +246,10 @@ impl ProgramStore {
 
     /// Replaces this process with another program. Returns only if that fails. If the program was
     /// on trial, the trial is then recorded as failed.
+    ///
+    /// The service manager always starts the originally installed program, which then calls this.
+    /// execve(2) keeps the pid, so the tasks keep running. It also keeps the trial's alarm, which
+    /// thus kills even a program that hangs at its first instruction.
     pub fn start(
         &self,
         start: &StartupProgram,
@@ -268,11 +265,12 @@ impl ProgramStore {
         );
         log::logger().flush();
 
-        // `switches_program_after_stop` is set if this same process has accepted the upgrade, and
-        // has just verified the binary for it. Then skip the checksum, because time matters: the
-        // node's port is closed now, and a new connection between services waits only 2 s for it.
-        let is_checked = is_trial && self.0.switches_program_after_stop.load(Ordering::Relaxed);
-        let error = if is_checked || self.is_whole(&start.program) {
+        // If this process has accepted the upgrade, it has just verified the binary. Skip a second
+        // checksum then: the node's port is closed now, and new connections wait only 2 s for it.
+        let has_accepted_upgrade = self.0.switches_program_after_stop.load(Ordering::Relaxed);
+        let is_verified = is_trial && has_accepted_upgrade;
+        let error = if is_verified || self.has_intact(&start.program) {
+            // 0 means no time limit.
             process::execute(Command::new(&path).args(arguments), start.within_s.unwrap_or(0))
         } else {
             Error::new(ErrorKind::InvalidData, "it is missing or damaged")
@@ -286,9 +284,9 @@ impl ProgramStore {
         error
     }
 
-    /// Chooses the binary `digest` for a trial at the next restart: unless it is confirmed within
-    /// `within_s` seconds, the node returns to the running binary, of which a copy is stored.
-    /// Returns what the new binary reports about itself when it is run with `--check`.
+    /// Chooses the binary `digest` for a trial of `within_s` seconds at the next restart. First
+    /// saves a copy of the running binary, so that the node can return to it. Returns what the new
+    /// binary reports about itself when it is run with `--check`.
     ///
     /// `log_format_version` is the newest format that the cluster's Raft log may contain.
     /// `is_rollback` says that the user is going back to the binary from before the last upgrade.
@@ -340,6 +338,7 @@ impl ProgramStore {
             }
             record.try_next(digest.as_str(), within_s, self.0.commands_known, is_rollback);
         })?;
+        // When the daemon has stopped its work, it must start the chosen binary.
         self.0.switches_program_after_stop.store(true, Ordering::Relaxed);
         Ok(info)
     }
@@ -369,19 +368,19 @@ impl ProgramStore {
     /// so that the node can receive it again.
     pub fn has(&self, digest: &Digest) -> bool {
         let path = self.path(digest.as_str());
-        let is_whole = self.is_whole(digest.as_str());
-        if !is_whole && path.is_file() {
+        let has_intact = self.has_intact(digest.as_str());
+        if !has_intact && path.is_file() {
             log::warn!(
                 "the stored discod binary {} is damaged; deleting it",
                 short(digest.as_str())
             );
             let _ = fs::remove_file(&path);
         }
-        is_whole
+        has_intact
     }
 
     /// Whether a program is here and undamaged. Reads all of it.
-    fn is_whole(&self, program: &str) -> bool {
+    fn has_intact(&self, program: &str) -> bool {
         Digest::of_file(&self.path(program)).is_ok_and(|found| found.as_str() == program)
     }
 
@@ -435,7 +434,7 @@ impl ProgramStore {
         let path = self
             .0
             .folder
-            .join(format!("{UNFINISHED}{}", self.0.writes.fetch_add(1, Ordering::Relaxed)));
+            .join(format!("{UNFINISHED}{}", self.0.files_written.fetch_add(1, Ordering::Relaxed)));
         let file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;
         Ok((Unfinished(path), file))
@@ -479,7 +478,7 @@ impl ProgramStore {
 
     /// Changes the record, first on disk and then in memory.
     fn change<T>(&self, act: impl FnOnce(&mut InstalledPrograms) -> T) -> io::Result<T> {
-        let _changing = self.0.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = self.0.record_write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let record = self.record();
         let mut changed = record.clone();
         let done = act(&mut changed);
