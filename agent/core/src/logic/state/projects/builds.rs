@@ -196,7 +196,8 @@ impl State {
             .into_iter()
             .map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string()))
             .chain(user_namespace.map(|mode| ("BUILD_USER_NAMESPACE".into(), mode.into())));
-        // Without a memory limit in the spec, the node sets `BUILD_MEMORY` to its free memory.
+        // Without a memory limit in the spec, the node sets `BUILD_MEMORY` to its free memory. A
+        // node with an older release does not, so the value above applies there.
         let memory_limit = if self.allows(kinds::MEMORY_OPTIONS) {
             options.memory
         } else {

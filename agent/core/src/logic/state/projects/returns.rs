@@ -276,7 +276,8 @@ impl State {
         if let Some(recorded) = &version.failure {
             return Some(recorded.clone());
         }
-        // The version is to blame if it began the failed update, or has kept a broken spec.
+        // The version is to blame if it began the failed update, or has kept a broken spec. It is
+        // not to blame if it merely starts a spec again that worked before `disco down`.
         let is_to_blame = started_update(version, service)
             || self.redeclares_failing_spec(script, version, service, fingerprint);
         if !is_to_blame {

@@ -66,6 +66,7 @@ impl State {
             in_force: restored_number,
             why: format!("service {}: {}", failed.service, failed.reason),
             // Only after a complete rollback does the message advise keeping the old version.
+            // Otherwise, following that advice would change or remove the skipped services.
             is_whole: !has_skipped_services,
         })
     }

@@ -104,6 +104,8 @@ impl State {
                 &bounded(&reason, EVENT_TEXT_BYTES_MAX),
             );
         } else {
+            // This discards the target of an unfinished restore. A volume that was completed above
+            // is no longer such a target, so it stays.
             self.record_failure(number, restore_target, reason);
         }
 
