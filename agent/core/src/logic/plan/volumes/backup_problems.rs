@@ -345,7 +345,8 @@ fn note_abandoned_backup_folders(
     add_list_note(
         notes,
         &names,
-        "some volumes are now backed up to another node, so their backups in a folder are no          longer updated",
+        "some volumes are now backed up to another node, so their backups in a folder are no \
+         longer updated",
         "only a bucket survives both the loss of one node and the loss of all nodes",
     );
 }
@@ -494,6 +495,7 @@ fn long_pause(
         "; on XFS or btrfs, the pause does not grow with the data"
     };
     Some(format!(
-        "a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows          {limit}){rarer}{remedy}"
+        "a backup of volume {name} pauses its services for about {pause} (`backup.pause` allows \
+         {limit}){rarer}{remedy}"
     ))
 }
