@@ -1,6 +1,7 @@
 //! Authorizes the requests of a client with a deploy certificate: a login, as for a CI job, that is
 //! limited to one project. The certificate's `Permissions` allow risky options, such as access to
-//! the host. `None` in their place means that no options are restricted.
+//! the host. They are `None`, which restricts no options, if the certificate was issued before the
+//! cluster finished its upgrade to a release with permissions (`disco ca ls` marks it as `older`).
 //!
 //! Such a client may plan and apply that project, and read its status. It may also *operate* the
 //! project's services: pull their images, restart them, and run programs in them. This is limited

@@ -210,7 +210,7 @@ impl Replica {
             {
                 Command::ServiceRollback(name)
             }
-            // Older builds have separate commands for changes to the default project.
+            // Older builds have separate commands for changes to the first project.
             Command::Project { project, change } => Command::within(project, change),
             // Older builds do not know an image's CPU architectures.
             Command::ImageSet { name, digest, bytes, .. } if !self.state.allows(kinds::BUILDS) => {
