@@ -1,4 +1,4 @@
-//! Requests to a replica, and its answers.
+//! The read and write requests that a manager's copy of the cluster state answers, and the answers.
 
 use super::{
     base::{
@@ -203,19 +203,20 @@ pub enum WriteOp {
 }
 
 impl WriteOp {
-    /// Returns the category of this write, which decides who may request it. Apart from plain
-    /// commands and applies, all writes are reserved for administrators.
+    /// Returns the category of this write, which decides who may request it.
     pub fn topic(&self) -> CommandTopic {
         match self {
             WriteOp::Command(command) => command.topic(),
+            // A deploy needs the right to change the project's script files (its modules).
             WriteOp::Apply { project, .. } => CommandTopic::Modules(project.clone()),
+            // All other writes are reserved for administrators.
             WriteOp::TokenCreate { .. }
             | WriteOp::NodeRemove(_)
             | WriteOp::Batch(_)
             | WriteOp::DryRun(_)
             | WriteOp::NodeDrain { .. }
-            | WriteOp::NodePrefer { .. } => CommandTopic::Cluster,
-            WriteOp::CaRotate(_)
+            | WriteOp::NodePrefer { .. }
+            | WriteOp::CaRotate(_)
             | WriteOp::UpgradeFinish
             | WriteOp::SecretSet { .. }
             | WriteOp::SecretsSet { .. }

@@ -1,7 +1,7 @@
 //! Why the cluster refuses a request.
 //!
-//! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a
-//! [`RefusalReason`] too.
+//! Each refusal has one of the general [`CODES`]. Some refusals also have a [`RefusalReason`], with
+//! the names or limits that the caller needs in order to react.
 
 use super::base::codes::coded;
 use alloc::string::String;
@@ -118,6 +118,7 @@ impl RefusalReason {
             | NoLink { .. }
             | NoProject { .. }
             | NoVersion { .. } => "not_found",
+            // A "given up" volume is one in the trash.
             NoVolume { .. } | NoGivenUpVolume { .. } | NoToken { .. } | NoAdmin { .. } => {
                 "not_found"
             }
@@ -131,7 +132,10 @@ impl RefusalReason {
             | TooManyProjects { .. } => "limit",
             TooManyServices { .. } | TooManyTasks { .. } | TooManyKeys { .. } => "limit",
             KeysTooLarge { .. } | ValueTooLarge { .. } | RequestTooLarge { .. } => "limit",
-            BadField { .. } | HasLeader { .. } => "invalid",
+            BadField { .. } => "invalid",
+            // The request was to recover a cluster that still has a leader.
+            HasLeader { .. } => "invalid",
+            // This node belongs to no cluster yet.
             Unformed { .. } => "unformed",
         }
     }

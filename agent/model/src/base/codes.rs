@@ -1,12 +1,9 @@
 //! Machine-readable error and status codes, each with named fields.
 //!
-//! Disco's errors and warnings are enums. Their messages may be reworded in any release, so
-//! programs get a stable code and named values instead, as a [`CodeWithFields`]. A receiver skips
-//! the codes and fields that it does not know, so a later release can add both.
-//! The macro `coded!` declares such an enum.
-//!
-//! `scripts/references` makes `docs/reference/codes.md` from the doc comments of the variants, so
-//! write those comments for users. A link in them gives its path from the top of the repository.
+//! Disco's errors and warnings are enums, which the macro `coded!` declares. Their messages may be
+//! reworded in any release, so programs get a stable code and named values instead, as a
+//! [`CodeWithFields`]. A receiver skips the codes and fields that it does not know, so a later
+//! release can add both.
 
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -85,11 +82,15 @@ macro_rules! fields {
 }
 fields!(String: Text, i64: Number, bool: Flag, Vec<String>: Texts);
 
+// `scripts/references` makes `docs/reference/codes.md` from the doc comments of the variants in
+// `coded!`, so write those comments for users. Give links as paths from the top of the repository.
+
+/// Implements `Field` for integer types. A value that is too large for an `i64` becomes `i64::MAX`.
 macro_rules! numbers {
     ($($type:ty),*) => {$(
         impl Field for $type {
             fn value(&self) -> FieldValue {
-                FieldValue::Number(i128::try_from(*self).map_or(i64::MAX, |number| number.min(i64::MAX.into()) as i64))
+                FieldValue::Number(i64::try_from(*self).unwrap_or(i64::MAX))
             }
 
             fn read(value: &FieldValue) -> Option<Self> {

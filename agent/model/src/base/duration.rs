@@ -10,9 +10,9 @@ pub const MINUTE_MS: u64 = 60_000;
 /// For help texts that have `TIME` as a placeholder.
 pub const TIME_HELP: &str = "TIME is a number with the unit ms, s, m, h or d: 250ms, 30s, 1.5h.";
 
-/// The number of parts into which a millisecond is divided. Fractions are computed in billionths of
-/// a millisecond, so that they are rounded correctly.
-const PARTS: u64 = 1_000_000_000;
+/// Picoseconds per millisecond. Fractions are computed in picoseconds, so that they are rounded
+/// correctly.
+const PICOS_PER_MS: u64 = 1_000_000_000;
 
 /// Parses a duration like `30s` or `1.5h` into milliseconds, rounded to the nearest one. Returns
 /// `None` if the text is malformed, has no unit, or is too long for a `u64`.
@@ -27,21 +27,27 @@ pub fn duration_ms(text: &str) -> Option<u64> {
         "d" => DAY_MS,
         _ => return None,
     };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    if fraction.is_empty() {
+
+    let (whole, decimals) = number.split_once('.').unwrap_or((number, "0"));
+    let whole_ms = whole.parse::<u64>().ok()?.checked_mul(unit_ms)?;
+    whole_ms.checked_add(fraction_ms(decimals, unit_ms)?)
+}
+
+/// Converts the digits after a decimal point to rounded milliseconds, without floating point. For
+/// `1.25s`, `decimals` is `25`, `unit_ms` is 1000, and the result is 250.
+fn fraction_ms(decimals: &str, unit_ms: u64) -> Option<u64> {
+    if decimals.is_empty() {
         return None;
     }
 
-    // Convert the decimal places with integers only, counting `PARTS` parts per millisecond. For
-    // `1.25s`, go from right to left: the 5 gives 5 s / 10 = 0.5 s, and then the 2 gives (2 s + 0.5
-    // s) / 10 = 0.25 s.
-    let fraction = fraction.bytes().rev().try_fold(0, |later_digits, digit| {
+    // Horner's method, from the last digit to the first: 0.25 = (2 + 5 / 10) / 10.
+    let unit_picos = unit_ms * PICOS_PER_MS;
+    let mut picos = 0;
+    for digit in decimals.bytes().rev() {
         let digit = u64::from(digit.checked_sub(b'0')?);
-        Some((digit * unit_ms * PARTS + later_digits) / 10)
-    })?;
-
-    // Adding half a millisecond before the division rounds to the nearest one.
-    whole.parse::<u64>().ok()?.checked_mul(unit_ms)?.checked_add((fraction + PARTS / 2) / PARTS)
+        picos = (digit * unit_picos + picos) / 10;
+    }
+    Some((picos + PICOS_PER_MS / 2) / PICOS_PER_MS)
 }
 
 #[cfg(test)]

@@ -1,12 +1,9 @@
 //! Texts with secrets in them, like `postgres://app:${secret("db")}@db`.
 //!
-//! A service can get secrets in environment variables and in files. Its spec does not store their
-//! values, but a *reference*: either just the name of a secret, or a template like the one above.
-//! In a stored template, each secret's name stands between two NUL characters, which occur nowhere
-//! else.
-//!
-//! A node fills in each reference beforehand, so the code that starts a task only looks up the
-//! results. Templates were added with command kind 11.
+//! A service's spec never stores a secret's value, but a *reference*: the name of a secret, or a
+//! template like the one above. In a stored template, each name stands between two NUL characters,
+//! which occur nowhere else. A node fills in the values before it starts the service's task.
+//! Templates need version 11 of the Raft log's format.
 
 use alloc::{format, string::String};
 

@@ -79,6 +79,10 @@ impl From<PermissionError> for String {
 }
 
 /// A set of permissions.
+///
+/// The permissions are stored with the script, so they also hold for callbacks that run months
+/// later. An `Option<Permissions>` of `None` means no limit. That is the case if an administrator
+/// has deployed the script, or if the certificate is from a release without permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Permissions(#[n(0)] u32);

@@ -1,4 +1,5 @@
-//! What a service's spec means for the service's place in the cluster's network.
+//! The network options of a service (`network`, `networks`, `links` and `ports`): what they mean,
+//! and the errors for invalid ones. A *link* is a name under which a service reaches another.
 
 use super::{
     link::{is_link_name, link_variable},
@@ -161,20 +162,33 @@ impl ServiceSpec {
     /// # Errors
     /// The first option that is wrong.
     pub fn check_network(&self, name: &str) -> Result<(), ServiceNetworkError> {
+        self.check_network_mode(name)?;
+        self.check_joined_networks()?;
+
+        for port in &self.ports {
+            // `at` is the text of the IP address to listen on, and `address` parses that text.
+            let has_invalid_address = port.at.is_some() && port.address().is_none();
+            if has_invalid_address {
+                return Err(ServiceNetworkError::PortAddress { port: port.port });
+            }
+        }
+        Ok(())
+    }
+
+    /// Validates the option `network` of the service with the full name `name`.
+    fn check_network_mode(&self, name: &str) -> Result<(), ServiceNetworkError> {
         let project = ProjectName::from_full_name(name);
 
-        // With `network: "service:NAME"`, the owner of the network must be another service of the
-        // same project.
-        if self.network_owner().is_some_and(|owner| {
-            owner == name || !project.owns(owner) || !is_name(&project.short_name(owner))
-        }) {
+        // `network: "service:OWNER"` shares the network of another service of the same project.
+        if let Some(owner) = self.network_owner()
+            && (owner == name || !project.owns(owner) || !is_name(&project.short_name(owner)))
+        {
             return Err(ServiceNetworkError::Owner);
         }
 
-        // A service that shares a network, or has no network, can have no links.
-        if self.links.is_some()
-            && self.network_options().is_some_and(|options| options.mode.is_some())
-        {
+        // The only modes are `"service:OWNER"` and `"none"`. Neither allows links.
+        let has_mode = self.network_options().is_some_and(|options| options.mode.is_some());
+        if has_mode && self.links.is_some() {
             return Err(match self.network_owner() {
                 Some(owner) => {
                     ServiceNetworkError::LinksInShared { owner: project.short_name(owner).into() }
@@ -182,33 +196,37 @@ impl ServiceSpec {
                 None => ServiceNetworkError::LinksWithoutNetwork,
             });
         }
+        Ok(())
+    }
 
-        // Check the networks, and the service's names in them.
+    /// Validates the option `networks`: the networks that the service joins, and its aliases in
+    /// them. Networks, and aliases in one network, have the same maximum number as links.
+    fn check_joined_networks(&self) -> Result<(), ServiceNetworkError> {
+        // Only a container with a network of its own has an IP address with which to join.
         if self.networks.is_some() && !self.has_address() {
             return Err(ServiceNetworkError::NoOwnNetwork);
         }
         if self.network_names().count() > LINKS_PER_SERVICE_MAX {
             return Err(ServiceNetworkError::TooManyNetworks);
         }
-        for (network, names) in self.networks.iter().flatten() {
-            let short_name = network
-                .split_once('/')
-                .filter(|(project, _)| is_name(project))
-                .map_or(network.as_str(), |(_, short_name)| short_name);
+
+        for (network, aliases) in self.networks.iter().flatten() {
+            let short_name = match network.split_once('/') {
+                Some((project, short_name)) if is_name(project) => short_name,
+                _ => network.as_str(),
+            };
             let is_plain =
                 short_name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
             if !is_plain || !(1..=NETWORK_NAME_BYTES_MAX).contains(&short_name.len()) {
                 return Err(ServiceNetworkError::NetworkName);
             }
-            if names.len() > LINKS_PER_SERVICE_MAX || !names.iter().all(|name| is_link_name(name)) {
+            if aliases.len() > LINKS_PER_SERVICE_MAX
+                || !aliases.iter().all(|alias| is_link_name(alias))
+            {
                 return Err(ServiceNetworkError::Aliases { network: short_name.into() });
             }
         }
-
-        match self.ports.iter().find(|port| port.at.is_some() && port.address().is_none()) {
-            Some(port) => Err(ServiceNetworkError::PortAddress { port: port.port }),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
 
@@ -228,6 +246,7 @@ pub enum ServiceNetworkError {
 impl fmt::Display for ServiceNetworkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // These two concern `network: "service:OWNER"`, which shares another service's network.
             Self::Owner => f.write_str("`network` must name another service of its project"),
             Self::LinksInShared { owner } => {
                 write!(f, "its network is that of `{owner}`, so give the link to that service")

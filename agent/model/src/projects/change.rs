@@ -224,25 +224,20 @@ impl ProjectChange {
             // choose an unreviewed commit, such as one from a pull request.
             DeployWish(_) => CommandTopic::Cluster,
 
-            // Only the leader creates the remaining changes. To deploy (`Apply`) or to set a
-            // secret, a client sends a separate request, which the leader turns into such a change
-            // after it has encrypted the secrets.
+            // The leader records what the project's script has declared.
             Declare { .. } => CommandTopic::Declaration(project),
-            // `DeployPass` is a certificate for a task that deploys from git. `PreviewsDue` updates
-            // the preview deployments of branches. `ScriptLed` records that the script's `leader()`
-            // has completed. `LimitedReturn` is a rollback with the permissions of a deploy
-            // certificate.
-            DeployPass(_)
-            | PreviewsDue
-            | ScriptError(_)
-            | ScriptLed(_)
-            | Hooks(_)
-            | SecretSet { .. }
-            | SecretsSet(_)
-            | SecretsGenerated(_)
-            | Apply(_)
-            | LimitedReturn { .. }
-            | Run(_) => CommandTopic::Leader,
+            // Only the leader issues certificates to tasks that deploy from git, and updates the
+            // preview deployments of branches.
+            DeployPass(_) | PreviewsDue => CommandTopic::Leader,
+
+            // Only the leader runs the script, so only the leader records how that went.
+            ScriptError(_) | ScriptLed(_) | Hooks(_) | SecretsGenerated(_) => CommandTopic::Leader,
+
+            // A client sends a separate request, which the leader turns into one of these changes,
+            // for example by encrypting the secrets in it.
+            SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => {
+                CommandTopic::Leader
+            }
         }
     }
 
@@ -274,8 +269,10 @@ impl ProjectChange {
             DeployReport(super::deploy::DeployReport::Branches(_)) | PreviewsDue => 9,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
-            // A rollback after a dry run, and what the script's hooks decide and record.
-            PlannedReturn { .. } | ServiceReject(_) | Hooks(_) => 11,
+            // A rollback that follows a dry run.
+            PlannedReturn { .. } => 11,
+            // The script's callbacks can reject an update, and the leader keeps records of them.
+            ServiceReject(_) | Hooks(_) => 11,
             // Storing a version of the project (`Apply`) and rolling back to one (`ReturnTo`,
             // `LimitedReturn`) came in 8. Check the later fields of `Apply` from newest to oldest.
             Apply(version) if version.base.is_some() || version.evaluation.is_some() => 11,
@@ -302,30 +299,33 @@ impl ProjectChange {
             | Declare { .. }
             | ServiceSet { .. }
             | SecretSet { .. }
+            | SecretsSet(_)
+            | SecretsGenerated(_)
             | Links { .. }
-            | Apply(_) => true,
-            SecretsSet(_) | SecretsGenerated(_) | Run(_) | ImagesPulled(_) => true,
-            // These operate on services that exist already.
-            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
-            PreviewsDue | ServicesAccept(_) | StopTimeout { .. } => false,
-            // These track a deploy from git (its result, the commit that is wanted, and its
-            // certificate), retry ports, or restore earlier secrets.
-            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => {
-                false
-            }
-            // These delete something, roll back to a stored version (the three with `Return`), or
-            // are the leader's own records of the script's runs: its error, its callbacks
-            // (`Hooks`), and the completion of its `leader()` function (`ScriptLed`).
-            KvDelete(_)
-            | ModulesRollback
-            | ScriptError(_)
-            | ScriptLed(_)
-            | Remove
-            | SecretRemove(_)
+            | Apply(_)
+            | Run(_)
+            | ImagesPulled(_) => true,
+
+            // Operations on services that exist already.
+            ServicesStop(_)
+            | ServicesStart(_)
+            | ServicesRemove(_)
+            | ServicesRecreate(_)
+            | ServicesAccept(_)
+            | ServiceReject(_)
+            | StopTimeout { .. }
+            | PortsRetry => false,
+            // Bookkeeping of deploys from git.
+            DeployReport(_) | DeployWish(_) | DeployPass(_) | PreviewsDue => false,
+            // Bookkeeping of the script's runs.
+            ScriptError(_) | ScriptLed(_) | Hooks(_) => false,
+            // Deletions.
+            KvDelete(_) | SecretRemove(_) | Remove => false,
+            // Rollbacks to something that is stored already.
+            ModulesRollback
+            | SecretsRollback(_)
             | ReturnTo(_)
             | PlannedReturn { .. }
-            | ServiceReject(_)
-            | Hooks(_)
             | LimitedReturn { .. } => false,
         }
     }

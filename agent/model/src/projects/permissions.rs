@@ -1,11 +1,6 @@
 //! Limits what a project may do if it was deployed with a *deploy certificate*: a restricted login
-//! for one project, as a CI job would have.
-//!
-//! Without extra permissions, the project's script (cluster.js) may declare only ordinary
-//! containers within the project. The permissions are stored with the script, so they also hold for
-//! callbacks that run months later. An `Option<Permissions>` of `None` means no limit. That is the
-//! case if an administrator has deployed the script, or if the certificate is from a release
-//! without permissions.
+//! for one project, as a CI job would have. Without extra permissions, the project's script
+//! (cluster.js) may declare only ordinary containers within the project.
 
 use super::project::ProjectName;
 use crate::services::{image, privileges::NodePrivilege, service::ServiceSpec};
@@ -145,7 +140,7 @@ impl Permissions {
         // An `external` address may be the node itself. A host name counts too, because it can lead
         // to any address later.
         let may_be_node =
-            |new: &str| !new.parse::<SocketAddr>().is_ok_and(|new| !is_of_node(new.ip()));
+            |new: &str| !new.parse::<SocketAddr>().is_ok_and(|new| !is_node_only_address(new.ip()));
         if let Some(new) =
             spec.external.as_deref().filter(|new| Some(*new) != old_address && may_be_node(new))
         {
@@ -165,7 +160,7 @@ impl Permissions {
             .network_options()
             .iter()
             .flat_map(|options| &options.dns)
-            .find(|ip| ip.parse().ok().is_none_or(is_of_node))
+            .find(|ip| ip.parse().ok().is_none_or(is_node_only_address))
         {
             self.require(Permission::Node, || {
                 format!(
@@ -187,10 +182,12 @@ impl Permissions {
     }
 }
 
-/// Whether this address leads a node to something that its containers cannot reach: the node's own
-/// loopback, the containers of all projects (169.254.0.0/16), or the credentials that a cloud gives
-/// to its machines.
-pub fn is_of_node(address: IpAddr) -> bool {
+/// Returns whether a node can reach `address`, but an ordinary container cannot. A restricted
+/// project must not make the node connect to such an address on its behalf.
+///
+/// These addresses are the node's loopback, the containers of all projects (169.254.0.0/16), and
+/// the cloud's metadata service, which hands out the machine's credentials.
+pub fn is_node_only_address(address: IpAddr) -> bool {
     match address.to_canonical() {
         // Linux takes 0.0.0.0 for its loopback address.
         IpAddr::V4(address) => {
@@ -212,7 +209,7 @@ mod tests {
 
     #[test]
     fn the_addresses_of_a_node_are_known_in_each_notation() {
-        let of_node = |text: &str| is_of_node(text.parse().expect("it is an address"));
+        let of_node = |text: &str| is_node_only_address(text.parse().expect("it is an address"));
         for address in [
             "127.0.0.1",
             "127.80.0.3",

@@ -1,5 +1,5 @@
-//! Projects: folders that share one cluster. Each owns what its cluster.js declares: services,
-//! keys, modules, hooks. `base::names` explains the names of projects and their services.
+//! Projects: folders that share one cluster. Each has its own script, cluster.js, and owns the
+//! services and other resources that this script declares. `base::names` explains their names.
 
 use crate::{
     network::network_options::NetworkMode,
@@ -25,6 +25,7 @@ impl ProjectName {
         }
 
         spec.rename_networks(|network| self.full_name(network));
+        // `avoid` names the services that should run on other nodes than this one.
         for name in spec.avoid.iter_mut().chain(spec.restart_with.iter_mut().flatten()) {
             *name = self.full_name(name);
         }
@@ -48,6 +49,7 @@ impl ProjectName {
             match &mut mount.source {
                 MountSource::Volume(name) => *name = self.full_name(name),
                 MountSource::Local(files) => {
+                    // Files are uploaded as an image, which is named after their path.
                     files.path = self.image_name(&files.path);
                     files.volume = files.volume.as_ref().map(|name| self.full_name(name));
                 }

@@ -102,20 +102,23 @@ impl VersionScope {
                 "stay" => _ = scope.kept_if_undeclared.insert(rest.to_owned()),
                 "remove" => _ = scope.removed.insert(rest.to_owned()),
 
-                // What the project may share with other projects.
+                // The networks and volumes that the project may share with other projects.
                 "network" => _ = scope.networks.insert(rest.to_owned()),
                 "volume" => _ = scope.volumes.insert(rest.to_owned()),
+                // `--share`: what the project may share with its other environments, like staging.
                 "share" => _ = scope.shared.insert(rest.to_owned()),
                 // For an environment such as staging: the project of which it is a variant.
                 "production" => scope.production = Some(rest.to_owned()),
-                // The project's files use their own public URL, through the variable `DEPLOY_URL`
-                // or `DEPLOY_DOMAIN`.
+                // The project's files use the variable `DEPLOY_URL` or `DEPLOY_DOMAIN`.
                 "knows-address" => scope.uses_deploy_url = true,
 
-                // How services are started, and when their images are pulled.
+                // Do not wait for dependencies.
                 "ignore-order" => scope.ignores_order = true,
+                // Do not look up the tags of running images again.
                 "keep-images" => scope.keeps_images = true,
+                // `disco restart`: containers keep the files that they have written.
                 "keep-containers" => scope.keeps_containers = true,
+                // When an image is pulled.
                 "pull-missing" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Missing),
                 "pull-always" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Always),
                 "pull-never" => _ = scope.pull_policies.insert(rest.into(), PullPolicy::Never),
@@ -143,6 +146,7 @@ impl VersionScope {
             ("remove", &self.removed),
             ("network", &self.networks),
             ("volume", &self.volumes),
+            // What the project may share with its other environments, like staging.
             ("share", &self.shared),
         ];
         for (keyword, names) in sets {
@@ -169,7 +173,7 @@ impl VersionScope {
             PullPolicy::Missing => format!("pull-missing {image}\n"),
             PullPolicy::Never => format!("pull-never {image}\n"),
         }));
-        // An environment such as staging names the project of which it is a variant.
+        // If this is a staging copy of the project `blog`, write `production blog`.
         text.extend(self.production.iter().map(|name| format!("production {name}\n")));
         // A service may run an image that is published in a registry, instead of being built.
         text.extend(

@@ -1,10 +1,6 @@
 //! What the cluster stores about a project's script (cluster.js): its source files, called
 //! *modules*, the services that it has declared, and the callbacks that it has registered.
-//!
-//! Each `disco apply` stores the modules as a new *version* of the project. A version has two
-//! identifiers: the index of the Raft log entry that stored it, and the number that users see (1,
-//! 2, 3). The *current* version is the one that was chosen last. It is *deployed* once its script
-//! has run successfully.
+//! Each `disco apply` stores the modules as a new numbered *version* of the project.
 
 use super::{
     builds::BuildOptions,
@@ -262,38 +258,38 @@ impl ScriptRecord {
         })
     }
 
-    /// Returns the number of the version that a rollback from `module_set` leads to, if any.
-    /// `module_set` is one stored version, and `self` is the state of the whole project.
-    ///
-    /// Suppose that version 4 was running when the user applied version 5. A rollback from 5 then
-    /// leads to 4, which is recorded in `module_set.previous`.
+    /// Returns the number of the version that a rollback from the version `module_set` leads to.
+    /// If version 4 was running when the user applied version 5, a rollback from 5 leads to 4.
     pub fn previous_of(&self, module_set: &ModuleSet) -> Option<u32> {
-        // `version` is a log index, whereas `number` is what users see.
+        // The field `version` is the index of the Raft log entry that stored a version, and
+        // `number` is what users see. The current version is the one that was chosen last.
         let is_current = module_set.version == self.version;
 
-        // Suppose that a newer version failed, and the cluster has returned to this one by itself
-        // (`self.failed`). Then stay here, or `disco apply || disco apply --rollback` would roll
-        // back twice. This does not apply if the failed version was deployed automatically from
-        // git.
-        let undid_failed_apply = self.failed.as_ref().is_some_and(|failed| !failed.is_git_deploy);
-        if is_current && undid_failed_apply {
+        // After an automatic rollback, another rollback changes nothing. Otherwise
+        // `disco apply || disco apply --rollback` would go back two versions.
+        if is_current && self.has_undone_failed_apply() {
             return module_set.number;
         }
 
-        // Older Disco builds recorded neither numbers nor predecessors, so use the order of
-        // storage.
+        // Older releases recorded neither numbers nor predecessors, so use the order of storage.
         if module_set.number.is_none() {
             return self.number_stored_before(module_set);
         }
 
-        // If this version was chosen last but its script failed, an earlier version is still
-        // running. Go back to that one.
+        // A version is deployed once its script has run successfully. If the script failed, an
+        // earlier version is still running, so go back to that one.
         let is_deployed = module_set.number == self.deployed_number;
         let has_script_failed = !self.error.is_empty();
         if is_current && !is_deployed && has_script_failed {
             return self.deployed_number.or(module_set.previous);
         }
         module_set.previous
+    }
+
+    /// Returns whether the cluster has rolled back by itself after a failed `disco apply`. A failed
+    /// automatic deploy from git does not count.
+    fn has_undone_failed_apply(&self) -> bool {
+        self.failed.as_ref().is_some_and(|failed| !failed.is_git_deploy)
     }
 
     /// Returns the number of the version that was stored just before `module_set`.
@@ -308,8 +304,8 @@ impl ScriptRecord {
     }
 }
 
-/// Returns the lowest format version ("kind") of the Raft log that can express these options for
-/// volumes and their backups: that of the newest feature which they use.
+/// Returns the version of the Raft log's format (its "kind") that is needed to store `options`.
+/// Each branch names the features that one format version added, from the newest to the oldest.
 fn kind_of_backup_options(options: &BackupOptions) -> u32 {
     let opts_out_of_failover = options.without_failover.is_some();
     let has_mirrors = options.volumes.values().any(|volume| volume.mirrors.is_some());
@@ -362,11 +358,9 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// Returns the lowest format version ("kind") of the Raft log that can express this
-    /// declaration.
-    ///
-    /// Releases that add options raise the format version. An older manager would silently ignore
-    /// the new options, so the result is the highest version that any used option needs.
+    /// Returns the version of the Raft log's format (its "kind") that is needed to store this
+    /// declaration, which is the version that added its newest option. A manager that knows only
+    /// an older format would silently ignore that option.
     pub fn kind(&self) -> u32 {
         // Every declaration needs at least format 2, which introduced scripts. The cluster-wide
         // settings in it raise this only if they need format 7 or later.
@@ -439,9 +433,10 @@ impl Declaration {
     /// Prefixes the names of services and volumes with the name of `project`, as the cluster's
     /// state needs them.
     ///
-    /// Also sets the lease of each container whose volumes can fail over (`on_loss` or `mirrors`).
-    /// The lease is how long its task may run without contact with the leader, so that it has
-    /// stopped before a replacement starts. If several options need a lease, the shortest applies.
+    /// Also sets each container's lease: how long it may run without contact with the leader, so
+    /// that it has stopped before a replacement starts. A container needs a lease if one of its
+    /// volumes can fail over to another node, or if its service must never run twice
+    /// (`at_most_one`). The shortest lease applies.
     pub fn with_full_names(self, project: &ProjectName) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             let at_most_one_lease_ms =
@@ -459,6 +454,7 @@ impl Declaration {
         });
         let services = services.collect();
 
+        // `backups` has all options of volumes, also their sizes and cloud disks.
         let mut backups = self.backups;
         if let Some(backups) = &mut backups {
             backups.volumes = core::mem::take(&mut backups.volumes)
@@ -520,11 +516,15 @@ impl fmt::Display for RegistrationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Every { interval_ms: ms } => {
-                let larger = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "min")];
-                match larger.into_iter().find(|(unit, _)| *ms > 60_000 && ms.is_multiple_of(*unit))
-                {
-                    Some((unit, name)) => write!(f, "every({} {name})", ms / unit),
-                    None => write!(f, "every({})", units::duration(*ms)),
+                // Above one minute, use the largest unit that divides the interval, as in `2 h`.
+                let large_units = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "min")];
+                let exact_unit =
+                    large_units.into_iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
+                match exact_unit {
+                    Some((unit_ms, name)) if *ms > 60_000 => {
+                        write!(f, "every({} {name})", ms / unit_ms)
+                    }
+                    _ => write!(f, "every({})", units::duration(*ms)),
                 }
             }
             Self::Schedule(schedule) => write!(f, "every({schedule})"),

@@ -102,10 +102,11 @@ pub fn with_declared_program(error: String, spec: &ServiceSpec, secrets: &TaskSe
         return error;
     }
 
-    // The runner, which starts tasks, shortens the program's name in errors, but that of an earlier
-    // release reports all of it.
+    // Older releases put the program's full name into the error. Newer ones shorten the name with
+    // `shown_program`.
     let reported_name = if error.contains(value) { value.into() } else { shown_program(value) };
-    error.replace(&reported_name, &secret_text::shown(reference))
+    let declaration = secret_text::shown(reference);
+    error.replace(&reported_name, &declaration)
 }
 
 /// The login that a project uses for a registry: its own, or else that of the first project. `host`

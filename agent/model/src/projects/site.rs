@@ -17,29 +17,40 @@ pub const SITE_SERVICE: &str = "web";
 /// Rewrites the domain names of `services`, so that they are served at `site` instead of at their
 /// main host. For example, if `site` is `shop.test`, then `example.org` becomes `shop.test`, and
 /// `api.example.org` becomes `api.shop.test`.
+///
+/// Services with a domain name also stop publishing their web port on the nodes. If the main host
+/// changes, their redirects are dropped.
 pub fn move_site(services: &mut BTreeMap<String, ServiceSpec>, site: &PublicName) {
     let Some(old_main_host) = main_host(services, &site.host) else { return };
-    for spec in services.values_mut() {
-        let Some(public) = &spec.public else { continue };
 
-        // Stop publishing the service's first TCP port on the nodes. Clients use the domain name
-        // instead, and the port would conflict with other projects that publish the same one.
-        if let Some(port) = spec.ports.iter_mut().find(|port| !port.udp)
-            && port.public.is_some()
-        {
-            (port.public, port.at, port.scope) = (None, None, None);
+    for spec in services.values_mut() {
+        if spec.public.is_some() {
+            unpublish_web_port(spec);
         }
         if old_main_host == site.host {
             continue;
         }
+        let Some(public) = &spec.public else { continue };
 
-        // Drop the redirects, and rename the remaining routes.
         let mut routes = routes_without_redirects(public);
         for name in routes.iter_mut().flat_map(|route| &mut route.names) {
             move_name(name, &old_main_host, site);
         }
         spec.public =
             if routes.is_empty() { None } else { Some(Box::new(PublicSpec::from_routes(routes))) };
+    }
+}
+
+/// Stops publishing the service's first TCP port on the nodes. Clients use the domain name instead,
+/// and the port would conflict with other projects that publish the same one.
+fn unpublish_web_port(spec: &mut ServiceSpec) {
+    if let Some(port) = spec.ports.iter_mut().find(|port| !port.udp)
+        && port.public.is_some()
+    {
+        port.public = None;
+        // Also clear the address on which the port was open, and who could reach it.
+        port.at = None;
+        port.scope = None;
     }
 }
 

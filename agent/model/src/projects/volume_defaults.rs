@@ -45,9 +45,14 @@ impl Declaration {
         options.volumes.retain(|name, _| is_volume_name(name));
         options.sizes.retain(|name, _| is_volume_name(name));
 
-        // A volume may just have inherited failover. Its container must then stop when it loses
-        // contact with the leader, before another node takes the volume over. `lease_ms` is how
-        // long it may keep running, so use the shortest time of all its volumes.
+        self.shorten_leases_for_failover();
+    }
+
+    /// Limits how long each container may run without contact with the leader (`lease_ms`) to the
+    /// shortest time that any of its volumes allows. If a volume can fail over, the container must
+    /// have stopped before another node takes the volume over.
+    fn shorten_leases_for_failover(&mut self) {
+        let Some(options) = &self.backups else { return };
         for container in self.services.values_mut().filter_map(|spec| spec.container.as_mut()) {
             let volumes = container.mounts.iter().filter_map(|mount| mount.source.volume());
             let leases = volumes.filter_map(|volume| options.for_volume(volume).lease_ms());

@@ -1,4 +1,4 @@
-//! Tasks that run in a container: what a service declares.
+//! The container settings that a service declares, such as its image and its mounts.
 
 use super::container_options::ContainerOptions;
 use crate::{
@@ -661,6 +661,7 @@ impl fmt::Display for Mount {
             // digest, so that an edit shows as a change of the mount.
             MountSource::Local(files) => {
                 let Some(content) = &files.packed else { return Ok(()) };
+                // A volume from an earlier release is filled only once, so an edit changes nothing.
                 if !files.follows_uploads() {
                     return Ok(());
                 }

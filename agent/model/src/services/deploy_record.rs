@@ -1,5 +1,6 @@
-//! What a service stores for `cluster.deploy` (see `projects::deploy`). This module is below
-//! `projects`, and stores a project's name and permissions as plain text.
+//! The stored options of `cluster.deploy`, which deploys a project continuously from a git
+//! repository. The project's name and permissions are plain text here, because this module must not
+//! depend on `projects`.
 
 use crate::base::{
     ids::TaskNumber,
@@ -136,6 +137,7 @@ impl DeploySource {
             tag,
             public,
             previews,
+            // Marks a project that is itself a preview. Users cannot set this field.
             preview: _,
             build_args,
             share,

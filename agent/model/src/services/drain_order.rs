@@ -1,4 +1,5 @@
-//! Which logs a node must send, and where to.
+//! Which logs a node must send, and where to. A *drain* is a log receiver outside the cluster. An
+//! *order* is the instruction to send the logs of one service to its drain.
 
 use super::{
     container::TextOrSecret,
@@ -50,12 +51,13 @@ impl NodeOrders {
         let mut drains = previous_orders.clone();
         drains.retain(|_, order| {
             order.tasks.retain(|number| self.tasks.iter().any(|task| task.number == *number));
+            // Whether to send the log of HTTP requests too is decided anew in the last loop.
             order.has_requests = false;
             !order.tasks.is_empty()
         });
 
         // Add the output of each task whose service has the option `logs`. All tasks of a service
-        // share one order, in which the last task's drain wins.
+        // share one order. If the tasks name different drains, the last task decides.
         for task in &self.tasks {
             let Some(drain) = task.spec.logs.as_deref() else { continue };
             let Ok(mut secrets) = task_secrets::of_task(&task.service, &task.spec, &self.secrets)

@@ -1,8 +1,8 @@
 //! How pushed images are stored beside the cluster's backup in a bucket. The leader writes these
 //! objects, and `disco restore` reads them.
 //!
-//! Each object is a file of `age`, and its name begins with a digest, so a layer that several
-//! images have is stored once:
+//! Each object is encrypted with the tool `age`. Its name begins with a digest, so a layer that
+//! several images have is stored once:
 //!
 //! - `HEX.0`, `HEX.1`, …: the pieces of a layer or a document.
 //! - `HEX.list`: the digests and lengths of all files of an image, in CBOR. It is written after
@@ -52,7 +52,8 @@ pub fn sweep<'a>(
     now_ms: u64,
     retention_ms: u64,
 ) -> (Vec<String>, Vec<&'a str>) {
-    // Group the objects by their digests, each with the time if it is a mark.
+    // Group the objects by digest. Each becomes `(marked_ms, name)`, where `marked_ms` is the time
+    // in a marker's name, and `None` for an object with data.
     let mut by_digest: BTreeMap<Digest, Vec<(Option<u64>, &str)>> = BTreeMap::new();
     for name in names {
         let Some((Ok(digest), suffix)) =
@@ -60,21 +61,23 @@ pub fn sweep<'a>(
         else {
             continue;
         };
-        by_digest
-            .entry(digest)
-            .or_default()
-            .push((suffix.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok()), name));
+        let marked_ms = suffix.strip_prefix(UNUSED).and_then(|ms| ms.parse().ok());
+        by_digest.entry(digest).or_default().push((marked_ms, name));
     }
 
     let mut marks = Vec::new();
     let mut deleted = Vec::new();
     for (digest, mut objects) in by_digest {
-        // Sort the marks last, so that they are deleted last and an interrupted sweep can continue.
+        // `None` sorts first. So markers are deleted last, and an interrupted sweep can continue.
         objects.sort_unstable();
-        match objects.last().and_then(|(since_ms, _)| *since_ms) {
-            // The digest is needed, perhaps again, so delete only its markers.
-            _ if needed.contains(&digest) => deleted
-                .extend(objects.iter().filter_map(|(since_ms, name)| since_ms.and(Some(*name)))),
+        if needed.contains(&digest) {
+            let markers = objects.iter().filter(|(marked_ms, _)| marked_ms.is_some());
+            deleted.extend(markers.map(|(_, name)| *name));
+            continue;
+        }
+
+        let unused_since_ms = objects.last().and_then(|(marked_ms, _)| *marked_ms);
+        match unused_since_ms {
             None => marks.push(format!("{}.{UNUSED}{now_ms}", digest.hex())),
             Some(since_ms) if now_ms.saturating_sub(since_ms) >= retention_ms => {
                 deleted.extend(objects.iter().map(|(_, name)| *name))

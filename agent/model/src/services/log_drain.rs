@@ -1,18 +1,5 @@
-//! The option `logs`: the receiver outside the cluster to which nodes send the output of a service.
-//!
-//! - A line is split after 16 KiB. A line without a line feed is sent after 5 s without further
-//!   output.
-//! - The task's log is the send queue, and holds at least half of its size. The node retries with
-//!   pauses of up to 10 s, and continues at the same line after a restart. If `logs` is corrected,
-//!   each node that still runs the service sends its backlog to the new receiver.
-//! - After an overflow, the receiver gets a line with the number of dropped bytes. Output is also
-//!   dropped and counted if the task has exited and its log is deleted, or if the service has had
-//!   no task on the node for 15 minutes. The status shows the number for 15 minutes after the last
-//!   loss, or until the daemon restarts.
-//! - A daemon that restarts sends only for services that still have a task on its node. This loss
-//!   is not counted, nor are lost datagrams.
-//! - With `requests: true`, the node that served a request sends its line, without the query. It
-//!   holds only its newest 1,000 requests, in memory; older unsent ones count as dropped.
+//! The service option `logs`, which makes the nodes send a service's output to a receiver outside
+//! the cluster, such as a syslog server. That receiver is also called a *drain*.
 
 use super::container::TextOrSecret;
 use crate::base::units::option;
@@ -38,6 +25,20 @@ pub fn is_tag(text: &str) -> bool {
     (1..=TAG_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
+/// The nodes send the output by these rules:
+/// - A line is split after 16 KiB. A line without a line feed is sent after 5 s without further
+///   output.
+/// - The task's log is the send queue, and holds at least half of its size. The node retries with
+///   pauses of up to 10 s, and continues at the same line after a restart. If `logs` is corrected,
+///   each node that still runs the service sends its backlog to the new receiver.
+/// - After an overflow, the receiver gets a line with the number of dropped bytes. Output is also
+///   dropped and counted if the task has exited and its log is deleted, or if the service has had
+///   no task on the node for 15 minutes. The status shows the number for 15 minutes after the last
+///   loss, or until the daemon restarts.
+/// - A daemon that restarts sends only for services that still have a task on its node. This loss
+///   is not counted, nor are lost datagrams.
+/// - With `requests: true`, the node that served a request sends its line, without the query. It
+///   holds only its newest 1,000 requests, in memory; older unsent ones count as dropped.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LogDrain {
     /// See [`LogReceiver::parse`].

@@ -36,9 +36,8 @@ impl ServiceSpec {
             command: self.migration_command.clone()?,
             command_secrets: None,
             logs: self.logs.clone(),
-            // This field also marks the job as a migration. That keeps it away from nodes whose
-            // runner (the process that starts tasks) predates migrations. Such an old runner would
-            // start nothing, and wait for a user to send it a command.
+            // This field also marks the job as a migration, so that it is not placed on a node
+            // whose release is too old to run migrations.
             migration_command: self.migration_command.clone(),
             stop_signal: self.stop_signal,
             stop_timeout_ms: self.stop_timeout_ms,

@@ -161,8 +161,11 @@ impl ServiceSpec {
         match (container, self.is_external()) {
             (Some(container), _) => of_container(container, &mut privileges),
             (None, false) => privileges.push(NodePrivilege::NoContainer { user: user.clone() }),
+            // The service only stands for something outside the cluster, and runs no program.
             (None, true) => {}
         }
+        // With these options, the node itself connects to an address that the service chooses: an
+        // external server, a log receiver, or a container of Docker.
         privileges.extend(external.clone().map(NodePrivilege::Address));
         privileges.extend(logs.as_ref().map(|_| NodePrivilege::SendsLogs));
         privileges.extend(docker.as_deref().cloned().map(NodePrivilege::DockerContainer));
@@ -229,9 +232,8 @@ fn of_container(container: &ContainerSpec, privileges: &mut Vec<NodePrivilege>) 
     }
 }
 
-/// Adds to `privileges` those of a container's further options that give it more access to its
-/// node: no seccomp filter, a tmpfs that allows device files, and limits that allow a higher
-/// priority.
+/// Adds to `privileges` the access to the node that `options` give a container: no seccomp filter,
+/// a tmpfs that allows device files, and ulimits that allow a higher priority.
 ///
 /// The pattern names every field, so that whoever adds one must decide whether it is a privilege.
 fn of_options(options: &ContainerOptions, privileges: &mut Vec<NodePrivilege>) {
@@ -242,7 +244,8 @@ fn of_options(options: &ContainerOptions, privileges: &mut Vec<NodePrivilege>) {
         network:
             None
             | Some(NetworkOptions {
-                // `Permissions::check_service` and the state check these two.
+                // These two are checked elsewhere: by `Permissions::check_service`, and when the
+                // service is stored.
                 dns: _,
                 mode: _,
                 // These need no permission.
@@ -279,6 +282,7 @@ fn of_options(options: &ContainerOptions, privileges: &mut Vec<NodePrivilege>) {
     let with_devices =
         tmpfs.iter().filter(|(_, options)| Tmpfs::parse(options).is_ok_and(|tmpfs| tmpfs.dev));
     privileges.extend(with_devices.map(|(path, _)| NodePrivilege::DeviceFiles(path.clone())));
+    // A hard limit of 0 allows no higher priority. Any other value does.
     let raised = limits
         .iter()
         .filter(|(name, limit)| PRIORITY_LIMITS.contains(&name.as_str()) && limit.hard != Some(0));

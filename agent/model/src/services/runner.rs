@@ -578,10 +578,11 @@ pub enum OldProcessCause {
 }
 
 impl OldProcess {
-    /// Rebuilds the record of a process that still runs an old program from the fields of a node's
-    /// report. `role` names the process, `code` says why it has not been replaced, and `failure` is
-    /// the message for the code `failed`. Returns `None` if this release does not know the role or
-    /// the code.
+    /// Parses a node's report that one of Disco's helper processes still runs the old executable
+    /// after an upgrade.
+    ///
+    /// `role` names the process, `code` says why it has not been replaced, and `failure` is the
+    /// message for the code `failed`. Returns `None` for an unknown role or code.
     pub fn parse(role: &str, pid: u32, code: &str, failure: &str) -> Option<OldProcess> {
         let role = [ResidentProcess::Runner, ResidentProcess::Links, ResidentProcess::Ingress]
             .into_iter()

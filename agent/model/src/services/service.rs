@@ -209,6 +209,8 @@ impl Default for ServiceSpec {
             logs: None,
             log_bytes_max: None,
             user: None,
+            // SIGTERM. The user has not chosen it explicitly, so an image's stop signal overrides
+            // it.
             stop_signal: 15,
             declares_sigterm: None,
             stop_timeout_ms: 10_000,
@@ -220,6 +222,7 @@ impl Default for ServiceSpec {
             labels: BTreeMap::new(),
             avoid: Vec::new(),
             restart: RestartSpec { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
+            // A task without a health check counts as running after this time.
             grace_ms: 1_000,
             update: UpdateSpec::default(),
             migration_command: None,
@@ -475,13 +478,12 @@ impl ServiceSpec {
     }
 
     /// Returns whether an update may start a new replica before it stops the old one, which avoids
-    /// downtime.
+    /// downtime. It may not if the service:
     ///
-    /// It may not if the replica has something that cannot exist twice: its data (unless the user
-    /// allows two writers), a port that only its node serves, the node's network or another
-    /// service's, or the guarantee of `place.at_most_one`. An ordinary published TCP port of a
-    /// container is no obstacle, because every node forwards it, but the new replica then needs a
-    /// different node.
+    /// - has data, unless the user allows two writers;
+    /// - publishes a port that only its own node serves (every node forwards an ordinary TCP port);
+    /// - uses the network of the node or of another service;
+    /// - must never run twice (`place.at_most_one`).
     pub fn may_start_first(&self) -> bool {
         // A container in the node's network opens its ports directly on the node, so two replicas
         // would conflict.

@@ -1,10 +1,5 @@
 //! A `TaskNote` says why a task does not run or is not healthy, or what has gone wrong while it
-//! runs. The replicated state has one for each such task. To keep that state small, a note is only
-//! an enum variant with numbers.
-//!
-//! The task's node also renders the note as text, and sends that along (`TaskReport::error`),
-//! because earlier releases read only the text. Since only that node renders it, all replicas of
-//! the state store the same text, even if they run different releases.
+//! runs. It is only an enum variant with numbers, to keep the replicated state small.
 
 use crate::base::{codes::coded, exit::ProcessExit};
 use alloc::{format, string::String};
@@ -54,6 +49,10 @@ impl TaskNote {
 
     /// Returns the note as a sentence for the user. `detail` is what the runner, the registry or
     /// the health check has reported.
+    ///
+    /// The task's node sends this text with the note (`TaskReport::error`), because earlier
+    /// releases read only the text. Managers store the text as it is, so that it is the same on all
+    /// of them, even if they run different releases.
     pub fn sentence(self, detail: &str) -> String {
         use TaskNote::*;
         match self {
@@ -62,8 +61,8 @@ impl TaskNote {
             Ended => "exited with an unknown code".into(),
             Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => detail.into(),
             NextImageNotFetched { .. } => format!("cannot fetch the next image: {detail}"),
-            // These three options make a task stop when its node is cut off, because the cluster
-            // may then start a replacement, and the two must not run at once.
+            // The task may run only for a limited time (its lease) without contact with the leader,
+            // because the cluster may then start a replacement.
             LeaseLapsed => {
                 "stopped because of `on_loss`, `mirrors` or `at_most_one`: its node has not reached the leader in time".into()
             }

@@ -16,7 +16,7 @@ use core::fmt;
 /// such as a database URL, to the text with the values filled in.
 ///
 /// # Errors
-/// A secret is not set, or is not text although it is used in a variable, an argument or a text.
+/// A secret is not set, or a binary secret is used where only text is possible.
 pub fn of_task(
     service: &str,
     spec: &ServiceSpec,
@@ -32,14 +32,24 @@ pub fn of_task(
         );
     }
 
-    // Fill in the texts that contain secrets.
-    for text in spec.secret_references().filter(|reference| secret_text::is_text(reference)) {
-        let filled = secret_text::fill(text, |name| secrets.get(name)?.as_text())
-            .map_err(|name| SecretError::NotTextForText(name.into()))?;
-        secrets.insert(text.into(), SecretValue::new(filled.into()));
+    // A reference is a secret's name, or a template with secrets in it. Fill in the templates.
+    let templates = spec.secret_references().filter(|reference| secret_text::is_text(reference));
+    for template in templates {
+        let filled = secret_text::fill(template, |name| secrets.get(name)?.as_text())
+            .map_err(|binary_secret| SecretError::NotTextForText(binary_secret.into()))?;
+        secrets.insert(template.into(), SecretValue::new(filled.into()));
     }
 
-    // Variables and arguments can hold only text.
+    check_variables_and_arguments(spec, &secrets)?;
+    Ok(secrets)
+}
+
+/// Fails if `spec` uses a binary secret in an environment variable or a command argument, which can
+/// hold only text.
+fn check_variables_and_arguments(
+    spec: &ServiceSpec,
+    secrets: &TaskSecrets,
+) -> Result<(), SecretError> {
     for (variable, name) in spec.env_secrets.iter().flatten() {
         if secrets[name].as_text().is_none() {
             return Err(SecretError::NotTextForVariable {
@@ -56,7 +66,7 @@ pub fn of_task(
     {
         return Err(SecretError::NotTextForArgument(name.clone()));
     }
-    Ok(secrets)
+    Ok(())
 }
 
 /// Why a task cannot get its secrets.

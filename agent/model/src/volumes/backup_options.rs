@@ -335,21 +335,26 @@ impl BackupOptions {
         Ok(())
     }
 
-    /// Checks that the local folder for backups, if there is one, is a plain absolute path. The
-    /// folder is on the volume's own node, so it cannot serve a failover when that node is lost.
+    /// Checks the option that stores backups in a folder on the volume's own node, if it is set.
     fn check_folder(&self) -> Result<(), BackupsError> {
-        if let Some(folder) = &self.folder {
-            let is_plain =
-                |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
-            if !folder.strip_prefix('/').is_some_and(is_plain)
-                || folder.len() > BUCKET_TEXT_BYTES_MAX
-                || folder.contains(char::is_control)
-            {
-                return Err(BackupsError::Folder);
-            }
-            if let Some((name, _)) =
-                self.volumes.iter().find(|(_, options)| options.restore_after_ms.is_some())
-            {
+        let Some(folder) = &self.folder else { return Ok(()) };
+
+        // The path must be absolute and normalized. It has the same length limit as a bucket's
+        // path.
+        let is_normalized =
+            |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
+        if !folder.strip_prefix('/').is_some_and(is_normalized)
+            || folder.len() > BUCKET_TEXT_BYTES_MAX
+            || folder.contains(char::is_control)
+        {
+            return Err(BackupsError::Folder);
+        }
+
+        // The option `on_loss` restores a volume elsewhere when its node is lost. That cannot work
+        // if the backups are lost with the node.
+        for (name, options) in &self.volumes {
+            let restores_on_loss = options.restore_after_ms.is_some();
+            if restores_on_loss {
                 return Err(BackupsError::FolderWithOnLoss(name.clone()));
             }
         }
@@ -401,9 +406,10 @@ impl Bucket {
             return Err(BackupsError::BucketEndpoint);
         }
 
-        // Only the cluster itself may point to another project's secret, so a declared bucket must
-        // have no `key_owner`.
-        if self.key_owner.is_none() && (self.uses_role() || is_secret_name(&self.key)) {
+        // The credentials come from the nodes' AWS role, or from the secret that `key` names. A
+        // script must not name another project's secret, which `key_owner` would do.
+        let has_credentials = self.uses_role() || is_secret_name(&self.key);
+        if has_credentials && self.key_owner.is_none() {
             Ok(())
         } else {
             Err(BackupsError::BucketKey)

@@ -226,8 +226,8 @@ impl Repository {
             name: name.into(),
             failures: 0,
             is_full: false,
-            // Volumes of linked services are backed up as a group. This one starts as the first
-            // (position 0) of a group of its own.
+            // Related volumes are backed up together, as a group. The pair is the group's first
+            // volume and the position in the group. A new repository forms a group of its own.
             group_position: (volume, 0),
             newest: None,
             is_due: false,

@@ -27,8 +27,8 @@ impl BackupOptions {
         without_failover: &mut BTreeSet<String>,
     ) {
         let Some(inherited) = self.volumes.get(pattern) else { return };
-        // If the pattern turns failover off, list the volume too. A later call for `*` then cannot
-        // turn it on.
+        // The caller applies `SERVICE:*` first, and `*` second. If the first pattern turns failover
+        // off, add the volume to the set, so that the second cannot turn it on again.
         if without_failover.contains(pattern) {
             without_failover.insert(volume.into());
         }

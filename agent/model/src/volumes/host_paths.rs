@@ -1,20 +1,7 @@
 //! Bind mounts: the files and folders of a node that containers mount.
 //!
-//! Unlike a single Docker host, a cluster must choose a node that has the mounted path. This module
-//! tells paths that every machine has from those that restrict a service to certain nodes.
-//!
-//! If the path to mount is missing on the node, it is created as a folder, as in Docker. But if it
-//! seems to be meant as a file, the missing path is an error. It counts as a file if the image has
-//! a file at the mount's target, or if the image has nothing there and the name has a typical
-//! ending.
-//!
-//! These endings are `cfg`, `cnf`, `conf`, `crt`, `env`, `ini`, `json`, `pem`, `properties`,
-//! `toml`, `xml`, `yaml` and `yml`. A read-only folder that has no files on any node does not
-//! prevent a start.
-//!
-//! Single-task services of one project run on the same node if they mount the same folder or nested
-//! folders, even with `:ro`. If the services already have data on different nodes, they stay apart,
-//! and the plan says so. Services with different `place.labels` also stay apart.
+//! Some paths, like `/proc`, exist on every node. Others, like `/srv/data`, exist only on certain
+//! nodes, and a service that mounts them must run there. This module classifies the paths.
 
 use crate::services::{
     container::{MountSource, contains},
@@ -51,6 +38,19 @@ const OF_EACH_MACHINE: [&str; 14] = [
 ];
 
 /// What a mounted path of a node is used for.
+///
+/// If the path to mount is missing on the node, it is created as a folder, as in Docker. But if it
+/// seems to be meant as a file, the missing path is an error. It counts as a file if the image has
+/// a file at the mount's target, or if the image has nothing there and the name has a typical
+/// ending.
+///
+/// These endings are `cfg`, `cnf`, `conf`, `crt`, `env`, `ini`, `json`, `pem`, `properties`,
+/// `toml`, `xml`, `yaml` and `yml`. A read-only folder that has no files on any node does not
+/// prevent a start.
+///
+/// Single-task services of one project run on the same node if they mount the same folder or nested
+/// folders, even with `:ro`. If the services already have data on different nodes, they stay apart,
+/// and the plan says so. Services with different `place.labels` also stay apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathKind {
     PerMachine,
@@ -74,9 +74,8 @@ impl PathKind {
             return PathKind::Common;
         }
 
-        // `is_system` matches /dev, /proc, /sys, the time zone files, /run and /var/run. Only the
-        // last two get this far. Programs of this particular machine have their sockets there,
-        // except in /run/media, where desktops mount disks with data.
+        // The remaining system paths are /run and /var/run, where this machine's programs have
+        // their sockets. The exception is /run/media, where desktops mount disks with data.
         let is_runtime_path = is_system(path) && !contains("/run/media", path);
         // `is_socket` matches only the names `docker.sock` and `podman.sock`, in any folder.
         let is_docker_socket = is_socket(path);

@@ -3,11 +3,6 @@
 //!
 //! An image names the folders that hold its data. Docker keeps them through updates, so users of
 //! databases often declare no volume at all.
-//!
-//! - When a running service first gets an anonymous or declared volume for a `VOLUME`, Disco stops
-//!   the task, copies its files into the volume, and starts the new task. That update cannot roll
-//!   back automatically, because the previous version has no volume.
-//! - `disco apply` detects new `VOLUME`s, but `disco service update` does not.
 
 use super::{backup_options::BackupOptions, local_files};
 use crate::{
@@ -48,29 +43,26 @@ pub fn plain(declared: &[String]) -> Vec<String> {
     paths
 }
 
-/// Returns those of an image's `VOLUME` paths (`declared`) at or above which `container` has
-/// nothing mounted.
+/// Returns the paths in `image_volumes`, an image's `VOLUME`s, that none of the container's mounts
+/// covers.
 ///
 /// For example, a mount at `/var/lib` covers `VOLUME /var/lib/mysql`. Docker differs here: it would
 /// add an anonymous volume there, which hides the data from the user's volume.
-pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> {
+pub fn uncovered(image_volumes: &[String], container: &ContainerSpec) -> Vec<String> {
     let mut uncovered_paths: Vec<String> = Vec::new();
+
     // `plain` normalizes the paths, and sorts outer folders first.
-    for path in plain(declared) {
-        let mounted = container
-            .mounts
-            .iter()
-            .map(|mount| &mount.path)
-            .chain(&container.tmpfs)
-            .chain(container.files.keys());
-        // A path is covered by a mount, a tmpfs or a file that the service declares, by an outer
-        // `VOLUME`, or by a folder that the kernel provides (`OF_KERNEL`).
-        if !mounted
+    for path in plain(image_volumes) {
+        let mount_targets = container.mounts.iter().map(|mount| &mount.path);
+        let mounted = mount_targets.chain(&container.tmpfs).chain(container.files.keys());
+
+        // An outer `VOLUME` covers a path too, and so does a folder that the kernel provides.
+        let is_covered = mounted
             .chain(&uncovered_paths)
             .map(String::as_str)
             .chain(OF_KERNEL)
-            .any(|outer| contains(outer, &path))
-        {
+            .any(|outer| contains(outer, &path));
+        if !is_covered {
             uncovered_paths.push(path);
         }
     }
@@ -124,6 +116,11 @@ impl ContainerSpec {
 /// Only a service with at most one replica and no schedule gets anonymous volumes. The services in
 /// `roaming` get none either: they must be able to fail over to another node, and an anonymous
 /// volume would hold them on their current node.
+///
+/// - When a running service first gets an anonymous or declared volume for a `VOLUME`, Disco stops
+///   the task, copies its files into the volume, and starts the new task. That update cannot roll
+///   back automatically, because the previous version has no volume.
+/// - `disco apply` detects new `VOLUME`s, but `disco service update` does not.
 ///
 /// # Errors
 /// `volumes_from` names a service without a container, or forms a cycle.

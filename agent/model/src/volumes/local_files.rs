@@ -4,19 +4,6 @@
 //! The command-line client packs each of them into an image with one layer, and uploads it. Each
 //! task normally gets its own copy. But a path that a service writes to becomes a volume, so that
 //! the writes survive updates. Later uploads are then merged into that volume.
-//!
-//! The list of the packed files is stored as a text file (`LIST`) together with the script's source
-//! files, which are called modules. This ensures that `disco plan`, a new leader and a rollback all
-//! get exactly the files that belong to that version of the script.
-//!
-//! Uploads follow these rules:
-//! - A new modification time alone is not a change, so a fresh checkout restarts nothing.
-//! - Owners, modes, times and links are preserved. If the container's `user` would lack the read or
-//!   write access that it needs, that user takes over the files of the folder's owner. If several
-//!   services write to one folder, the first service's user becomes the owner. The logs of the
-//!   other services say if they cannot write.
-//! - A missing path is an error if it looks like a file name, such as `nginx.conf` or `Caddyfile`.
-//!   Other missing paths, such as `conf.d`, are treated as folders.
 
 use super::{
     backup_options::BackupOptions,
@@ -74,6 +61,19 @@ pub enum LocalPathContent {
 }
 
 /// What `disco` has packed, by path.
+///
+/// The list of the packed files is stored as a text file (`LIST`) together with the script's source
+/// files, which are called modules. This ensures that `disco plan`, a new leader and a rollback all
+/// get exactly the files that belong to that version of the script.
+///
+/// Uploads follow these rules:
+/// - A new modification time alone is not a change, so a fresh checkout restarts nothing.
+/// - Owners, modes, times and links are preserved. If the container's `user` would lack the read or
+///   write access that it needs, that user takes over the files of the folder's owner. If several
+///   services write to one folder, the first service's user becomes the owner. The logs of the
+///   other services say if they cannot write.
+/// - A missing path is an error if it looks like a file name, such as `nginx.conf` or `Caddyfile`.
+///   Other missing paths, such as `conf.d`, are treated as folders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileList {
     pub contents: BTreeMap<String, LocalPathContent>,
@@ -144,8 +144,8 @@ impl FileList {
             // empty.
             "hidden" => _ = self.hidden.insert(path),
             // The user has agreed that this upload may replace files that a service has changed.
-            // The node uses each consent (`id`) once. `newest_volume` is the highest volume number
-            // at that time: a volume that is restored later has files that the user has not seen.
+            // The node uses each consent (`id`) once. Volumes are numbered in order of creation,
+            // and the consent covers only those that existed then, up to `newest_volume`.
             "overwrite" => {
                 let consent = OverwriteConsent {
                     id: first.parse().ok()?,
@@ -196,8 +196,8 @@ impl FileList {
             text += &format!("fingerprint - {digest} {path}\n");
         }
         // The uploads that, with the user's consent, may replace files that a service has changed.
-        // `id` lets the node use each consent only once. `newest_volume` is the highest volume
-        // number at that time, so that the consent does not cover a volume that is restored later.
+        // The node uses each consent (`id`) once. Volumes are numbered in order of creation, and
+        // the consent covers only those that existed then, up to `newest_volume`.
         for (path, OverwriteConsent { id, newest_volume }) in &self.overwrite {
             text += &format!("overwrite {id} {newest_volume} {path}\n");
         }
@@ -339,12 +339,14 @@ fn check_volume_of_mount(
     source_by_volume: &mut BTreeMap<String, String>,
 ) -> Result<(), FolderError> {
     let Some(volume) = mount.source.volume() else { return Ok(()) };
-    // For a path like `./data/db`, the volume may stand for an outer folder like `./data`.
-    let source =
-        mount.location_in_volume().map_or(mount.source.as_declared(), |location| &location.root);
+    let source = match mount.location_in_volume() {
+        // If `./data/db` is a subfolder in the volume for `./data`, the source is `./data`.
+        Some(location) => location.root.as_str(),
+        None => mount.source.as_declared(),
+    };
 
-    // A named volume is declared under its own name, so a different `source` is a path like
-    // `./data`. Its volume is on one node, and only one replica may write to it.
+    // For a named volume like `db`, the source equals the volume's name. For a folder like
+    // `./data`, the two differ. A folder's volume is on one node, and allows only one replica.
     let is_made_for_folder = source != volume;
     if is_made_for_folder && !has_one_task {
         return Err(FolderError::SeveralWriters {
@@ -387,17 +389,15 @@ impl ServiceSpec {
     /// Comparing two such results shows whether two specs differ in anything but the uploaded
     /// content.
     fn without_upload_details(&self) -> ServiceSpec {
-        // Also leave the list of the image's `VOLUME`s out of the comparison. Where it matters, the
-        // mounts differ too.
+        // The list of the image's `VOLUME`s need not be compared. If a change in that list affects
+        // the container, it also changes the container's mounts, which are compared.
         let mut spec = self.without_image_volumes();
         for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
             let MountSource::Local(files) = &mut mount.source else { continue };
             // Clear the digests of the content.
             files.packed = None;
             files.fingerprint = None;
-            // An upload into a volume has two flags that say how to merge it: whether it may
-            // replace files that the service has changed, and whether `disco restart` has sent it,
-            // which merges more cautiously. They apply to that one upload only.
+            // Clear the options that say how this one upload is merged into its volume.
             if let Some(in_volume) = &mut files.location_in_volume {
                 in_volume.overwrite = None;
                 in_volume.is_from_restart = None;
@@ -435,9 +435,10 @@ impl ServiceSpec {
     /// Returns a report for each mount whose changed files have not reached its volume, because the
     /// node's runner (the process that starts tasks) is too old.
     ///
-    /// `disco restart` uploads changed files, to be merged into the volume without deleting any. An
-    /// old runner would merge them like a normal deploy. So [`Self::withhold_restart_uploads`]
-    /// removes them from the spec, and sets the mount's fingerprint to the marker `WITHHELD`.
+    /// An upload by `disco restart` must not delete any file in the volume. An old runner does not
+    /// know that, and would delete files as for a normal deploy. So
+    /// [`Self::withhold_restart_uploads`] takes such an upload out of the spec, and puts the
+    /// placeholder `WITHHELD` in place of its fingerprint.
     pub fn withheld_uploads(&self) -> Vec<WithheldFiles> {
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
         let report = |mount: &Mount| match &mount.source {

@@ -1,13 +1,7 @@
-//! Decides which files and folders beside cluster.js share a volume.
+//! Decides which of the mounted files and folders beside cluster.js share a volume.
 //!
-//! On one machine, `./data` and `./data/media` show the same files. So if a container writes to one
-//! of them, both are parts of one volume, which stands for the outermost path.
-//!
-//! If the inner path, such as `./data/media`, already has its own volume when you also mount
-//! `./data`, Disco merges the two volumes. Disco stops the inner volume's services, copies its
-//! files into the outer volume, and moves the inner volume to the trash. Both volumes must be on
-//! the same node (`disco volume move`). If the volumes have different files with the same name, the
-//! outer volume's file is renamed to `NAME.before-merge`.
+//! Suppose that one container mounts `./data`, and another writes to `./data/media`. Both must see
+//! the same files. So Disco creates one volume for `./data`, with `media` as a subfolder.
 
 use crate::services::{
     container::{LocationInVolume, MountSource, contains},
@@ -28,9 +22,9 @@ impl VolumeRoots {
     /// `./data/media` must show the same files, so each writable mount gets the volume of the
     /// outermost mounted path around it.
     ///
-    /// The paths in `existing` have volumes already, and count as outer paths even if no service
-    /// mounts them any more, because they hold the files of the paths inside. Services with several
-    /// replicas are ignored.
+    /// The paths in `existing` have volumes already. If `./data` is one of them, `./data/media`
+    /// stays in that volume, even if no service mounts `./data` any more. Services with several
+    /// replicas are ignored, because they may not use such a volume.
     pub fn new<'a>(
         services: impl Iterator<Item = &'a ServiceSpec>,
         existing: &LocalVolumes,
@@ -83,6 +77,12 @@ pub fn below<'a>(root: &str, path: &'a str) -> &'a str {
 /// An order to merge two volumes, because the path of one volume now lies inside the path of the
 /// other. The inner volume's files are copied into the outer volume before a task uses the outer
 /// volume.
+///
+/// If the inner path, such as `./data/media`, already has its own volume when you also mount
+/// `./data`, Disco merges the two volumes. Disco stops the inner volume's services, copies its
+/// files into the outer volume, and moves the inner volume to the trash. Both volumes must be on
+/// the same node (`disco volume move`). If the volumes have different files with the same name, the
+/// outer volume's file is renamed to `NAME.before-merge`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeMerge {
     /// The full name of the inner volume.

@@ -206,10 +206,10 @@ impl WrittenFolder {
         contains(path, &self.path) || contains(&self.path, path)
     }
 
-    /// Guesses whether the container `neighbour` runs the same service as this folder's writer.
+    /// Guesses whether the container `neighbour` runs the same service as our task with this mount.
     /// `project_folder` is the folder of the service's Compose file, if it is on this machine.
     fn is_same_service(&self, neighbour: &Neighbour, project_folder: Option<&str>) -> bool {
-        // Names are compared without Disco's project, and images without registry and tag.
+        // Compare service names without a prefix like `blog/`, and images without registry and tag.
         let service_name = ProjectName::from_full_name(&self.service).short_name(&self.service);
         let is_same_image = |image: &str| bare_image_name(image) == bare_image_name(&self.image);
 
@@ -218,7 +218,8 @@ impl WrittenFolder {
                 if is_same_image(image) {
                     return true;
                 }
-                // Disco names a service from a Compose file `PROJECT-SERVICE`, without dots.
+                // Disco would call the Compose service `db` of the Compose project `my.app`
+                // `my-app-db`.
                 let Some(labels) = labels else { return false };
                 let name = format!("{}-{}", labels.project, labels.service).replace('.', "-");
                 let is_from_same_folder =
@@ -258,7 +259,7 @@ impl WrittenFolder {
         // counts, whatever its target. A mount of `/srv/blog` itself counts only if that is our
         // source too.
         let Some(project_folder) = project_folder else { return false };
-        contains(project_folder, source) && (source != project_folder || is_same_source)
+        if source == project_folder { is_same_source } else { contains(project_folder, source) }
     }
 }
 

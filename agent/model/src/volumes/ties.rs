@@ -1,5 +1,5 @@
-//! Ties: the reasons why a service can run only on certain nodes, such as a volume or a mounted
-//! socket. `State::ties` in the core finds them.
+//! The reasons why a service can run only on certain nodes, such as a volume or a mounted socket.
+//! Such a placement constraint is also called a *tie*. `State::ties` in `agent/core` finds them.
 
 use super::{host_paths::PathKind, lease::Lease};
 use crate::{
@@ -74,6 +74,7 @@ impl ConstraintKind {
         match self {
             ConstraintKind::Volume => format!("its volume {name} is on {nodes}"),
             ConstraintKind::Folder => format!("it mounts {name}, whose files are on {nodes}"),
+            // A writable bind mount, which has files already or is still empty.
             ConstraintKind::WrittenFolder | ConstraintKind::NewFolder => {
                 format!("it writes to {name} on {nodes}")
             }
@@ -82,6 +83,7 @@ impl ConstraintKind {
             ConstraintKind::HostGateway => format!("its `host-gateway` is {nodes}"),
             ConstraintKind::Device => format!("it uses the device {name} of {nodes}"),
             ConstraintKind::NamedNode => format!("it is pinned to {nodes}"),
+            // The service only prefers this node.
             ConstraintKind::Home => format!("its home is {nodes}"),
         }
     }
@@ -90,10 +92,12 @@ impl ConstraintKind {
     /// of this kind restricts it to certain nodes. `name` is what ties the service, such as a
     /// volume or a path.
     pub fn removal_hint(self, name: &str) -> String {
+        // This option says that every node has `name`, so it no longer restricts the service.
         let exemption = format!("`place: {{ on_each_node: [\"{name}\"] }}`");
         match self {
             ConstraintKind::Volume => format!("`disco volume move {name} NODE` moves it"),
             ConstraintKind::Folder => format!("copy {name} to the other node"),
+            // The service may run wherever the folder has files, so the old folder must go.
             ConstraintKind::WrittenFolder | ConstraintKind::NewFolder => format!(
                 "stop the service, copy {name} to the other node, and rename it on the old one; \
                  if the nodes share it, set {exemption}"

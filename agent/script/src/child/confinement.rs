@@ -6,7 +6,7 @@
 //! connection: behind any name, in any notation, and after each redirect.
 
 use super::channel::Event;
-use disco_model::projects::permissions::{Permission, is_of_node};
+use disco_model::projects::permissions::{Permission, is_node_only_address};
 use disco_os::own_address::is_own;
 use serde::Deserialize;
 use std::{
@@ -66,7 +66,7 @@ impl PrivatePorts {
     fn check(&self, addresses: impl Iterator<Item = SocketAddr>) -> Result<(), String> {
         for address in addresses {
             let ip = address.ip();
-            if is_of_node(ip) {
+            if is_node_only_address(ip) {
                 return Err(Permission::Run
                     .missing(&format!("{ip} is reachable only from the leader itself")));
             }

@@ -34,16 +34,18 @@ impl Cron {
         let [minute, hour, day, month, weekday] = fields[..] else {
             return Err(ScheduleError::FieldCount { cron: text.into(), count: fields.len() });
         };
-        let weekdays = set("day of the week", weekday, (0, 7), &WEEKDAYS)?;
+        // Each field becomes a mask in which bit N is set if the field matches the value N.
+        let weekdays = parse_bit_mask("day of the week", weekday, (0, 7), &WEEKDAYS)?;
         Ok(Cron {
-            minutes: set("minute", minute, (0, 59), &[])?,
-            hours: set("hour", hour, (0, 23), &[])?,
-            days: set("day of the month", day, (1, 31), &[])?,
-            months: set("month", month, (1, 12), &MONTHS)?,
-            // Sunday is both 0 and 7.
+            minutes: parse_bit_mask("minute", minute, (0, 59), &[])?,
+            hours: parse_bit_mask("hour", hour, (0, 23), &[])?,
+            days: parse_bit_mask("day of the month", day, (1, 31), &[])?,
+            months: parse_bit_mask("month", month, (1, 12), &MONTHS)?,
+            // Sunday is both 0 and 7, so copy bit 7 to bit 0.
             weekdays: weekdays | weekdays >> 7,
             // As in crontab(5), if both day fields are restricted, a day needs to match only one.
             is_either: !day.starts_with('*') && !weekday.starts_with('*'),
+            // An hourly schedule needs no correction when daylight saving time changes the clock.
             is_hourly: hour == "*",
         })
     }
@@ -81,7 +83,7 @@ fn has(set: u64, number: i64) -> bool {
 ///
 /// Values must be from `min` to `max`. `names` lists the words that may replace numbers, like
 /// `jan`, beginning with the word for `min`. `field_name` appears in the error for an invalid part.
-fn set(
+fn parse_bit_mask(
     field_name: &'static str,
     text: &str,
     (min, max): (u32, u32),
