@@ -171,9 +171,9 @@ impl UpstreamCall {
 
         let mut timer = DeadlineTimer::default();
 
-        // Set once the visitor has closed its direction of a tunnel: the bytes downloaded so far,
-        // and the deadline for the server to send more.
-        let mut half_closed = None::<(u64, u64)>;
+        // These two are set once the visitor has stopped sending in a tunnel.
+        let mut last_downloaded_bytes = None;
+        let mut idle_deadline_ms = 0;
         // Drive both directions. The first arm that matches decides whether to keep waiting.
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
             // Only the upload remains. Let it continue until its deadline.
@@ -186,14 +186,12 @@ impl UpstreamCall {
             // exec` does at the end of its input. Pass the close on, and restart the timeout
             // whenever the server sends more.
             (Poll::Ready(BodyStage::Done), _) if is_tunnel => {
-                if half_closed.is_none_or(|(sent_bytes, _)| sent_bytes < download.sent_bytes) {
+                if last_downloaded_bytes != Some(download.sent_bytes) {
                     self.upload.pump.close_sink(cx);
-                    half_closed = Some((
-                        download.sent_bytes,
-                        now_ms().saturating_add(self.upload.timeout_ms),
-                    ));
+                    last_downloaded_bytes = Some(download.sent_bytes);
+                    idle_deadline_ms = now_ms().saturating_add(self.upload.timeout_ms);
                 }
-                timer.poll(cx, half_closed.map_or(0, |(_, deadline_ms)| deadline_ms))
+                timer.poll(cx, idle_deadline_ms)
             }
             // The download continues, so only watch for the visitor to disconnect.
             (upload, _) => {

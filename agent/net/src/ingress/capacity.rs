@@ -47,7 +47,7 @@ impl ResourceCost {
     }
 
     /// Returns whether the comparison `holds` for the bytes and also for the files.
-    fn holds_for_bytes_and_files(
+    fn both_resources_satisfy(
         self,
         other: ResourceCost,
         holds: impl Fn(usize, usize) -> bool,
@@ -77,6 +77,9 @@ impl OptionalBuffer {
 /// How long a limit is reported after it has refused a visitor.
 const REPORT_DURATION_MS: u64 = 60_000;
 const REPORTED_MAX: usize = 8;
+/// An address may send another request only while the free capacity is this many times what it
+/// already uses. So a lone address may use about a quarter of the node's capacity.
+const REQUEST_FREE_TO_USED_RATIO: usize = 3;
 /// File descriptors reserved for the daemon's connections, and for the sockets over which `discod
 /// links` hands out connections.
 const RESERVED_FILES: usize = 64;
@@ -164,7 +167,7 @@ impl IngressCapacity {
         cost: ResourceCost,
         address: Option<IpAddr>,
     ) -> Result<CapacityPermit, VisitorLimit> {
-        let free = self.free(cost)?;
+        let free = self.require_free(cost)?;
         // Admit the address only while the free capacity is at least twice what it already uses.
         // For example, a lone address is refused once it holds more than a third of the node's
         // capacity.
@@ -178,8 +181,8 @@ impl IngressCapacity {
         ))
     }
 
-    /// Reserves memory and file descriptors for a request. The service and the client's address
-    /// each have a limit, so that neither can take the whole node.
+    /// Reserves memory and file descriptors for a request. Checks three limits: those of the node,
+    /// of the service, and of the client's address.
     ///
     /// # Errors
     /// Returns the limit that was reached.
@@ -189,33 +192,43 @@ impl IngressCapacity {
         service: &str,
         address: Option<IpAddr>,
     ) -> Result<CapacityPermit, VisitorLimit> {
-        // Requests must leave 1/128 of the capacity free, so that new connections can still be
-        // accepted and told why they are refused.
-        let headroom = ResourceCost { bytes: self.max.bytes / 128, files: self.max.files / 128 };
-        let free = self.free(cost.plus(headroom))?;
-
-        let mut services = self.services.borrow_mut();
-        // Look the service up first, to allocate its name only once.
-        let service_account = match services.get(service) {
-            Some(account) => account.clone(),
-            None => services.entry(service.to_owned()).or_default().clone(),
-        };
-        // A service may use seven eighths of the memory, and of the file descriptors, that the
-        // other services leave free.
-        let service_has_room =
-            service_account.get().holds_for_bytes_and_files(free, is_within_share);
-        if !service_has_room {
-            return Err(VisitorLimit::Share(service.to_owned()));
-        }
-
-        // Admit the address only while the free capacity is at least three times what it already
-        // uses. For example, a lone address may hold about a quarter of the node's capacity.
-        let free_to_used_ratio = 3;
-        let address_account = self.check_address_limit(address, free, free_to_used_ratio)?;
+        let free = self.check_node_limit(cost)?;
+        let service_account = self.check_service_limit(service, free)?;
+        let address_account =
+            self.check_address_limit(address, free, REQUEST_FREE_TO_USED_RATIO)?;
         Ok(CapacityPermit::new(
             cost,
             [Some(self.total_usage.clone()), Some(service_account), address_account],
         ))
+    }
+
+    /// Checks that the node can afford a request of this `cost`, and returns its free capacity.
+    ///
+    /// Requests must leave 1/128 of the capacity free, so that new connections can still be
+    /// accepted and told why they are refused.
+    fn check_node_limit(&self, cost: ResourceCost) -> Result<ResourceCost, VisitorLimit> {
+        let headroom = ResourceCost { bytes: self.max.bytes / 128, files: self.max.files / 128 };
+        self.require_free(cost.plus(headroom))
+    }
+
+    /// Checks that `service` may take more resources, and returns the account that tracks its
+    /// usage. A service may use seven eighths of what the other services leave free.
+    fn check_service_limit(
+        &self,
+        service: &str,
+        free: ResourceCost,
+    ) -> Result<UsageCounter, VisitorLimit> {
+        let mut services = self.services.borrow_mut();
+        // Look the service up first, to allocate its name only once.
+        let account = match services.get(service) {
+            Some(account) => account.clone(),
+            None => services.entry(service.to_owned()).or_default().clone(),
+        };
+        if account.get().both_resources_satisfy(free, is_within_share) {
+            Ok(account)
+        } else {
+            Err(VisitorLimit::Share(service.to_owned()))
+        }
     }
 
     /// Reserves memory for an optional buffer. Returns `None` if the budget for its kind is used
@@ -235,7 +248,7 @@ impl IngressCapacity {
     }
 
     /// Returns the free resources, or the limit that is reached if they are less than `needed`.
-    fn free(&self, needed: ResourceCost) -> Result<ResourceCost, VisitorLimit> {
+    fn require_free(&self, needed: ResourceCost) -> Result<ResourceCost, VisitorLimit> {
         match self.max.minus(self.taken()) {
             free if free.bytes < needed.bytes => Err(VisitorLimit::Memory),
             free if free.files < needed.files => Err(VisitorLimit::Files),
@@ -258,7 +271,7 @@ impl IngressCapacity {
         let account =
             self.addresses.borrow_mut().entry(SourceNetwork::of(address)).or_default().clone();
         let leaves_enough_free = |used: usize, free: usize| used * factor <= free;
-        if account.get().holds_for_bytes_and_files(free, leaves_enough_free) {
+        if account.get().both_resources_satisfy(free, leaves_enough_free) {
             Ok(Some(account))
         } else {
             Err(VisitorLimit::Address(address.to_string()))
@@ -269,13 +282,14 @@ impl IngressCapacity {
     /// connections should close early. This point comes before a single service has used up its
     /// share.
     pub(super) fn is_nearly_full(&self) -> bool {
-        !self.taken().holds_for_bytes_and_files(self.max, |taken, max| taken <= max / 4 * 3)
+        !self.taken().both_resources_satisfy(self.max, |taken, max| taken <= max / 4 * 3)
     }
 
     /// Counts a refusal, and remembers the limit for the next load report.
     pub(super) fn note_refusal(&self, limit: &VisitorLimit, now_ms: u64) {
         let mut refused = self.refused.get();
         let mut reached = self.reached.borrow_mut();
+        // There is one counter for each kind of limit. `Share` is the limit of a single service.
         let counter_index = match limit {
             VisitorLimit::Memory => 0,
             VisitorLimit::Files => 1,
@@ -286,6 +300,8 @@ impl IngressCapacity {
         self.refused.set(refused);
 
         reached.insert(limit.clone(), now_ms);
+        // Keep the report short. The map is sorted like the match above, so the limits of single
+        // addresses are dropped first.
         if reached.len() > REPORTED_MAX {
             reached.pop_last();
         }

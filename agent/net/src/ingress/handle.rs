@@ -175,6 +175,34 @@ impl IngressResources {
     }
 }
 
+/// Opens the HTTP and HTTPS ports for which `status` has no address yet, and sends their listeners
+/// to the ingress on `stream`. Records the new addresses and any failure in `status`.
+async fn send_missing_listeners(
+    setup: &ProcessSetup,
+    table: &IngressTable,
+    stream: &Async<UnixStream>,
+    status: &mut IngressStatus,
+) -> io::Result<()> {
+    for is_https in [false, true] {
+        let bound_address = if is_https { &mut status.https } else { &mut status.http };
+        // Without a certificate, every TLS handshake would fail.
+        let lacks_certificate = is_https && table.certificates.is_empty();
+        if bound_address.is_some() || lacks_certificate {
+            continue;
+        }
+        match ports::open(setup, is_https).await {
+            Ok(socket) => {
+                *bound_address = Some(socket.local_addr()?.to_string());
+                send_listener(stream, is_https, socket).await?;
+            }
+            Err(error) => {
+                status.has_closed_port = true;
+                status.problem = Some(error.to_string());
+            }
+        }
+    }
+    Ok(())
+}
 impl SupervisedProcess for IngressResources {
     const ROLE: ResidentProcess = ResidentProcess::Ingress;
     type Table = IngressTable;
@@ -183,7 +211,7 @@ impl SupervisedProcess for IngressResources {
         table.routes.is_empty()
     }
 
-    fn has_started(&self) {
+    fn note_started(&self) {
         self.watch.handle_start();
     }
 
@@ -198,22 +226,21 @@ impl SupervisedProcess for IngressResources {
         });
     }
 
-    /// Sends the routing table to the `discod ingress` process on `stream`, and the sockets that
-    /// the process does not have yet: the HTTP and HTTPS listeners, and a connection to `discod
-    /// links`, through which it reaches tasks. Returns the delay before the next attempt if a
-    /// socket could not be opened.
+    /// Sends the routing table to the ingress process on `stream`, and then the sockets that the
+    /// process lacks. Returns the delay before the next attempt if a socket could not be opened.
     ///
-    /// If the process loses its connection to `discod links`, it disconnects from the daemon. That
+    /// An ingress that loses its connection to `discod links` disconnects from the daemon. That
     /// leads to another call, which sends a new connection.
-    async fn feed(
+    async fn configure(
         &self,
         setup: &ProcessSetup,
         table: &IngressTable,
         stream: &Async<UnixStream>,
     ) -> io::Result<Option<Duration>> {
-        // An ingress of an older release would ignore a route's access restrictions. For such a
-        // process, `send_table` disables the restricted routes. It returns false if it had to.
+        // An ingress of an older release would ignore a route's access restrictions, so
+        // `send_table` disables the restricted routes for such a process.
         let supports_all_routes = send_table(stream, table.clone()).await?;
+
         // The daemon monitors the load of the process only while it has routes.
         self.watch.set_serving(!table.routes.is_empty());
         if table.routes.is_empty() {
@@ -226,34 +253,14 @@ impl SupervisedProcess for IngressResources {
         let problem = (!supports_all_routes).then(|| {
             "protected routes are closed until the upgrade has replaced `discod ingress`".into()
         });
-        let mut retry_after = None;
         let mut status = IngressStatus {
             http: received.http,
             https: received.https,
             problem,
             has_closed_port: false,
         };
-
-        // Open the HTTPS port only if there is a certificate. Without one, every handshake would
-        // fail.
-        for (secure, is_needed) in [(false, true), (true, !table.certificates.is_empty())] {
-            let bound_address = if secure { &mut status.https } else { &mut status.http };
-            if bound_address.is_some() || !is_needed {
-                continue;
-            }
-            match ports::open(setup, secure).await {
-                Ok(socket) => {
-                    *bound_address = Some(socket.local_addr()?.to_string());
-                    send_listener(stream, secure, socket).await?;
-                }
-                Err(error) => {
-                    retry_after = Some(PORT_RETRY_DELAY);
-                    status.problem = Some(error.to_string());
-                }
-            }
-        }
-
-        status.has_closed_port = retry_after.is_some();
+        send_missing_listeners(setup, table, stream, &mut status).await?;
+        let mut retry_after = status.has_closed_port.then_some(PORT_RETRY_DELAY);
         self.update_status(status);
 
         if !received.has_links {

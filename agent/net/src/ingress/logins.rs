@@ -64,28 +64,18 @@ impl Logins {
         cookie: Option<&[u8]>,
         valid_logins: &SecretValue,
     ) -> LoginVerdict {
-        // The "proof" is an HMAC of the host, keyed with `user:password`. The cookie holds the same
-        // value, so both ways to log in can be checked alike.
-        let Some(proof) =
-            authorization.and_then(|authorization| proof(host, authorization, cookie))
-        else {
+        // Reduce the login to a proof: an HMAC of the host, keyed with `user:password`. The cookie
+        // contains the same value, so both ways to log in can be checked alike.
+        let Some(proof) = authorization.and_then(|header| proof(host, header, cookie)) else {
             return LoginVerdict::PasswordRequired;
         };
         let source = SourceNetwork::of(address);
 
-        // A line is either `user:password` or `user hash`. The second form has no colon, so that an
-        // older Disco cannot mistake the hash for a password. Hashing is slow, so logins that have
-        // matched a hash are cached in `self.verified`.
-        let hashed_lines = || lines(valid_logins).filter(|line| !line.contains(&b':'));
-        let is_verified = || {
-            self.verified.borrow().iter().any(|(cached_proof, line)| {
-                *cached_proof == proof && hashed_lines().any(|current_line| current_line == line)
-            })
-        };
+        // Hashing is slow, so it is needed only for a login that is not in the cache.
+        let has_hashes = || hashed_lines(valid_logins).next().is_some();
+        let is_cached = || self.is_cached(&proof, valid_logins);
         let login_to_hash = match authorization.and_then(decode_basic_credentials) {
-            Some(login_to_hash) if hashed_lines().next().is_some() && !is_verified() => {
-                Some(login_to_hash)
-            }
+            Some(login_to_hash) if has_hashes() && !is_cached() => Some(login_to_hash),
             _ => None,
         };
         // Hash one password at a time. Take the lock before checking for a lockout, so that
@@ -100,20 +90,28 @@ impl Logins {
 
         // Check the cache again: another request may have verified this login while we waited.
         if let Some(login_to_hash) = login_to_hash
-            && !is_verified()
-            && let Some(line) = find_matching_hash(hashed_lines(), &login_to_hash).await
+            && !is_cached()
+            && let Some(line) = find_matching_hash(hashed_lines(valid_logins), &login_to_hash).await
         {
             let mut verified = self.verified.borrow_mut();
             verified.truncate(VERIFIED_CACHE_SIZE - 1);
             verified.push_front((proof.clone(), line.to_vec()));
         }
 
-        if matches_plaintext_login(host, &proof, valid_logins) || is_verified() {
+        if matches_plaintext_login(host, &proof, valid_logins) || is_cached() {
             return LoginVerdict::Accepted { proof: URL_SAFE_NO_PAD.encode(proof) };
         }
 
         self.count_failure(source);
         LoginVerdict::PasswordRequired
+    }
+
+    /// Returns whether the login with this `proof` has matched a hash that is still in
+    /// `valid_logins`.
+    fn is_cached(&self, proof: &[u8], valid_logins: &SecretValue) -> bool {
+        self.verified.borrow().iter().any(|(cached_proof, line)| {
+            *cached_proof == proof && hashed_lines(valid_logins).any(|current| current == line)
+        })
     }
 
     /// Forgets expired failures, and returns whether `source` has still failed too often.
@@ -157,6 +155,11 @@ fn decode_basic_credentials(authorization: &[u8]) -> Option<Vec<u8>> {
     STANDARD.decode(login.trim_ascii()).ok()
 }
 
+/// Returns the lines of the form `user hash`. Unlike `user:password`, this form has no colon, so
+/// that an older Disco cannot mistake the hash for a password.
+fn hashed_lines(valid_logins: &SecretValue) -> impl Iterator<Item = &[u8]> {
+    lines(valid_logins).filter(|line| !line.contains(&b':'))
+}
 fn lines(valid_logins: &SecretValue) -> impl Iterator<Item = &[u8]> {
     valid_logins
         .as_bytes()

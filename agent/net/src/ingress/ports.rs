@@ -70,14 +70,15 @@ pub(crate) async fn listen(
         let address = SocketAddr::new(*address, port);
         last_error = match TcpListener::bind(address) {
             Ok(socket) => return Ok(socket),
-            // Ask the runner (the process that starts tasks), which may have the right to open
-            // ports below 1024 even though the daemon does not.
+            // Under systemd, the runner (the process that starts tasks) is a separate service. It
+            // may have the right to open ports below 1024 even though the daemon does not.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && setup.is_under_systemd => {
                 let request =
                     LinkRequest::Listen { address: address.to_string(), only_ipv6: false };
                 match runner::ask(&setup.runner, request).await {
-                    Ok((_, Some(socket))) => return Ok(socket.into()),
-                    Ok((_, None)) => error,
+                    Ok((_answer, Some(socket))) => return Ok(socket.into()),
+                    // The answer came without a socket, so keep the original error.
+                    Ok((_answer, None)) => error,
                     Err(refused) => refused,
                 }
             }

@@ -262,14 +262,19 @@ impl RoutedRequest<'_> {
 
         self.record.is_from_service = true;
 
-        // Set the sticky cookie, unless it already names this task.
-        if let Some(name) = &self.route_match.options().sticky
-            && let Some(task) = first_task
+        if let Some(task) = first_task
             && cookie_task != Some(task)
         {
-            self.extra_response_headers.add("set-cookie", self.route_match.cookie(name, task.0));
+            self.set_sticky_cookie(task);
         }
         Ok((response, call))
+    }
+
+    /// If the route is sticky, sets the cookie that sends the visitor's later requests to `task`.
+    fn set_sticky_cookie(&mut self, task: TaskNumber) {
+        if let Some(name) = &self.route_match.options().sticky {
+            self.extra_response_headers.add("set-cookie", self.route_match.cookie(name, task.0));
+        }
     }
 
     /// Sets the headers that tell the task about the visitor, such as `X-Forwarded-For`.
@@ -300,23 +305,13 @@ impl RoutedRequest<'_> {
         let https_port = if self.connection.peer.is_proxy { 0 } else { shared.https_port.get() };
         self.route_match.check(&table, request, https_port)?;
 
-        // Estimate the memory and file descriptors that the request will hold.
-        let mut cost = ResourceCost::REQUEST
-            .plus(ResourceCost::from_bytes(request.target.len() + request.fields.bytes()));
-        if request.version == Version::HTTP_2 && request.has_body() {
-            cost = cost.plus(ResourceCost::WINDOW);
-        }
-        if self.route_match.options().protocol != TaskProtocol::Http {
-            cost = cost.plus(ResourceCost::TASK_PROTOCOL);
-        }
+        let cost = self.estimate_cost(request);
+        // Loopback addresses and trusted proxies are exempt from the limit per address.
+        let limited_address = table.address_to_limit(self.route_match.visitor_address);
 
         let permit = shared
             .capacity()
-            .reserve_request(
-                cost,
-                &self.route_match.route.service,
-                table.address_to_limit(self.route_match.visitor_address),
-            )
+            .reserve_request(cost, &self.route_match.route.service, limited_address)
             .map_err(|limit| {
                 shared.capacity().note_refusal(&limit, now_ms());
                 self.connection.must_close.set(true);
@@ -324,8 +319,24 @@ impl RoutedRequest<'_> {
             })?;
 
         // Keep the permit until the request ends, and charge the connection to the same service.
-        self.connection.permit.borrow_mut().charge_to_service_of(self.permit.insert(permit));
+        let request_permit = self.permit.insert(permit);
+        self.connection.permit.borrow_mut().charge_to_service_of(request_permit);
         Ok(())
+    }
+
+    /// Estimates the memory and file descriptors that the request will use.
+    fn estimate_cost(&self, request: &RequestHead) -> ResourceCost {
+        let head_bytes = request.target.len() + request.fields.bytes();
+        let mut cost = ResourceCost::REQUEST.plus(ResourceCost::from_bytes(head_bytes));
+        // An HTTP/2 upload can fill a whole flow-control window.
+        if request.version == Version::HTTP_2 && request.has_body() {
+            cost = cost.plus(ResourceCost::WINDOW);
+        }
+        // TLS or HTTP/2 on the connection to the task needs further memory.
+        if self.route_match.options().protocol != TaskProtocol::Http {
+            cost = cost.plus(ResourceCost::TASK_PROTOCOL);
+        }
+        cost
     }
 
     /// Checks the visitor's Basic credentials or login cookie against the route's `valid_logins`.

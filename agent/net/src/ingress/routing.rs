@@ -207,12 +207,13 @@ impl RouteMatch {
             return true;
         }
 
-        // This route strips its prefix, so the remaining path may be the guard's path on the same
-        // port of the service.
-        let applies_after_strip = self.options().strip
-            && guard.port == self.route.port
-            && !guard.options.as_ref().is_some_and(|it| it.strip);
-        if !applies_after_strip {
+        // A route with the option `strip` removes its prefix, so `/public/admin` arrives as
+        // `/admin`. That bypasses a guard which passes `/admin` unchanged to the same port.
+        if !self.options().strip || guard.port != self.route.port {
+            return false;
+        }
+        let guard_strips = guard.options.as_ref().is_some_and(|it| it.strip);
+        if guard_strips {
             return false;
         }
         let stripped_path = matched_name.rest(path).unwrap_or(path);
@@ -230,10 +231,13 @@ impl RouteMatch {
     ) -> Option<String> {
         let name = self.route.redirect.as_ref().unwrap_or(&self.route.name);
 
-        // A certificate does not cover the test name `<host>.localhost`.
+        // A site can be tested as `example.com.localhost` (`HostForm::Local`), but its certificate
+        // does not cover that name.
         let has_certificate =
             || table.certificate(&name.host).is_some() && self.host_form != HostForm::Local;
-        if self.route.redirect.is_none() && (self.is_secure || !has_certificate()) {
+        let needs_https = || !self.is_secure && has_certificate();
+        let must_redirect = self.route.redirect.is_some() || needs_https();
+        if !must_redirect {
             return None;
         }
 
@@ -248,7 +252,8 @@ impl RouteMatch {
         } else {
             let suffix = if self.host_form == HostForm::Local { ".localhost" } else { "" };
             let scheme = if self.is_secure { "https" } else { "http" };
-            format!("{scheme}://{}{suffix}{}", name.host, self.host.port())
+            let colon_and_port = self.host.port();
+            format!("{scheme}://{}{suffix}{colon_and_port}", name.host)
         };
         Some(origin + &self.replace_path_prefix(request, &name.path))
     }

@@ -70,14 +70,11 @@ impl RoutingTable {
             ..RoutingTable::default()
         };
 
-        // Index the routes by host. A route that protects only a part of a host, such as `/admin`,
-        // with a login or an IP filter is also listed under its service in `guards`.
+        // Index the routes by host. Also collect the routes that protect only a part of a host,
+        // such as `/admin`. Requests on the service's other routes are checked against these
+        // `guards`, so that a path like `/public/../admin` cannot bypass them.
         for route in received.routes.into_iter().map(Arc::new) {
-            let is_guarded = route
-                .options
-                .as_ref()
-                .is_some_and(|it| it.auth.is_some() || !it.allow.is_empty() || !it.deny.is_empty());
-            if route.name.path != "/" && (is_guarded || route.logins.is_some()) {
+            if route.name.path != "/" && restricts_access(&route) {
                 table.guards.entry(route.service.clone()).or_default().push(route.clone());
             }
             table.routes.entry(route.name.host.clone()).or_default().push(route);
@@ -188,15 +185,24 @@ impl RoutingTable {
     }
 }
 
+/// Returns whether the route requires a password, asks another service to authenticate requests
+/// (`auth`), or filters IP addresses.
+fn restricts_access(route: &IngressRoute) -> bool {
+    if route.logins.is_some() {
+        return true;
+    }
+    let Some(options) = &route.options else { return false };
+    options.auth.is_some() || !options.allow.is_empty() || !options.deny.is_empty()
+}
 /// Chooses the host whose routes serve a request to a bare IP address, like `http://203.0.113.7/`.
 /// Only the routes of websites count, not those for webhooks.
 fn host_for_ip_addresses(routes: &[IngressRoute]) -> Option<String> {
     let sites = || routes.iter().filter(|route| !route.name.is_webhook());
-    // A service with `public: true` asks for exactly these requests. Its route has an empty host
-    // name, which `of_nodes` returns.
-    let host_of_nodes = PublicName::of_nodes().host;
-    if sites().any(|route| route.name.host == host_of_nodes) {
-        return Some(host_of_nodes);
+    // A service with `public: true` has no domain, and is served at the nodes' IP addresses. Its
+    // route has an empty host name.
+    let empty_host = PublicName::of_nodes().host;
+    if sites().any(|route| route.name.host == empty_host) {
+        return Some(empty_host);
     }
     // With a single public service, there is no doubt what a client wants.
     let services: BTreeSet<&str> = sites().map(|route| route.service.as_str()).collect();

@@ -134,7 +134,7 @@ impl UpstreamPool {
 
     /// Returns a connection to a task: an idle connection from the pool, or else a new connection.
     ///
-    /// Set `is_careful` if the request cannot be repeated. The kernel is then asked whether a
+    /// Set `must_probe` if the request cannot be repeated. The kernel is then asked whether a
     /// pooled connection is still open.
     ///
     /// # Errors
@@ -142,7 +142,7 @@ impl UpstreamPool {
     pub(super) async fn lease(
         &self,
         upstream: &UpstreamChoice<'_>,
-        is_careful: bool,
+        must_probe: bool,
         executor: &LocalExecutor<'static>,
     ) -> Result<LeasedConnection, NoConnection> {
         let (task, pool) = self.choose(upstream, upstream.preferred_task);
@@ -151,7 +151,7 @@ impl UpstreamPool {
             let is_fresh = now_ms() < idle_since_ms + IDLE_TIMEOUT_MS;
             // A TLS connection is valid only for the host name of its handshake.
             let fits_host = !upstream.upstream_port.is_secure || *open.host == *upstream.host;
-            if is_fresh && fits_host && open.connection.is_idle(is_careful) {
+            if is_fresh && fits_host && open.connection.is_idle(must_probe) {
                 return Ok(LeasedConnection { task, open, pool, is_requested_task: true });
             }
         }
@@ -163,8 +163,10 @@ impl UpstreamPool {
                 port: upstream.upstream_port.port,
                 preferred_task: task,
             };
+            // Wait at least `HOLD_MS` for a task that is being replaced.
+            let hold_ms = upstream.timeout_ms.max(HOLD_MS);
             let (connected_task, socket) = self
-                .connect_with_retries(&request, upstream.timeout_ms.max(HOLD_MS))
+                .connect_with_retries(&request, hold_ms)
                 .await
                 .map_err(NoConnection::Unreachable)?;
 
@@ -174,7 +176,8 @@ impl UpstreamPool {
                 opened_ms: now_ms(),
                 host: if upstream.upstream_port.is_secure { upstream.host } else { "" }.into(),
             };
-            // If the chosen task did not answer, the connection leads to another one.
+            // If the chosen task did not answer, the connection leads to another task. It must then
+            // return to the pool of that other task.
             let is_chosen_task = connected_task == task;
             let (_, pool) =
                 if is_chosen_task { (task, pool) } else { self.choose(upstream, connected_task) };
@@ -188,10 +191,11 @@ impl UpstreamPool {
         .await
     }
 
-    /// Connects to a task through `discod links`, the node's internal proxy, and returns the task's
-    /// number and the socket. Retries failures for `CONNECT_RETRY_TIMEOUT_MS`. While the routing table marks the
-    /// port as held, because its task is being replaced, waits for up to `hold_ms` instead of
-    /// connecting.
+    /// Connects to a task through `discod links`, the node's internal proxy. Returns the socket,
+    /// and the task's number unless the service is outside the cluster.
+    ///
+    /// Retries failures for `CONNECT_RETRY_TIMEOUT_MS`. While the service's task is being replaced,
+    /// waits for up to `hold_ms` instead of connecting.
     async fn connect_with_retries(
         &self,
         request: &UpstreamRequest,
@@ -206,7 +210,8 @@ impl UpstreamPool {
                 .iter()
                 .any(|(service, port)| *service == request.target && *port == request.port);
             if is_being_replaced {
-                // `discod links` may hear of the new task a moment later.
+                // Start the retry period only after the replacement. The first attempts may fail,
+                // because `discod links` can learn of the new task later than this process.
                 retry_deadline_ms = now_ms() + CONNECT_RETRY_TIMEOUT_MS;
                 if now_ms() >= hold_deadline_ms {
                     return Err(io::Error::other("its task is still being replaced"));
@@ -303,11 +308,11 @@ impl UpstreamConnection {
 
     /// Returns whether a pooled connection can carry another request. A task that has sent anything
     /// since its last response has closed the connection, or is out of sync.
-    fn is_idle(&mut self, is_careful: bool) -> bool {
+    fn is_idle(&mut self, must_probe: bool) -> bool {
         let cx = &mut Context::from_waker(Waker::noop());
         match self {
             UpstreamConnection::Http1(wire) => {
-                wire.socket.prepare_immediate_read(is_careful);
+                wire.socket.prepare_immediate_read(must_probe);
                 wire.poll_fill(cx).is_pending() && wire.input.borrow().is_empty()
             }
             UpstreamConnection::Http2(sender, driver) => {

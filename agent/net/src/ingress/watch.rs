@@ -55,8 +55,10 @@ impl IngressWatch {
         }
     }
 
-    /// Calls `report` whenever the list of problems changes: a recent crash, and the limits that
-    /// refuse visitors. Calls `report_sites` whenever the failing sites change. Never returns.
+    /// Reports the ingress's problems whenever they change. Never returns.
+    ///
+    /// `report` gets a list with any recent crash, and any exhausted resource (such as memory)
+    /// because of which clients are refused. `report_sites` gets the failing sites.
     pub(super) async fn run(
         &self,
         setup: &ProcessSetup,
@@ -75,24 +77,28 @@ impl IngressWatch {
             }
         };
 
+        let (_, restart_events) = &self.restarts;
         let restarts = async {
-            while self.restarts.1.recv().await.is_ok() {
+            while restart_events.recv().await.is_ok() {
                 set(RESTARTS, vec![VisitorProblem::Restart]);
                 async_io::Timer::after(RESTART_REPORT_DURATION).await;
-                let _ = self.restarts.1.try_recv();
+                // The report has also covered any further restart during the wait.
+                let _ = restart_events.try_recv();
                 set(RESTARTS, Vec::new());
             }
         };
 
         let mut reported_sites = Vec::new();
-        let loads =
-            self.subscribe_to_load(setup, |VisitorLoad { reached, failing_sites, .. }| {
-                set(LIMITS, reached.into_iter().map(VisitorProblem::Limit).collect());
+        let loads = self.subscribe_to_load(
+            setup,
+            |VisitorLoad { reached: reached_limits, failing_sites, .. }| {
+                set(LIMITS, reached_limits.into_iter().map(VisitorProblem::Limit).collect());
                 if failing_sites != reported_sites {
                     reported_sites.clone_from(&failing_sites);
                     report_sites(failing_sites);
                 }
-            });
+            },
+        );
         restarts.or(loads).await;
     }
 

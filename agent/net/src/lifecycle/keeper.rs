@@ -32,8 +32,8 @@ pub(crate) trait SupervisedProcess: Send + Sync + 'static {
 
     /// Sends `table` to the process over the connection `to`, along with any sockets that the
     /// process needs and does not have yet, such as the HTTP listeners. Returns how long to wait
-    /// before calling this again, if something could not be provided.
-    fn feed(
+    /// before calling this again, if a socket could not be opened.
+    fn configure(
         &self,
         setup: &ProcessSetup,
         table: &Self::Table,
@@ -41,7 +41,7 @@ pub(crate) trait SupervisedProcess: Send + Sync + 'static {
     ) -> impl Future<Output = io::Result<Option<Duration>>> + Send;
 
     /// Called after a new process was started because none answered.
-    fn has_started(&self) {}
+    fn note_started(&self) {}
 
     /// Called when no process is running. If a process is needed, `error` says why it failed.
     fn report_no_process(&self, error: Option<io::Error>);
@@ -57,7 +57,7 @@ pub(crate) struct ProcessSupervisor<C: SupervisedProcess> {
     changed: Sender<()>,
     /// Whether a newer process has taken over from the supervised one, as in an upgrade.
     was_replaced: AtomicBool,
-    /// Why the process could not be started or fed the last time.
+    /// Why the process could not be started or configured the last time.
     failure: Mutex<Option<String>>,
 }
 
@@ -154,27 +154,33 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
         }
     }
 
+    /// Connects to the supervised process. If it does not answer and is needed, starts it first.
+    async fn connect_or_start(&self) -> io::Result<Async<UnixStream>> {
+        let proxy = C::ROLE;
+        match self.setup.connect(proxy).await {
+            Err(_) if self.is_needed() => {
+                self.setup.start(proxy, ProcessRole::Current).await?;
+                self.role.note_started();
+                self.setup.connect(proxy).await
+            }
+            connected => connected,
+        }
+    }
     /// Connects to the process, starting it if needed, and sends it each new table. Returns when
     /// the process closes the connection, or is no longer the current process.
     ///
     /// An unneeded process gets the empty table too, because an earlier daemon may have started it.
     async fn connect_and_send_tables(&self, changes: &Receiver<()>) -> io::Result<()> {
-        let stream = match self.setup.connect(C::ROLE).await {
-            Err(_) if self.is_needed() => {
-                self.setup.start(C::ROLE, ProcessRole::Current).await?;
-                self.role.has_started();
-                self.setup.connect(C::ROLE).await?
-            }
-            connected => connected?,
-        };
+        let stream = self.connect_or_start().await?;
 
         loop {
             let _ = changes.try_recv();
+            // Until this daemon has a table, the process keeps the table that it has.
             let Some(table) = self.table() else { return Ok(()) };
             if self.was_replaced.load(Relaxed) {
                 return Ok(());
             }
-            let retry_after = self.role.feed(&self.setup, &table, &stream).await?;
+            let retry_after = self.role.configure(&self.setup, &table, &stream).await?;
             drop(table);
 
             // Wait for a new table, a disconnect, or the time to retry.

@@ -49,17 +49,20 @@ impl ProcessSetup {
         resident::connect(&self.files(role).current()).await
     }
 
-    /// Starts the process that `role` names, such as `discod links`. `rank` says whether it becomes
+    /// Starts a `proxy` process: `discod links` or `discod ingress`. `role` says whether it becomes
     /// the current process, or a successor that will replace the current one.
     ///
     /// Under a service manager, the runner starts it, so that it survives a restart of the daemon.
-    pub(crate) async fn start(&self, role: ResidentProcess, rank: ProcessRole) -> io::Result<()> {
+    pub(crate) async fn start(&self, proxy: ResidentProcess, role: ProcessRole) -> io::Result<()> {
         if self.is_under_systemd {
             let text = |path: &Path| path.to_string_lossy().into_owned();
             let folder = text(&self.folder);
             let runner = text(&self.runner);
-            let request = match (rank, role) {
-                (ProcessRole::Successor, _) => LinkRequest::BeginSuccessor { role, folder, runner },
+            // `LinkRequest` has the requests to the runner that concern either proxy.
+            let request = match (role, proxy) {
+                (ProcessRole::Successor, _) => {
+                    LinkRequest::BeginSuccessor { role: proxy, folder, runner }
+                }
                 (ProcessRole::Current, ResidentProcess::Ingress) => {
                     LinkRequest::BeginIngress { folder }
                 }
@@ -71,8 +74,8 @@ impl ProcessSetup {
         let setup = self.clone();
         // Use /proc/self/exe, not the program's path: the file at that path may have been replaced.
         helpers::unblock(move || {
-            setup.files(role).start(
-                rank,
+            setup.files(proxy).start(
+                role,
                 "/proc/self/exe".as_ref(),
                 resident::own_program()?.as_str(),
                 &setup.runner,

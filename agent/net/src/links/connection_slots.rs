@@ -65,17 +65,18 @@ impl ConnectionSlots {
     /// that other links leave free.
     ///
     /// `service` is empty for a client outside the cluster, and both names are empty for a
-    /// connection between two other nodes. Together these kinds get at most half of the slots, so
-    /// that they cannot block the connections between services.
+    /// connection that this node only relays between two other nodes.
+    /// Together these outsiders get at most half of the slots, so that they cannot block the
+    /// connections between services.
     ///
     /// # Errors
     /// `QuotaExceeded`: a limit is reached.
     pub(super) fn take(&self, service: &str, target: &str) -> io::Result<ConnectionSlot<'_>> {
         let mut by_link = self.by_link.borrow_mut();
-        let link = Rc::new((service.to_owned(), target.to_owned()));
-        let (link, link_count) = match by_link.get_key_value(&link) {
+        let key = Rc::new((service.to_owned(), target.to_owned()));
+        let (link, link_count) = match by_link.get_key_value(&key) {
             Some((known_link, count)) => (known_link.clone(), *count),
-            None => (link, 0),
+            None => (key, 0),
         };
         let is_outsider = service.is_empty();
         let mut free = self.max - self.taken.get();
@@ -83,12 +84,15 @@ impl ConnectionSlots {
             free = free.min(self.max / 2 - self.taken_by_outsiders.get());
         }
         if !is_within_share(link_count, free) {
-            // Record which limit was hit: the link's share if slots remain, or else the node's
-            // limit.
-            let link = if free > 0 && !target.is_empty() { Some(link) } else { None };
-            let (max, scope) =
-                if link.is_some() { (link_count, " for this link") } else { (self.max, "") };
-            self.reached.borrow_mut().insert(link, (max, Instant::now()));
+            // If slots remain, the link has used up its share. A relayed connection belongs to no
+            // link, so it is always reported as reaching the node's limit.
+            let is_relayed = target.is_empty();
+            let (full_link, max, scope) = if free > 0 && !is_relayed {
+                (Some(link), link_count, " for this link")
+            } else {
+                (None, self.max, "")
+            };
+            self.reached.borrow_mut().insert(full_link, (max, Instant::now()));
             return Err(io::Error::new(
                 io::ErrorKind::QuotaExceeded,
                 format!("the node has reached its connection limit{scope} ({max})"),

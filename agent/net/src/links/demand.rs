@@ -1,10 +1,8 @@
 //! Scale to zero: a task with the `sleep` option is stopped while idle, and woken by the next
 //! connection. This module tracks the use of such tasks, and does no I/O.
 //!
-//! The proxy sends the daemon a "demand", which is a numbered list of the tasks to stop and to
-//! wake. The daemon replies with the tasks' states. Once a demand has listed a task as idle, the
-//! daemon may be stopping it. So connections to it wait until the daemon has answered a later
-//! demand.
+//! A *demand* is a numbered message that asks the daemon to stop some tasks and to wake others. The
+//! daemon replies with the tasks' states.
 
 use disco_model::services::{
     sleep::{SleepState, SleepStatus, SleepableTask, WakeDemand},
@@ -77,8 +75,9 @@ impl DemandTracker {
         }
     }
 
-    /// Tracks exactly the tasks in `sleepers`, the local tasks that can scale to zero. If a task
-    /// had no idle timeout before, its idle time starts counting now.
+    /// Applies a new configuration, in which `sleepers` are the local tasks that can scale to zero.
+    /// Starts tracking the new tasks, and forgets the removed ones. If a task had no idle timeout
+    /// before, its idle time starts counting now.
     pub(super) fn handle_table(
         &mut self,
         sleepers: &BTreeMap<TaskNumber, SleepableTask>,
@@ -86,7 +85,7 @@ impl DemandTracker {
     ) {
         self.usage_by_task.retain(|task, _| sleepers.contains_key(task));
         for (task, sleeper) in sleepers {
-            let new_account = TaskUsage {
+            let new_usage = TaskUsage {
                 uses: 0,
                 idle_timeout: None,
                 last_request: now,
@@ -94,11 +93,11 @@ impl DemandTracker {
                 reported_state: None,
                 listed_idle_in_demand: None,
             };
-            let account = self.usage_by_task.entry(*task).or_insert(new_account);
-            if account.idle_timeout.is_none() {
-                account.last_request = now;
+            let usage = self.usage_by_task.entry(*task).or_insert(new_usage);
+            if usage.idle_timeout.is_none() {
+                usage.last_request = now;
             }
-            account.idle_timeout = sleeper.after_ms.map(Duration::from_millis);
+            usage.idle_timeout = sleeper.after_ms.map(Duration::from_millis);
         }
     }
 
@@ -106,13 +105,14 @@ impl DemandTracker {
     /// been in that state.
     pub(super) fn handle_status(&mut self, status: &SleepStatus, now: Instant) {
         let answered_demand = status.handled_demand;
-        // A higher number than any that this process has sent must be meant for an earlier process.
+        // The daemon may still be answering a previous proxy process, whose numbers were higher.
         let answers_this_process = answered_demand <= self.last_demand.number;
         for (task, usage) in &mut self.usage_by_task {
-            // Trust the state of a task that was listed as idle only once the daemon has answered a
-            // later demand.
+            // After demand 5 has listed a task as idle, the daemon may be stopping the task. So its
+            // reported state is reliable only once the daemon has answered demand 6.
             if answers_this_process
-                && usage.listed_idle_in_demand.is_some_and(|demand| demand < answered_demand)
+                && let Some(idle_demand) = usage.listed_idle_in_demand
+                && answered_demand > idle_demand
             {
                 usage.listed_idle_in_demand = None;
             }
@@ -136,15 +136,15 @@ impl DemandTracker {
 
     /// Counts a new use of the task. Returns false if the task has no `sleep` option.
     pub(super) fn begin_use(&mut self, task: TaskNumber) -> bool {
-        self.usage_by_task.get_mut(&task).map(|account| account.uses += 1).is_some()
+        self.usage_by_task.get_mut(&task).map(|usage| usage.uses += 1).is_some()
     }
 
     pub(super) fn end_use(&mut self, task: TaskNumber, purpose: ConnectionPurpose, now: Instant) {
-        let Some(account) = self.usage_by_task.get_mut(&task) else { return };
-        account.uses = account.uses.saturating_sub(1);
+        let Some(usage) = self.usage_by_task.get_mut(&task) else { return };
+        usage.uses = usage.uses.saturating_sub(1);
         match purpose {
-            ConnectionPurpose::Request => account.last_request = now,
-            ConnectionPurpose::Maintenance => account.last_maintenance = now,
+            ConnectionPurpose::Request => usage.last_request = now,
+            ConnectionPurpose::Maintenance => usage.last_maintenance = now,
         }
     }
 
@@ -152,7 +152,7 @@ impl DemandTracker {
     pub(super) fn state_of(&self, task: TaskNumber) -> Option<&(SleepState, Instant)> {
         self.usage_by_task
             .get(&task)
-            .filter(|account| account.listed_idle_in_demand.is_none())?
+            .filter(|usage| usage.listed_idle_in_demand.is_none())?
             .reported_state
             .as_ref()
     }
@@ -164,44 +164,39 @@ impl DemandTracker {
     /// Returns whether the task is in use, waking or awake, so that the services it needs must be
     /// awake.
     pub(super) fn is_active(&self, task: TaskNumber) -> bool {
-        let runs = |account: &TaskUsage| {
-            matches!(
-                account.reported_state,
-                Some((SleepState::Waking | SleepState::Awake { .. }, _))
-            )
+        let runs = |usage: &TaskUsage| {
+            matches!(usage.reported_state, Some((SleepState::Waking | SleepState::Awake { .. }, _)))
         };
-        self.usage_by_task.get(&task).is_some_and(|account| account.uses > 0 || runs(account))
+        self.usage_by_task.get(&task).is_some_and(|usage| usage.uses > 0 || runs(usage))
     }
 
-    /// Returns the current demand, which tells the daemon which tasks are idle and can be stopped,
-    /// and which sleeping tasks have callers and must be started. Its number grows with each
-    /// change.
+    /// Returns the current demand: the `idle` tasks to stop, and the `called` tasks to wake because
+    /// a connection waits for them. The demand's number grows with each change.
     ///
-    /// `is_prepared` says whether the wait for a task's dependencies is over. Until then, the task
-    /// is not listed as called.
+    /// A task is woken only once `is_prepared` says that the wait for its dependencies is over.
     pub(super) fn poll_demand(
         &mut self,
         now: Instant,
         is_prepared: impl Fn(TaskNumber) -> bool,
     ) -> &WakeDemand {
         let mut demand = WakeDemand { number: self.last_demand.number, ..WakeDemand::default() };
-        for (task, account) in &self.usage_by_task {
-            if account.idle_at().is_some_and(|idle_at| idle_at <= now) {
+        for (task, usage) in &self.usage_by_task {
+            if usage.idle_at().is_some_and(|idle_at| idle_at <= now) {
                 demand.idle.insert(*task);
             }
-            let must_wake = account.uses > 0 && account.is_asleep();
+            let must_wake = usage.uses > 0 && usage.is_asleep();
             if must_wake && is_prepared(*task) {
                 demand.called.insert(*task);
             }
         }
 
-        // Mark the idle tasks with the new number. The daemon may now stop them, so connections to
-        // them must wait until it has answered a later demand.
+        // The daemon may now stop the idle tasks. Mark them, so that new connections wait for the
+        // daemon's next answer instead of reaching a task that is stopping.
         if demand != self.last_demand {
             demand.number += 1;
-            for (task, account) in &mut self.usage_by_task {
+            for (task, usage) in &mut self.usage_by_task {
                 if demand.idle.contains(task) {
-                    account.listed_idle_in_demand = Some(demand.number);
+                    usage.listed_idle_in_demand = Some(demand.number);
                 }
             }
             self.last_demand = demand;
@@ -214,7 +209,7 @@ impl DemandTracker {
         self.usage_by_task
             .iter()
             .filter(|(task, _)| !self.last_demand.idle.contains(task))
-            .filter_map(|(_, account)| account.idle_at())
+            .filter_map(|(_, usage)| usage.idle_at())
             .min()
     }
 }

@@ -66,8 +66,9 @@ impl Links {
         &self.supervisor.setup.folder
     }
 
-    /// Takes a connection that another node's `discod links` or `discod __mirror` has made to the
-    /// daemon's port, and passes it to the same process of this node.
+    /// Passes a connection from another node to the local process that serves it. That is either
+    /// `discod links`, or the tunnel process of a mirrored volume. Both kinds of connection arrive
+    /// at the daemon's port.
     pub fn take(&self, connection: TcpStream) {
         let setup = self.supervisor.setup.clone();
         let hand_over = async move {
@@ -79,6 +80,7 @@ impl Links {
                     return mirror_tunnel::pass_on(&setup.folder, connection).await;
                 }
                 let stream = setup.connect(ResidentProcess::Links).await?;
+                // Announce a connection from another node (a carrier), then pass its descriptor.
                 frame::send(&mut &stream, &Message::Carrier).await?;
                 descriptor::send(&stream, connection).await
             };
@@ -115,13 +117,14 @@ impl Links {
         self.supervisor.ping().await
     }
 
-    /// Calls `report` with the network limits that the node has reached: first with an empty list,
-    /// then after each change. Never returns.
+    /// Calls `report` with the limits that `discod links` has reached, such as its maximum number
+    /// of connections: first with an empty list, then after each change. Runs for as long as the
+    /// daemon.
     pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
         report(Vec::new());
 
         // Subscribe whenever a process has been sent a table, because it may be a new process.
-        let (_, table_sent) = &self.supervisor.role.table_sent;
+        let (_sender, table_sent) = &self.supervisor.role.table_sent;
         while table_sent.recv().await.is_ok() {
             let Ok(stream) = self.supervisor.setup.connect(ResidentProcess::Links).await else {
                 continue;
@@ -170,7 +173,7 @@ impl SupervisedProcess for LinksSupervision {
         table.is_empty()
     }
 
-    async fn feed(
+    async fn configure(
         &self,
         setup: &ProcessSetup,
         table: &LinkTable,

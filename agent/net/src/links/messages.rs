@@ -156,20 +156,26 @@ pub(super) enum FrameKind {
 }
 
 impl FrameKind {
+    /// Returns the kind of a message between two nodes, given the message's first byte. Returns
+    /// `None` for an unknown kind.
     pub(super) fn from_byte(byte: u8) -> Option<FrameKind> {
         let all = [
+            // The bytes of a forwarded connection.
             FrameKind::Data,
             FrameKind::End,
+            // The request to connect to a task, and its possible answers.
             FrameKind::Open,
             FrameKind::Opened,
             FrameKind::Refused,
             FrameKind::Full,
+            FrameKind::Waking,
+            // Messages for reaching a node behind NAT.
             FrameKind::Offer,
             FrameKind::RelayRequest,
             FrameKind::Join,
+            // Requests for a tunnel for IP packets (a lane).
             FrameKind::Lane,
             FrameKind::LaneRelayRequest,
-            FrameKind::Waking,
         ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }

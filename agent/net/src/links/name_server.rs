@@ -129,7 +129,8 @@ pub(super) async fn serve_tcp(shared: Rc<LinksState>, listener: Async<TcpListene
     }
 }
 
-/// Answers DNS queries on one TCP connection, until it closes or stays idle for too long.
+/// Answers DNS queries on one TCP connection, until it closes or stays idle for too long. The
+/// caller limits the number of connections by counting the clones of `_permit`.
 async fn serve_connection(
     shared: Rc<LinksState>,
     stream: Async<TcpStream>,
@@ -140,7 +141,8 @@ async fn serve_connection(
     loop {
         let question =
             with_timeout(IDLE_TIMEOUT, resolver::receive(&stream, QUESTION_BYTES_MAX)).await?;
-        // A process that is being replaced has no network table, and so knows no names.
+        // During an upgrade, the outgoing proxy process has no network configuration any more. It
+        // knows no names then, so it closes the connection.
         if !is_question(&question) || shared.settings().table.network.is_none() {
             return Err(ErrorKind::InvalidData.into());
         }
@@ -173,10 +175,12 @@ pub(super) fn answer_relay(
 /// Identifies the task at `from`, and either answers its query or chooses the servers to forward it
 /// to.
 fn answer_or_forward(shared: &LinksState, from: IpAddr, question: &[u8], is_udp: bool) -> Decision {
+    // With a TUN device, containers can send packets to other nodes. Without one, they reach other
+    // nodes only through the TCP proxy.
     let access =
         if shared.switch.has_tun() { NetworkAccess::Packets } else { NetworkAccess::Proxy };
-    // Search the applied network configuration first, and then the newest one: a new task may send
-    // a query before this process learns that the newest one was applied.
+    // Find the task in the configuration that is in effect. A task that has just started may be
+    // only in the newest configuration, so search that too.
     let settings = [shared.switch.applied(), shared.settings()];
     let client = settings.iter().find_map(|setting| {
         DnsClient::find(setting.table.network.as_ref()?, access, |task_address| {

@@ -150,6 +150,18 @@ async fn accept(shared: Rc<LinksState>, program: Rc<str>, listener: Async<UnixLi
     }
 }
 
+/// Receives the descriptor of a TCP connection over the Unix socket `stream`.
+async fn receive_connection(stream: &Async<UnixStream>) -> io::Result<Async<TcpStream>> {
+    Async::new(TcpStream::from(descriptor::receive(stream).await?))
+}
+
+/// Waits briefly for a table that has the address of `task`, which may have just started.
+async fn wait_for_address(shared: &LinksState, task: TaskNumber) {
+    let started = Instant::now();
+    while !has_address(shared, task) && started.elapsed() < TABLE_PROPAGATION_DELAY {
+        async_io::Timer::after(RETRY_DELAY_MIN).await;
+    }
+}
 /// Handles the messages on one connection to this process's Unix socket. They come from the daemon,
 /// or from the relay that an older release started beside a rootless container. Some messages
 /// dedicate the rest of the connection to one purpose, such as a subscription.
@@ -169,7 +181,7 @@ async fn serve(
                 shared.apply_settings(*setting);
             }
             Message::Carrier => {
-                let socket = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
+                let socket = receive_connection(&stream).await?;
                 // Close the connection to the daemon now, to save a file descriptor. The forwarded
                 // connection already needs two descriptors while it is open.
                 drop(stream);
@@ -204,13 +216,8 @@ async fn serve(
                 .await?;
             }
             Message::LegacyConnection { task, to, port } => {
-                let caller = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
-
-                // Wait briefly for the table that has the task's address.
-                let started = Instant::now();
-                while !has_address(&shared, task) && started.elapsed() < TABLE_PROPAGATION_DELAY {
-                    async_io::Timer::after(RETRY_DELAY_MIN).await;
-                }
+                let caller = receive_connection(&stream).await?;
+                wait_for_address(&shared, task).await;
 
                 entry::serve_container_connection(
                     &shared,

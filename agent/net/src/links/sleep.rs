@@ -56,9 +56,9 @@ async fn send_demands(shared: &Rc<LinksState>, mut stream: &Async<UnixStream>) -
 
         // A task should start only after one attempt to wake each of its dependencies.
         let is_prepared = |task| {
-            keep_awake_jobs
-                .iter()
-                .all(|((dependent, ..), job)| *dependent != task || job.has_tried.get())
+            let mut jobs_of_task =
+                keep_awake_jobs.iter().filter(|((dependent, ..), _)| *dependent == task);
+            jobs_of_task.all(|(_, job)| job.has_tried.get())
         };
         let demand = tracker.borrow_mut().poll_demand(Instant::now(), is_prepared).clone();
         // A demand's number changes whenever its content does.
@@ -159,13 +159,11 @@ async fn keep_awake(
 ) {
     loop {
         let woken = if endpoint.node == shared.settings().node {
-            // The task is on this node. Wake it as the proxy's server side (`exit`) does for a
-            // request.
+            // The task is on this node, so wake it directly.
             Box::pin(exit::wake(&shared, request.task, ConnectionPurpose::Request)).await.map(drop)
         } else {
-            // Use the proxy's client side (`entry`) to send the request over a TLS connection
-            // (carrier) to the task's node, and keep that for reuse. There is no alternative task
-            // to try.
+            // Send the request to the task's node over a TLS connection (a carrier), and then
+            // return the carrier to the pool. No other task can take the request.
             let has_alternative = false;
             Box::pin(entry::over_carrier(&shared, &endpoint, &request, has_alternative))
                 .await
@@ -173,6 +171,7 @@ async fn keep_awake(
         };
         if let Err(error) = woken {
             let reason = format!("cannot wake task {}.{}: {error}", request.target, request.task.0);
+            // The next round tries again, so this does not count as a failed connection.
             let is_last_attempt = false;
             shared.statistics.borrow_mut().record_failure(
                 &request.calling_service,
@@ -183,7 +182,7 @@ async fn keep_awake(
         }
 
         has_tried.set(true);
-        // Have the list of the tasks to wake or stop recomputed for the daemon.
+        // The dependent task may start now, so update the daemon's list of tasks to wake.
         shared.sleepers.request_demand_update();
         Timer::after(interval).await;
     }

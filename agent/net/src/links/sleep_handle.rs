@@ -45,10 +45,10 @@ impl Links {
         &self,
         report: impl Fn(WakeDemand) + Send + Sync + 'static,
     ) -> SleepHandle {
-        let (supplies, updates) = async_channel::bounded(1);
+        let (status_sender, status_receiver) = async_channel::bounded(1);
         let setup = self.supervisor.setup.clone();
         let talking = async move {
-            let mut status = updates.recv().await.unwrap_or_default();
+            let mut status = status_receiver.recv().await.unwrap_or_default();
             let mut pause = RETRY_DELAY_MIN;
             loop {
                 let mut got_demand = false;
@@ -59,10 +59,11 @@ impl Links {
 
                 // The process may be starting or being replaced. Its supervisor reports lasting
                 // errors.
-                let _ = exchange_sleep_messages(&setup, &mut status, &updates, on_demand).await;
+                let _ =
+                    exchange_sleep_messages(&setup, &mut status, &status_receiver, on_demand).await;
                 if got_demand {
-                    // Withdraw the last demand, because the next process will not know which tasks
-                    // it listed as idle.
+                    // Report empty lists, so that the daemon stops no more tasks. The next proxy
+                    // process will not know which tasks this one has reported as idle.
                     report(WakeDemand::default());
                 }
 
@@ -70,7 +71,7 @@ impl Links {
                 async_io::Timer::after(pause).await;
             }
         };
-        SleepHandle { status_sender: supplies, _talking: self.spawner.0.spawn(talking) }
+        SleepHandle { status_sender, _talking: self.spawner.0.spawn(talking) }
     }
 
     /// Wakes a task of this node, and keeps it awake until the result is dropped. Returns `None` if
@@ -97,19 +98,19 @@ impl Links {
 async fn exchange_sleep_messages(
     setup: &ProcessSetup,
     status: &mut SleepStatus,
-    updates: &Receiver<SleepStatus>,
+    status_receiver: &Receiver<SleepStatus>,
     mut report: impl FnMut(WakeDemand),
 ) -> io::Result<()> {
     let stream = setup.connect(ResidentProcess::Links).await?;
     frame::send(&mut &stream, &Message::Sleep).await?;
-    if let Ok(updates) = updates.try_recv() {
-        *status = updates;
+    if let Ok(status_receiver) = status_receiver.try_recv() {
+        *status = status_receiver;
     }
 
     let send_states = async {
         loop {
             frame::send(&mut &stream, &*status).await?;
-            *status = updates.recv().await.map_err(io::Error::other)?;
+            *status = status_receiver.recv().await.map_err(io::Error::other)?;
         }
     };
     let receive_demands = async {

@@ -97,9 +97,11 @@ impl SleepableTasks {
 }
 
 impl AwakeGuard {
-    /// Waits until the task is awake and, if the daemon reports its open ports, until it listens on
-    /// `port` or has been awake for `WAKE_TIMEOUT`. Returns the time at which the task woke. Fails
-    /// if the task is down or no longer tracked.
+    /// Waits until the task is awake, and returns the time at which it woke. If the daemon reports
+    /// the task's open ports, also waits up to `WAKE_TIMEOUT` for `port` to open.
+    ///
+    /// # Errors
+    /// The task is down, or no longer scales to zero.
     pub(super) async fn until_awake(&self, port: Option<u16>) -> io::Result<Instant> {
         loop {
             let state = self.sleepers.demand_tracker.borrow().state_of(self.task).cloned();
@@ -112,6 +114,8 @@ impl AwakeGuard {
                     if is_closed(&open_ports) && since.elapsed() < WAKE_TIMEOUT => {}
                 Some((SleepState::Awake { .. }, since)) => return Ok(since),
                 Some((SleepState::Down, _)) => break,
+                // The daemon has reported no state. Wait for one, unless the task is no longer
+                // tracked.
                 None if !self.sleepers.demand_tracker.borrow().is_active(self.task) => break,
                 _ => {}
             }
@@ -135,18 +139,19 @@ impl AwakeGuard {
     ) -> io::Result<T> {
         let connect = async {
             loop {
-                let since = self.until_awake(Some(port)).await?;
+                let woke_at = self.until_awake(Some(port)).await?;
                 match dial().await {
-                    // `NotFound` means that the task's first start failed, and the table does not
-                    // list the task again yet.
+                    // The program may not be listening yet. `NotFound` means that its first start
+                    // failed, and the daemon has not announced the restarted task yet.
                     Err(error)
                         if matches!(
                             error.kind(),
                             ErrorKind::ConnectionRefused | ErrorKind::NotFound
-                        ) && since.elapsed() < WAKE_TIMEOUT =>
+                        ) && woke_at.elapsed() < WAKE_TIMEOUT =>
                     {
                         // Poll less often the longer the task takes to start.
-                        let delay = (since.elapsed() / 10).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+                        let delay =
+                            (woke_at.elapsed() / 10).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
                         Timer::after(delay).await;
                     }
                     dialed => return dialed,

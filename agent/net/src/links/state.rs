@@ -77,13 +77,15 @@ pub(super) struct LinksState {
     /// Which task of a service the next connection tries first. See `entry::rotate_round_robin`.
     pub round_robin_counter: Cell<usize>,
     idle_carriers: RefCell<BTreeMap<NodeId, Vec<IdleCarrier>>>,
-    avoided: RefCell<BTreeMap<NodeId, Instant>>,
+    deprioritized_nodes: RefCell<BTreeMap<NodeId, Instant>>,
     /// The time of the latest offer from each node that offers carriers.
     last_offers: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
 impl LinksState {
-    /// Creates the state. `changed` is notified whenever the listeners may have to change.
+    /// Creates the state. `setting` contains the first table, `folder` has the node's TLS keys, and
+    /// `runner` is the socket of the process that starts tasks. `changed` is notified whenever the
+    /// listeners may have to change.
     pub(super) fn new(
         setting: LinksSettings,
         folder: &Path,
@@ -97,6 +99,7 @@ impl LinksState {
             changed,
             buffers: RefCell::default(),
             keys: Keys::new(folder),
+            // The listening sockets that are passed between processes in an upgrade.
             hand_over: ProcessHandOver::default(),
             executor: LocalExecutor::new(),
             statistics: RefCell::default(),
@@ -104,7 +107,9 @@ impl LinksState {
             published_ipv6: RefCell::default(),
             ports_in_use: RefCell::default(),
             connection_slots: ConnectionSlots::of_this_machine(),
+            // The network namespace that routes the containers' packets.
             switch: Switch::new(setting),
+            // The local tasks that are stopped while idle.
             sleepers: SleepableTasks::new(),
             port_failures: RefCell::default(),
             limits_notifier: RefCell::default(),
@@ -112,7 +117,8 @@ impl LinksState {
             resolver: Resolver::default(),
             round_robin_counter: Cell::new(0),
             idle_carriers: RefCell::default(),
-            avoided: RefCell::default(),
+            deprioritized_nodes: RefCell::default(),
+            // When each node behind NAT last opened a carrier for this node to use.
             last_offers: RefCell::default(),
         }
     }
@@ -130,16 +136,16 @@ impl LinksState {
             // Close the idle carriers, so that the nodes that opened them connect to the new
             // process.
             self.idle_carriers.take();
-            // Dropping this sender ends the loop that reports reached network limits to the daemon.
+            // Stop reporting to the daemon which connection limits are reached.
             self.limits_notifier.take();
         }
 
         // Update the tracking of the tasks that are stopped while idle (scale to zero).
         self.sleepers.handle_table(&setting.table.sleepable_tasks);
         *self.setting.borrow_mut() = Rc::new(setting);
-        // Close removed public ports right here, because the runner (the process that starts tasks)
-        // may be waiting for such a port. The loop that updates the listeners could deadlock: it
-        // may be blocked on a request that the runner does not answer until the port is free.
+        // Close removed public ports now, instead of leaving that to the loop that updates the
+        // listeners. That loop may be waiting for the runner (the process that starts tasks), while
+        // the runner is waiting for one of these ports.
         self.close_unwanted_ports();
         self.request_listener_update();
         // Reconfigure the switch, the network namespace that routes the containers' packets.
@@ -240,12 +246,15 @@ impl LinksState {
 
     /// Makes new connections try this node's tasks last, for the time `AVOID_DURATION`.
     pub(super) fn deprioritize_node(&self, node: NodeId) {
-        let mut avoided = self.avoided.borrow_mut();
-        avoided.retain(|_, since| since.elapsed() < AVOID_DURATION);
-        avoided.insert(node, Instant::now());
+        let mut deprioritized_nodes = self.deprioritized_nodes.borrow_mut();
+        deprioritized_nodes.retain(|_, since| since.elapsed() < AVOID_DURATION);
+        deprioritized_nodes.insert(node, Instant::now());
     }
 
     pub(crate) fn is_deprioritized(&self, node: NodeId) -> bool {
-        self.avoided.borrow().get(&node).is_some_and(|since| since.elapsed() < AVOID_DURATION)
+        self.deprioritized_nodes
+            .borrow()
+            .get(&node)
+            .is_some_and(|since| since.elapsed() < AVOID_DURATION)
     }
 }

@@ -138,9 +138,11 @@ impl ProxyStatistics {
     /// Adds an empty entry for each declared link and each public service that has no entry yet.
     fn add_declared_links(&mut self, setting: &LinksSettings) {
         let table = &setting.table;
+        // `counts_mut` creates a missing entry. Begin with the links that this proxy listens for.
         for link in &table.links {
             self.counts_mut(&link.service, &link.target);
         }
+        // The links of services in the container network.
         if let Some(network) = &table.network {
             for (name, service) in local_services(network, setting.node) {
                 for target in service.links.values() {
@@ -148,6 +150,7 @@ impl ProxyStatistics {
                 }
             }
         }
+        // The services that are public through a port, or through the HTTP proxy (`ingress`).
         let port_targets = table.all_published().map(|port| &port.target);
         for target in port_targets.chain(&table.ingress) {
             self.counts_mut(OUTSIDE_CLIENT, target);
@@ -215,14 +218,15 @@ impl Counts {
             let reason = format!("no task of {target} accepted the connection on port {port}");
             self.note_failure(&reason, refused_at);
         }
-        // The link is not failing if its proxied connections work. Otherwise the kernel's counters
-        // decide.
+        // A link whose proxied connections work is not failing. Any other link is failing for as
+        // long as the kernel has seen its routed connections refused.
         let proxied_connections_work = self.opened > 0 && self.failing_since.is_none();
         self.failing_since = if proxied_connections_work {
             None
         } else {
             traffic.refused_for_ms.and_then(instant_ago)
         };
+        // `open` counts the current connections, and `opened` all connections so far.
         self.open += traffic.open;
         self.opened += traffic.opened;
         self.failed += traffic.refused;
@@ -252,19 +256,20 @@ impl Counts {
         }
     }
 
-    /// Records a failure for each of the target's serving tasks whose node no lane (packet tunnel)
-    /// reaches. The link is failing if none of those tasks is reachable. The kernel's connection
-    /// counts cannot show this, because packets without a lane are simply lost.
+    /// Records a failure for each task of the service `target` that is on an unreachable node.
+    /// `failure_of` says why the packet tunnel to a node has failed. The kernel's connection counts
+    /// cannot show such failures, because the packets are simply lost.
     fn add_tunnel_failures(
         &mut self,
         target: &str,
-        member: &NetworkService,
+        service: &NetworkService,
         failure_of: impl Fn(NodeId) -> Option<LaneError>,
     ) {
-        let serving_tasks = member
+        // Only the `backends` get new connections.
+        let serving_tasks = service
             .task_addresses
             .iter()
-            .filter(|task_address| member.backends.contains(&task_address.address));
+            .filter(|task_address| service.backends.contains(&task_address.address));
         let failed: Vec<_> = serving_tasks
             .filter_map(|task_address| Some((task_address.task.0, failure_of(task_address.node)?)))
             .collect();
@@ -275,9 +280,10 @@ impl Counts {
             );
         }
 
-        if failed.len() == member.backends.len() {
-            self.failing_since =
-                self.failing_since.or(failed.iter().map(|(_, failure)| failure.since).max());
+        // If all tasks are unreachable, the link has been failing since the last of them became so.
+        if failed.len() == service.backends.len() {
+            let all_failing_since = failed.iter().map(|(_, failure)| failure.since).max();
+            self.failing_since = self.failing_since.or(all_failing_since);
         }
     }
 }

@@ -154,15 +154,17 @@ impl Switch {
         socket.ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
-    /// Returns an unconnected TCP socket in the switch, the network namespace that routes
-    /// containers' packets. The runner creates the sockets, in batches that are pooled here. A
-    /// socket `for_visitors` can reach public ports only.
+    /// Returns an unconnected TCP socket in the switch. The runner creates such sockets in batches,
+    /// which are pooled here. A socket `for_visitors` serves clients outside the cluster, and can
+    /// reach only public ports.
     ///
     /// # Errors
     /// The pool is empty, and the runner does not answer.
     pub(super) async fn socket(&self, runner: &Path, for_visitors: bool) -> io::Result<OwnedFd> {
         let _lock = self.socket_request_lock.lock().await;
+        // Each of the two kinds of socket has its own pool.
         let pool = usize::from(for_visitors);
+        // The runner answers with a count, and then sends that many sockets on `stream`.
         if self.sockets.borrow()[pool].is_empty()
             && let (LinkAnswer::Count(count), _, stream) = runner::ask_and_keep_connection(
                 runner,

@@ -1,11 +1,9 @@
-//! Keeps the switch configured. The switch is the network namespace that routes containers'
-//! packets, and it belongs to the runner, the process that starts tasks. It outlives the runner, so
-//! routing and DNS continue while the runner restarts.
+//! Configures the *switch*, the network namespace that routes containers' packets. Its
+//! configuration is derived from the daemon's newest table of services and addresses.
 //!
-//! This code runs in `discod links`, the node's DNS server and TCP proxy for containers. Disco's
-//! daemon sends that process the "table", which lists the cluster's services and their addresses.
-//! This module derives the switch's configuration (`SwitchOrder`) from each new table and sends it
-//! to the runner. It also gets the switch's sockets and TUN device from the runner.
+//! The switch belongs to the *runner*, the process that starts tasks, so this module sends the
+//! configuration there. The switch outlives the runner, so routing and DNS continue while the
+//! runner restarts.
 
 use super::{
     hand_over::TAKEOVER_GRACE_PERIOD,
@@ -58,8 +56,7 @@ struct Client {
     hosts: Option<(Vec<String>, Task<()>)>,
 }
 
-/// Keeps the switch (the network namespace that routes containers' packets, which the runner
-/// configures) in sync with the table, and reconnects to the runner as needed. Never returns.
+/// Keeps the switch in sync with the table, and reconnects to the runner as needed. Never returns.
 pub(super) async fn run(shared: Rc<LinksState>) {
     let switch = &shared.switch;
     let mut client = Client {
@@ -75,6 +72,7 @@ pub(super) async fn run(shared: Rc<LinksState>) {
 
     loop {
         until_changed(&shared, client.retry_delay).await;
+        // Assume that this attempt fails. A successful configuration resets the delay.
         client.increase_backoff();
         // The node has an address only if the table has a container network. In that case, connect
         // to the runner and send it configurations. An error means that the runner is unavailable.
@@ -91,8 +89,7 @@ pub(super) async fn run(shared: Rc<LinksState>) {
 
         // Route by the newest table even while the runner is unreachable.
         routing::apply_table(&shared, shared.settings());
-        // `is_settled` means that the runner has applied a configuration or cannot do so. It stays
-        // false while there is no container network, because nothing has been tried then.
+        // Record whether configuring has been tried, which happens only with a container network.
         switch.is_settled.set(own_address(&shared).is_some());
     }
 }
@@ -178,6 +175,8 @@ impl Client {
         has_tun: bool,
     ) -> io::Result<()> {
         let shared = &self.shared;
+        // The runner sends them in this order: the two DNS sockets, the TCP proxy's listener, the
+        // kernel's file with the number of tracked connections, and the TUN device.
         let next = || descriptor::receive(stream);
         let udp = Async::new(next().await?.into())?;
         let tcp = Async::new(next().await?.into())?;
@@ -192,6 +191,7 @@ impl Client {
             shared.executor.spawn(name_server::serve_tcp(shared.clone(), tcp)),
             shared.executor.spawn(accept_proxied(shared.clone(), proxy)),
         ];
+        // Forward the packets that arrive at the TUN device to the other nodes.
         if let Some(tun) = &tun {
             self.serving
                 .push(shared.executor.spawn(routing::send_all(shared.clone(), tun.clone())));
@@ -199,7 +199,8 @@ impl Client {
 
         shared.switch.tun.replace(tun);
         shared.switch.conntrack_count.replace(Some(conntrack_count));
-        // The pooled sockets may belong to an earlier switch.
+        // Discard the pool of spare sockets for outgoing connections. They may belong to an earlier
+        // switch.
         shared.switch.sockets.take();
 
         // If this process has just replaced another, take new connections away from the old one.
@@ -221,9 +222,9 @@ impl Client {
         self.hosts = Some((hosts.to_vec(), lookup));
     }
 
-    /// Sends the runner an order (the complete desired configuration of the container network)
-    /// whenever it changes, and retries a refused order with backoff. Returns when this node's
-    /// address in that network is no longer `node_address`.
+    /// Sends the runner the switch's configuration whenever it changes, and retries a refused
+    /// configuration with backoff. Returns when this node's address in the container network is no
+    /// longer `node_address`.
     async fn send_configurations(
         &mut self,
         mut stream: &Async<UnixStream>,
@@ -231,25 +232,24 @@ impl Client {
     ) -> io::Result<()> {
         let shared = self.shared.clone();
 
-        // Remember only a digest of the applied order, because an order is as large as the table.
+        // Remember only a digest of the applied configuration, which is as large as the table.
         let switch = &shared.switch;
         let mut applied_digest = None::<Digest>;
 
         while own_address(&shared) == Some(node_address) {
             let setting = shared.settings();
 
-            // The order includes the nodes' IP addresses for the firewall, so look up their host
-            // names.
+            // The firewall needs the nodes' IP addresses, so look up their host names.
             self.resolve_in_background(&setting.table.node_hosts);
-            let order = encode_configuration(&shared, &setting)?;
+            let configuration = encode_configuration(&shared, &setting)?;
 
-            // Send the order unless the runner has already applied it.
-            let desired_digest = digest(&SHA256, &order);
+            // Send the configuration unless the runner has already applied it.
+            let desired_digest = digest(&SHA256, &configuration);
             let is_applied =
                 applied_digest.is_some_and(|applied| applied.as_ref() == desired_digest.as_ref());
             if !is_applied {
                 let answer = async {
-                    stream.write_all(&order).await?;
+                    stream.write_all(&configuration).await?;
                     frame::receive(&mut stream).await
                 };
                 if let LinkAnswer::Refused(reason) =
@@ -259,19 +259,20 @@ impl Client {
                     self.note_refusal(reason);
                     self.increase_backoff();
                 } else {
+                    // Success resets the backoff, and clears the recorded refusal.
                     applied_digest = Some(desired_digest);
                     self.retry_delay = Some(RETRY_DELAY_MIN);
                     switch.refusal.take();
                 }
             }
-            drop(order);
+            drop(configuration);
 
-            // Even if the runner has refused, route packets between nodes by the new table, and
-            // record that configuring has been tried, so that nothing waits for it.
+            // Even after a refusal, route packets between nodes by the new table, and record that
+            // configuring has been tried.
             routing::apply_table(&shared, setting);
             switch.is_settled.set(true);
 
-            // Wait for the next change, or for the time to retry a refused order.
+            // Wait for the next change, or for the time to retry after a refusal.
             let changed = async {
                 let pause = if applied_digest.is_none() { self.retry_delay } else { None };
                 until_changed(&shared, pause).await;
@@ -297,21 +298,23 @@ fn encode_configuration(shared: &LinksState, settings: &LinksSettings) -> io::Re
     frame::framed(&SwitchOrder { nodes: switch.node_addresses.borrow().clone(), ..configuration })
 }
 
-/// Resolves the nodes' host names regularly, and stores the addresses in `Switch::node_addresses`.
-/// This runs in the background, so that no order waits for a name server.
+/// Resolves the nodes' host names regularly, and stores the addresses for the firewall. This runs
+/// in the background, so that a slow name server cannot delay configuring the switch.
 async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
     loop {
         let mut nodes = Vec::new();
         for host in &hosts {
             let unused_port = 0;
             let Ok(addresses) = resolve(host, unused_port).await else { continue };
-            // The longest possible prefix makes a range of a single address.
+            // `of` caps the prefix length, so `u8::MAX` gives a range of a single address.
             nodes.extend(addresses.iter().map(|address| AddressRange::of(address.ip(), u8::MAX)));
         }
 
         // Name servers change the order of their answers.
         nodes.sort_by_key(AddressRange::first);
-        if shared.switch.node_addresses.replace(nodes) != *shared.switch.node_addresses.borrow() {
+        let has_changed = *shared.switch.node_addresses.borrow() != nodes;
+        shared.switch.node_addresses.replace(nodes);
+        if has_changed {
             shared.switch.request_update();
         }
 
@@ -327,16 +330,14 @@ async fn look_up_nodes(shared: Rc<LinksState>, hosts: Vec<String>) {
 /// TCP proxy at `address`, for a short time.
 ///
 /// Normally the old and the new process accept from one shared listener, which the runner holds.
-/// But an old process of commit 5608299a or earlier resets a connection that arrives just as it is
-/// told to shut down. So this opens a second listener on the same port, which the old process
-/// lacks.
+/// But older releases (up to commit 5608299a) reset a connection that arrives during their
+/// shutdown. So this opens a second listener on the same port, which the old process lacks.
 ///
 /// # Errors
 /// Only root and the owner of the switch may open the proxy's port.
 async fn divert_proxied(shared: &Rc<LinksState>, address: SocketAddr) -> io::Result<Task<()>> {
-    // Get a socket inside the switch. The runner normally tags such a socket with `SO_MARK` for the
-    // firewall, except if it is "for visitors". Ask for that kind, because the shared listener has
-    // no tag either.
+    // Like the shared listener, the new listener must have no `SO_MARK`. The runner omits that mark
+    // only on the sockets that are meant for clients outside the cluster (visitors).
     let for_visitors = true;
     let socket = shared.switch.socket(&shared.runner, for_visitors).await?;
     sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -1,8 +1,8 @@
-//! Computes the configuration of the switch, the network namespace that routes containers' packets.
-//! It combines the cluster-wide table of services from the leader with what only this node knows.
+//! Computes the configuration (`SwitchOrder`) of the switch, the network namespace that routes
+//! containers' packets. It combines the leader's description of the container network with what
+//! only this node knows.
 //!
-//! This code runs in `discod links`, the process that proxies the connections that the kernel
-//! cannot route. The configuration is called an order, because another process carries it out.
+//! This code runs in `discod links`, which proxies the connections that the kernel cannot route.
 
 use super::messages::LinksSettings;
 use disco_model::{
@@ -19,20 +19,22 @@ use std::{collections::BTreeSet, net::IpAddr};
 /// proxy, and which public ports the kernel forwards. Returns `None` if the node has no container
 /// network.
 ///
-/// `bound` lists the public ports that this process holds, with their addresses. `has_failed(node)`
-/// is true if this node cannot tunnel packets to `node`.
+/// `bound` lists the public ports that this process has bound, with their addresses. The kernel is
+/// told to forward only ports from this list.
+///
+/// `has_failed(node)` is true if this node cannot tunnel packets to `node`.
 pub(super) fn order<'a>(
     setting: &LinksSettings,
     has_tun: bool,
     bound: impl Iterator<Item = (&'a PublishedPort, IpAddr)>,
     has_failed: impl Fn(NodeId) -> bool,
 ) -> Option<SwitchOrder> {
-    // Start from the part of the leader's table that describes the container network.
-    let mut table = setting.table.network.clone()?;
+    // Start from the leader's description of the container network.
+    let mut network = setting.table.network.clone()?;
     // A node is gone if the cluster considers it lost, and this node cannot reach it either.
     let is_gone =
-        |node| table.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
-    for service in table.services.values_mut() {
+        |node| network.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
+    for service in network.services.values_mut() {
         // Remove the tasks of such nodes from `task_addresses`, which lists all tasks of the
         // service, and from `backends`, which lists those that get its new connections.
         for removed in service.task_addresses.extract_if(.., |task| is_gone(task.node)) {
@@ -46,18 +48,18 @@ pub(super) fn order<'a>(
         }
     }
 
-    let proxied_services = table.services.iter().filter(|(_, service)| service.is_proxied);
+    let proxied_services = network.services.iter().filter(|(_, service)| service.is_proxied);
     let proxied =
         proxied_services.map(|(name, _)| (name.clone(), proxied_ports(setting, name))).collect();
     let forwarded =
-        bound.filter_map(|(port, address)| forwarded_port(&table, port, address)).collect();
+        bound.filter_map(|(port, address)| forwarded_port(&network, port, address)).collect();
     // The ports of each task that other machines must not reach, even from a private network.
     let closed_ports = setting.table.closed_ports.clone();
     Some(SwitchOrder {
         node: setting.node,
         proxied,
         forwarded,
-        table,
+        table: network,
         closed_ports,
         // The caller fills in the nodes' IP addresses, which need DNS lookups.
         nodes: Vec::new(),

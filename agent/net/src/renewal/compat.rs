@@ -109,6 +109,9 @@ async fn tcp_sockets(setup: &ProcessSetup, pid: u32) -> io::Result<usize> {
 ///
 /// The empty table lets the process exit. But sent earlier, it would make the process answer the
 /// next request on an open connection with 404.
+///
+/// The old ingress does not ask its clients to reconnect, so a client that never pauses for 30
+/// seconds keeps it running.
 pub(super) async fn retire_ingress(
     setup: &ProcessSetup,
     to: &Async<UnixStream>,
@@ -171,9 +174,9 @@ pub(super) async fn move_ports(
 /// Makes other nodes move their idle TLS connections (carriers) from the replaced `discod links` at
 /// `socket` to the new process.
 ///
-/// A node behind NAT cannot be dialed, so it opens a carrier to this node in advance, and opens the
-/// next one only after that was used. So the replaced process is made to ask each node for a task
-/// that does not exist. The node's next carrier then reaches the new process.
+/// A node behind NAT cannot be dialed, so it keeps one idle carrier open to this node. It opens
+/// another only when that carrier has been used. This function therefore uses each carrier, by
+/// making the replaced process request a task that does not exist.
 pub(super) async fn use_up_carriers(
     setup: &ProcessSetup,
     socket: &Path,
@@ -187,8 +190,8 @@ pub(super) async fn use_up_carriers(
         .filter(|node| *node != setup.node)
         .collect();
 
-    // Add a fake service on each node to a draining table, so that the ports stay closed. Listing
-    // the service in `ingress` allows the HTTP proxy to request connections to it.
+    // Start from a draining table, so that the process's ports stay closed. Add one fake service
+    // per node, and list it in `ingress` so that the HTTP proxy may request it.
     let mut fake_table = links::draining_table(table);
     for node in nodes {
         // No real service has a name that starts with a space.
@@ -231,60 +234,54 @@ fn fake_service_on(node: NodeId) -> LinkDestination {
 }
 
 impl ResidentProcesses {
-    /// Prepares a downgrade of the daemon to the old release. Does nothing for other releases,
-    /// which are recognized by a higher `kinds_known` (the newest Raft log format that they read).
+    /// Prepares a downgrade of the daemon to the old release, if the old `discod links` is still
+    /// draining. The old daemon will look only at that process's socket. So this makes the old
+    /// process serve again, and the new process drain.
     ///
-    /// Suppose that an upgrade is undone while the older `discod links` is still draining. It still
-    /// has the fixed Unix socket, and the old daemon will look only there. So this makes the older
-    /// process serve again, and the newer one drain.
+    /// `log_version` is the newest Raft log format that the next daemon reads. If that daemon is
+    /// newer than the old release, nothing is done.
     ///
     /// # Errors
     /// A process does not answer.
-    pub async fn prepare_for(&self, kinds_known: u32) -> io::Result<()> {
+    pub async fn prepare_for(&self, log_version: u32) -> io::Result<()> {
         let setup = self.setup();
         let files = self.setup().files(ResidentProcess::Links);
-        if kinds_known > OLD_RELEASE_LOG_VERSION {
+        if log_version > OLD_RELEASE_LOG_VERSION {
             return Ok(());
         }
         let Some(table) = self.links.supervisor.table() else {
             return Ok(());
         };
 
-        // This call is only for its side effect: it deletes the sockets of processes that have
-        // exited.
+        // Listing the replaced processes also deletes the sockets of those that have exited.
         files.predecessors()?;
-        // Find the newer process's temporary socket. It has one only while the older process
-        // occupies the fixed socket, so otherwise there is nothing to do.
-        let Some(socket) = resident::compat::stand_in(&files) else { return Ok(()) };
-        let pid = super::query_process_info(ResidentProcess::Links, &socket).await?.pid;
-        let newer = resident::connect(&socket).await?;
-        // Record that the newer process is no longer the current one.
+        // The new process has a temporary socket only while the old process is still running.
+        let Some(temporary_socket) = resident::compat::stand_in(&files) else { return Ok(()) };
+        let pid = super::query_process_info(ResidentProcess::Links, &temporary_socket).await?.pid;
+        let new_process = resident::connect(&temporary_socket).await?;
+        // Record that the new process is no longer the current one.
         resident::compat::demote(&files, pid)?;
 
-        // Move the work back to the older process.
-        let step_back = async {
-            let older = setup.connect(ResidentProcess::Links).await?;
-            links::send_table(setup, &older, (*table).clone()).await?;
+        let reactivate = async {
+            let old_process = setup.connect(ResidentProcess::Links).await?;
+            links::send_table(setup, &old_process, (*table).clone()).await?;
             self.reconnect_ingresses_to_links().await;
-            // Give the older process time to apply the table before the newer one stops serving.
+            // Give the old process time to apply the table before the new process stops serving.
             async_io::Timer::after(DOWNGRADE_STEP_TIMEOUT / 4).await;
             io::Result::Ok(())
         };
-        let stepped = with_timeout(DOWNGRADE_STEP_TIMEOUT, step_back).await;
+        let reactivated = with_timeout(DOWNGRADE_STEP_TIMEOUT, reactivate).await;
 
-        // The older process cannot be given sockets. It opens the public ports once the newer
-        // process has closed them.
-        links::send_table(setup, &newer, links::draining_table(&table)).await?;
-
-        // An answer to this query shows that the newer process has closed its ports.
+        // The old process cannot be given sockets. It opens the public ports once the new process
+        // has closed them. An answer to any later query shows that they are closed.
+        links::send_table(setup, &new_process, links::draining_table(&table)).await?;
         let closed = with_timeout(
             DOWNGRADE_STEP_TIMEOUT,
-            ask::<Vec<links::LinkStatistics>>(&newer, &links::Message::Statistics),
+            ask::<Vec<links::LinkStatistics>>(&new_process, &links::Message::Statistics),
         )
         .await;
-
-        // Reconnect to whichever process is now current, which here is the older one.
+        // Reconnect to the current process, which is now the old one.
         self.links.supervisor.reconnect_to_successor();
-        stepped.and(closed.map(drop))
+        reactivated.and(closed.map(drop))
     }
 }

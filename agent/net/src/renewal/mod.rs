@@ -69,10 +69,10 @@ impl ResidentProcesses {
 
     /// Returns whether any process of either role is running.
     pub async fn exist(&self) -> bool {
-        for home in
+        for files in
             [ResidentProcess::Links, ResidentProcess::Ingress].map(|role| self.setup().files(role))
         {
-            for socket in all_sockets(home) {
+            for socket in all_sockets(files) {
                 if resident::connect(&socket).await.is_ok() {
                     return true;
                 }
@@ -103,10 +103,8 @@ impl ResidentProcesses {
                 if let Err(error) = &retired_pid {
                     log::debug!("the predecessor at {} does not answer: {error}", socket.display());
                 }
-                // `retire` skips the sockets in `self.retired`. List a `discod links` there,
-                // because each further message with a table would delay its exit. Do not list an
-                // ingress: `retire` also sends it the current routes, which its open connections
-                // still need.
+                // Retire a `discod links` only once, because each further table would delay its
+                // exit. An ingress is retired again and again, which keeps its routes current.
                 if role == ResidentProcess::Links
                     && retired_pid.is_ok()
                     && !self.retired.contains(&socket)
@@ -141,13 +139,13 @@ impl ResidentProcesses {
         daemon_program: &str,
         available: Option<&str>,
     ) -> Option<OldProcess> {
-        let home = self.setup().files(role);
-        let current = match query_process_info(role, &home.current()).await {
+        let files = self.setup().files(role);
+        let current = match query_process_info(role, &files.current()).await {
             Ok(current) => current,
             Err(error) if resident::is_absent(&error) => {
                 // A successor that an earlier daemon has left would keep its ports and its routes
                 // for ever.
-                dismiss_successor(home, None).await;
+                dismiss_successor(files, None).await;
                 return None;
             }
             Err(error) => {
@@ -166,7 +164,7 @@ impl ResidentProcesses {
         let would_change = available != Some(current.program.as_str());
         let new_program = if !is_up_to_date && would_change { available } else { None };
         // An earlier daemon may have left a successor with another program.
-        dismiss_successor(home, new_program).await;
+        dismiss_successor(files, new_program).await;
 
         let still_outdated = |why| {
             if is_up_to_date {
@@ -198,15 +196,26 @@ impl ResidentProcesses {
             Some(true) => {}
         }
 
-        // Replace the process. If that fails, remove the successor and remember the failure.
-        let Err(error) = Box::pin(self.replace_process(role, &current)).await else {
+        let error = self.replace_or_record_failure(role, &current, new_program).await.err()?;
+        still_outdated(OldProcessCause::Failed(error.to_string()))
+    }
+
+    /// Replaces the `current` process by one that runs `new_program`, and logs the outcome. If that
+    /// fails, removes the successor and records the failure, which delays the next attempt.
+    async fn replace_or_record_failure(
+        &mut self,
+        role: ResidentProcess,
+        current: &ProcessInfo,
+        new_program: &str,
+    ) -> io::Result<()> {
+        let Err(error) = Box::pin(self.replace_process(role, current)).await else {
             log::info!(
                 "`discod {}` was replaced by a new process; the old process {} exits when its last \
                  connection closes",
                 role.name(),
                 current.pid
             );
-            return None;
+            return Ok(());
         };
 
         log::error!(
@@ -220,7 +229,7 @@ impl ResidentProcesses {
             reason: error.to_string(),
             at: Instant::now(),
         });
-        still_outdated(OldProcessCause::Failed(error.to_string()))
+        Err(error)
     }
 
     /// Returns whether the node needs a process of this role, or `None` if the daemon has no table
@@ -243,16 +252,16 @@ impl ResidentProcesses {
         current: &ProcessInfo,
     ) -> io::Result<()> {
         let setup = self.setup();
-        // `sockets` has the paths of the Unix sockets on which the proxies take commands. The
-        // successor's is `sockets.next()`.
-        let sockets = self.setup().files(proxy);
+        // Each proxy process takes commands on a Unix socket, whose path is in `files`.
+        let files = self.setup().files(proxy);
+        let successor_path = files.next();
         setup.start(proxy, ProcessRole::Successor).await?;
         // The successor must show that it works before it gets sockets at which connections wait.
-        query_process_info(proxy, &sockets.next()).await?;
+        query_process_info(proxy, &successor_path).await?;
 
         // Get the listening sockets of the current process.
         let predecessor = setup.connect(proxy).await?;
-        let successor = resident::connect(&sockets.next()).await?;
+        let successor = resident::connect(&successor_path).await?;
 
         // `program` is the hash of the process's binary. An old release reports none, and cannot
         // send its listening sockets either. `compat` then duplicates them without its help.
@@ -268,12 +277,12 @@ impl ResidentProcesses {
 
         with_timeout(READY_TIMEOUT, self.prepare_links(&successor, listeners.unwrap_or_default()))
             .await?;
-        // Make the successor the current process. A process of the old release must keep the usual
-        // socket path, so in that case the successor gets another path beside it.
+        // Make the successor the current process. A process of the old release exits if its socket
+        // file is replaced, so its successor gets a different path.
         if is_old_release {
-            resident::compat::promote_beside(&sockets)?
+            resident::compat::promote_beside(&files)?
         } else {
-            sockets.promote(current.pid)?
+            files.promote(current.pid)?
         }
         self.links.supervisor.reconnect_to_successor();
         Ok(())
@@ -312,19 +321,23 @@ impl ResidentProcesses {
         moved
     }
 
-    /// Gives a new ingress its routing table, and those `listeners` that are at the old ingress's
-    /// HTTP or HTTPS address according to `old_sockets`. Waits until it has them.
+    /// Gives a new ingress its routing table and its HTTP and HTTPS listeners, and waits until it
+    /// has them.
+    ///
+    /// `listeners` are all listening sockets of the old ingress. `old_addresses` has the addresses
+    /// at which the old ingress serves HTTP and HTTPS.
     async fn prepare_ingress(
         &self,
         successor: &Async<UnixStream>,
-        old_sockets: &ReceivedSockets,
+        old_addresses: &ReceivedSockets,
         listeners: Vec<TcpListener>,
     ) -> io::Result<()> {
         self.update_ingress(successor).await?;
         for listener in listeners {
             let address = Some(listener.local_addr()?.to_string());
-            if address == old_sockets.http || address == old_sockets.https {
-                ingress::send_listener(successor, address == old_sockets.https, listener).await?;
+            let is_https = address == old_addresses.https;
+            if is_https || address == old_addresses.http {
+                ingress::send_listener(successor, is_https, listener).await?;
             }
         }
         ask::<ReceivedSockets>(successor, &ingress::Message::QuerySockets).await.map(drop)
@@ -369,54 +382,67 @@ impl ResidentProcesses {
         Ok(())
     }
 
-    /// Makes a replaced proxy process stop accepting connections, while it finishes its open ones.
-    /// Returns its process id. May be called repeatedly.
-    ///
-    /// `socket` is the process's control socket. `role` says whether it is the HTTP proxy
-    /// (`Ingress`) or the TCP proxy between services (`Links`).
+    /// Makes the replaced proxy process at the control socket `socket` stop accepting connections,
+    /// while it finishes its open ones. Returns its process id. May be called repeatedly.
     async fn retire(&self, role: ResidentProcess, socket: &Path) -> io::Result<u32> {
         let process = query_process_info(role, socket).await?;
         let predecessor = resident::connect(socket).await?;
-        // Only a process of an old release, which lacks the handover messages, reports no binary
-        // hash.
-        let is_old_release = process.program.is_empty();
 
         if role == ResidentProcess::Ingress {
-            // Requests still arrive on the predecessor's connections, and they must follow the
-            // current routes and passwords.
-            let sockets = self.update_ingress(&predecessor).await?;
-            if is_old_release {
-                compat::retire_ingress(self.setup(), &predecessor, &sockets, process.pid).await?;
-            } else {
-                frame::send(&mut &predecessor, &ingress::Message::Retire).await?;
-            }
-            return Ok(process.pid);
+            self.retire_ingress(&predecessor, &process).await?;
+        } else if !self.retired.iter().any(|retired| retired == socket) {
+            self.retire_links(&predecessor, &process, socket).await?;
         }
+        Ok(process.pid)
+    }
 
-        // The rest is for the TCP proxy, and must run only once. That process exits only if it has
-        // had no new table for five seconds, so repeating this would keep it alive.
-        if self.retired.iter().any(|retired| retired == socket) {
-            return Ok(process.pid);
+    /// Retires a replaced HTTP proxy. First sends it the current routes and passwords, because
+    /// requests still arrive on its open connections.
+    async fn retire_ingress(
+        &self,
+        mut predecessor: &Async<UnixStream>,
+        process: &ProcessInfo,
+    ) -> io::Result<()> {
+        let sockets = self.update_ingress(predecessor).await?;
+        // An old release reports no binary hash, and does not know the message `Retire`.
+        if process.program.is_empty() {
+            compat::retire_ingress(self.setup(), predecessor, &sockets, process.pid).await?;
+        } else {
+            frame::send(&mut predecessor, &ingress::Message::Retire).await?;
         }
+        Ok(())
+    }
 
+    /// Retires the replaced `discod links` at `socket`. Call this only once per process: the
+    /// process exits only after five seconds without a new table, and each call sends it a table.
+    async fn retire_links(
+        &self,
+        predecessor: &Async<UnixStream>,
+        process: &ProcessInfo,
+        socket: &Path,
+    ) -> io::Result<()> {
         let table = self.links.supervisor.table().ok_or(ErrorKind::NotFound)?;
-        // Point the HTTP proxies at the current `discod links`, and let the predecessor accept the
-        // connections that are already queued. Then send it the table that makes it close its
-        // ports.
+
+        // Point the HTTP proxies at the successor, and let the predecessor accept the connections
+        // that are already queued.
         self.reconnect_ingresses_to_links().await;
         async_io::Timer::after(BACKLOG_DRAIN_DELAY).await;
-        links::send_table(self.setup(), &predecessor, links::draining_table(&table)).await?;
 
-        // The predecessor handles messages in order, so its answer to any query shows that it has
-        // closed its ports. Then reconnect to the successor, which makes it try at once to open the
-        // ports that it could not take over.
-        ask::<Vec<links::LinkStatistics>>(&predecessor, &links::Message::Statistics).await?;
+        // Make the predecessor close its ports. It handles messages in order, so its answer to any
+        // later query shows that the ports are closed.
+        links::send_table(self.setup(), predecessor, links::draining_table(&table)).await?;
+        ask::<Vec<links::LinkStatistics>>(predecessor, &links::Message::Statistics).await?;
+
+        // Reconnecting sends the successor its table again, so it now opens any ports that it
+        // lacks.
         self.links.supervisor.reconnect_to_successor();
-        if is_old_release {
+
+        // Only an old release reports no binary hash.
+        if process.program.is_empty() {
             // Make other nodes replace their idle TLS connections (carriers) to the old process.
             compat::use_up_carriers(self.setup(), socket, &table).await?;
         }
-        Ok(process.pid)
+        Ok(())
     }
 
     /// Gives every ingress (HTTP proxy) process a connection to the current `discod links`.
@@ -424,18 +450,18 @@ impl ResidentProcesses {
     /// An ingress reaches services only by asking `discod links`, the TCP proxy. A replaced `discod
     /// links` refuses these requests, so the ingress must switch to the new one.
     pub(super) async fn reconnect_ingresses_to_links(&self) {
-        let home = self.setup().files(ResidentProcess::Ingress);
-        // Each ingress process, current or replaced, has one control socket among the files `home`.
-        for socket in all_sockets(home) {
+        let files = self.setup().files(ResidentProcess::Ingress);
+        // Each ingress process, current or replaced, has one control socket.
+        for socket in all_sockets(files) {
             let Ok(connection) = resident::connect(&socket).await else { continue };
-            let given = async {
+            let reconnect = async {
                 ingress::send_links_connection(
                     &connection,
                     links::open_ingress_channel(self.setup()).await?,
                 )
                 .await
             };
-            if let Err(error) = given.await {
+            if let Err(error) = reconnect.await {
                 log::warn!(
                     "cannot connect `discod ingress` to the new links proxy, so it may refuse \
                      visitors: {error}"
@@ -446,21 +472,22 @@ impl ResidentProcesses {
 }
 
 /// The sockets at which processes of this role may listen, whatever their rank.
-fn all_sockets(home: ProcessFiles<'_>) -> Vec<PathBuf> {
-    home.predecessors()
+fn all_sockets(files: ProcessFiles<'_>) -> Vec<PathBuf> {
+    files
+        .predecessors()
         .unwrap_or_default()
         .into_iter()
-        .chain([home.current(), home.next()])
+        .chain([files.current(), files.next()])
         .collect()
 }
 
 /// Retires the process that was started to replace the current one, if there is one, unless it runs
 /// `desired_program`.
-async fn dismiss_successor(home: ProcessFiles<'_>, desired_program: Option<&str>) {
-    if let Ok(next) = query_process_info(home.role, &home.next()).await
+async fn dismiss_successor(files: ProcessFiles<'_>, desired_program: Option<&str>) {
+    if let Ok(next) = query_process_info(files.role, &files.next()).await
         && desired_program != Some(next.program.as_str())
     {
-        let _ = home.dismiss(next.pid);
+        let _ = files.dismiss(next.pid);
     }
 }
 

@@ -216,11 +216,14 @@ impl BodyPump {
         source: &mut BodySource,
     ) -> Poll<BodyStage> {
         loop {
+            // Each arm returns the next stage, or the sink's error.
             let next = match self.stage {
                 BodyStage::Reading => match source.poll_piece(cx) {
                     Poll::Ready(Ok(BodyPiece::Data(data)))
                         if self.sent_bytes + data.len() as u64 > self.bytes_max =>
                     {
+                        // The body is too large. Count the rejected piece, so that `sent_bytes`
+                        // shows that the limit was exceeded.
                         self.sent_bytes += data.len() as u64;
                         Ok(self.abort(cx))
                     }

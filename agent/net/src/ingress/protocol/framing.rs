@@ -27,6 +27,10 @@ pub(crate) enum Framing {
     Trailers,
 }
 
+/// Checks a chunk's size line, including its CRLF, for two faults that httparse accepts: a missing size, and a line break inside an extension.
+fn is_valid_size_line(line: &[u8]) -> bool {
+    line[0].is_ascii_hexdigit() && !line[..line.len() - 1].contains(&b'\n')
+}
 impl Framing {
     /// Removes from `input` and returns as much of the body as has arrived. Returns `None` if more
     /// input is needed.
@@ -37,8 +41,12 @@ impl Framing {
         let mut data = Buffer::default();
         while !input.is_empty() {
             let (consumed, next) = match self {
+                // The body is complete.
                 Framing::Length(0) => break,
+                // All input belongs to the body.
                 Framing::UntilClosed => return Ok(Some(BodyPiece::Data(input.split(u64::MAX)))),
+                // `Chunk` counts the bytes that remain of the current chunk. Both of these states
+                // need at least two bytes, to look for a CRLF.
                 Framing::Chunk(0) | Framing::Trailers if input.len() < 2 => break,
                 // A chunk's data is complete, and must be followed by CRLF.
                 Framing::Chunk(0) if input.starts_with(b"\r\n") => (2, Framing::ChunkSize),
@@ -50,10 +58,8 @@ impl Framing {
                     continue;
                 }
                 Framing::ChunkSize => match httparse::parse_chunk_size(input) {
-                    // httparse also accepts an empty size, and a line break inside an extension.
                     Ok(Status::Complete((consumed, size)))
-                        if input[0].is_ascii_hexdigit()
-                            && !input[..consumed - 1].contains(&b'\n') =>
+                        if is_valid_size_line(&input[..consumed]) =>
                     {
                         (consumed, if size == 0 { Framing::Trailers } else { Framing::Chunk(size) })
                     }

@@ -54,15 +54,17 @@ impl AsyncWrite for H2Transport {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    /// Queues the bytes in the stream's output buffer. If the buffer would grow much beyond the
-    /// size of one body piece, flushes it first, so that a slow peer applies backpressure.
+    /// Queues the bytes in the stream's output buffer. Flushes the buffer first if it would grow
+    /// too large, so that a slow peer applies backpressure.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let count = parts.iter().map(|part| part.len()).sum();
-        if self.0.unsent_bytes() + count > piece_bytes() + UNSENT_BYTES / 2 {
+        // The proxy reads bodies `piece_bytes()` at a time. Allow that much, and a small margin.
+        let buffer_bytes_max = piece_bytes() + UNSENT_BYTES / 2;
+        if self.0.unsent_bytes() + count > buffer_bytes_max {
             ready!(self.0.poll_flush(cx))?;
         }
         let mut output = self.0.output.borrow_mut();
@@ -174,7 +176,7 @@ pub(super) fn write_response(answer: &ResponseHead) -> http::Response<()> {
 /// Converts headers to h2's header map, and sets `Content-Length` if the length is known.
 pub(super) fn write_fields(fields: &HeaderFields, length: BodyLength) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(fields.iter().count() + 1);
-    // httparse accepts no name or value that is refused here.
+    // These conversions succeed for every header that the HTTP/1 parser has accepted.
     for (name, value) in fields.iter() {
         if let (Ok(name), Ok(value)) =
             (HeaderName::from_bytes(name), HeaderValue::from_bytes(value))

@@ -132,12 +132,15 @@ impl Responder {
             self.upload = BodySource::Http1(wire.clone(), Framing::UntilClosed);
             self.keep_alive = false;
         } else {
-            response.length = match response.length {
-                _ if may_have_body && !has_body => BodyLength::Bytes(0),
-                BodyLength::Bytes(bytes) => BodyLength::Bytes(bytes),
-                _ if has_body && version == Version::HTTP_11 => BodyLength::Streamed,
-                _ => BodyLength::Undeclared,
-            };
+            let is_body_empty = may_have_body && !has_body;
+            if is_body_empty {
+                response.length = BodyLength::Bytes(0);
+            } else if !matches!(response.length, BodyLength::Bytes(_)) {
+                // The length is unknown. Send chunks if possible, and otherwise declare no length.
+                let uses_chunks = has_body && version == Version::HTTP_11;
+                response.length =
+                    if uses_chunks { BodyLength::Streamed } else { BodyLength::Undeclared };
+            }
 
             // The connection can be reused only if the request was read completely, and closing is
             // not what marks the end of the response.

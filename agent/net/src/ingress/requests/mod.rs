@@ -1,9 +1,8 @@
 //! Counts the HTTP requests that reach the reverse proxy from outside the cluster, and remembers
-//! the newest ones for `disco logs --requests`. The submodule `failures` finds the services that
-//! fail nearly all their requests, and `minutes` keeps counts per minute.
+//! the newest ones for `disco logs --requests`.
 //!
-//! The requests are kept only in memory, because this process cannot open files. The memory is
-//! allocated only when requests arrive.
+//! The requests are kept only in memory, because the proxy's sandbox forbids opening files. The
+//! memory is allocated only when requests arrive.
 
 mod failures;
 mod minutes;
@@ -239,8 +238,10 @@ impl Record {
         let address = self.address.map(|address| address.to_string());
         let host = Some(host.to_owned());
         RequestRecord {
+            // The request's sequence number within its service.
             number,
             at_ms,
+            // What the client requested, like `GET /about`.
             asked: method_and_path.to_owned(),
             status,
             took_ms: self.took_ms.into(),
@@ -322,8 +323,8 @@ impl RequestLog {
         };
         let count = service.recent_records.iter().filter(matches_filter).count();
         // `filter.newest` asks for only the last N matches, like `tail -n`. 0 means all.
-        let skipped =
-            if filter.newest == 0 { 0 } else { count.saturating_sub(filter.newest as usize) };
+        let tail_count = filter.newest as usize;
+        let skipped = if tail_count == 0 { 0 } else { count.saturating_sub(tail_count) };
         let requests = service
             .recent_records
             .iter()
@@ -337,18 +338,16 @@ impl RequestLog {
 
         let has_more = count - skipped > PAGE_SIZE;
         // If the last N matches are all here, it does not matter how far back the log reaches.
-        if filter.newest > 0 && count >= filter.newest as usize {
+        if tail_count > 0 && count >= tail_count {
             return RequestPage { requests, missed, has_more, ..RequestPage::default() };
         }
 
-        // The service's first request had the number `number_base + 1`. If the oldest record has a
-        // higher number and lies within the requested period, earlier matches may have been
-        // evicted.
-        let follows_evicted = |oldest: &&Record| {
-            oldest.number > service.number_base + 1 && oldest.at_ms >= filter.since_ms
-        };
-        let evicted_before_ms =
-            service.recent_records.front().filter(follows_evicted).map(|it| it.at_ms);
+        // Matches may be missing if the log has evicted requests within the requested period.
+        let first_number = service.number_base + 1;
+        let evicted_before_ms = service.recent_records.front().and_then(|oldest| {
+            let has_evicted = oldest.number > first_number;
+            (has_evicted && oldest.at_ms >= filter.since_ms).then_some(oldest.at_ms)
+        });
         RequestPage { requests, missed, has_more, evicted_before_ms, started_ms }
     }
 

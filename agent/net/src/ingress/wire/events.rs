@@ -1,10 +1,7 @@
-//! The ingress's event loop: waits for the sockets of visitors and tasks, and for their deadlines.
-//! smol's executor runs on top of it.
+//! The HTTP proxy's event loop, which waits for sockets and deadlines with epoll(7).
 //!
-//! async-io registers a socket again for each wait, and makes system calls for each timer. Here a
-//! socket is registered once, edge-triggered, and a deadline is a number. After a short read the
-//! socket counts as empty. That needs `EPOLLRDHUP`, which `polling` does not report: without it, an
-//! end of stream that arrives with the last bytes would be missed.
+//! It needs fewer system calls than async-io: each socket is registered only once (edge-triggered),
+//! and timers need no system call.
 
 use rustix::{
     buffer::spare_capacity,
@@ -37,6 +34,9 @@ use std::{
 const READS_PER_YIELD: u8 = 8;
 /// Deadlines are checked at most this often, because each check scans all of them.
 const DEADLINE_CHECK_MS: u64 = 100;
+// A socket counts as empty after a short read, so an end of stream that arrives with the last bytes
+// is noticed only through `EPOLLRDHUP`. The crate `polling` does not report that flag, which is why
+// this file uses epoll directly.
 const READING: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 const NEVER: u64 = u64::MAX;
 const SLEEP_MS_MAX: u64 = 3_600_000;
@@ -80,7 +80,7 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
     EVENTS.with(|events| {
         let created = epoll::create(CreateFlags::CLOEXEC)?;
         let epoll = events.epoll.get_or_init(|| created);
-        epoll::add(epoll, &loop_waker.file, EventData::new_u64(u64::MAX), READING)?;
+        epoll::add(epoll, &loop_waker.file, EventData::new_u64(WAKER_KEY), READING)?;
 
         loop {
             loop_waker.state.store(AWAKE, SeqCst);
@@ -88,8 +88,11 @@ pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
                 return Ok(result);
             }
 
-            // Sleep until a socket is ready or a deadline is due, unless work is already waiting.
+            // Check the deadlines when the earliest is due, but at most once per
+            // `DEADLINE_CHECK_MS`, because each check scans all of them.
             let next_check_ms = events.earliest_ms.get().max(last_check_ms + DEADLINE_CHECK_MS);
+            // Sleep unless work is waiting. `ASLEEP` tells wakers that they must interrupt epoll,
+            // and `NOTIFIED` means that a waker was called during the poll above.
             let has_work = !events.yielded.borrow().is_empty()
                 || loop_waker.state.swap(ASLEEP, SeqCst) == NOTIFIED;
             let wait_ms = if has_work {
@@ -152,9 +155,14 @@ impl Events {
     }
 }
 
+/// The event loop is running, and has not been woken since it last polled its future.
 const AWAKE: u8 = 0;
+/// A waker has been called, so the future must be polled again.
 const NOTIFIED: u8 = 1;
+/// The event loop is about to block in epoll, so a waker must write to the eventfd.
 const ASLEEP: u8 = 2;
+/// The epoll key of the waker's eventfd. No socket has this key.
+const WAKER_KEY: u64 = u64::MAX;
 
 /// Wakes the event loop. Only another thread can find the loop asleep: async-io's thread, which
 /// watches the connections to the daemon and to `discod links`.

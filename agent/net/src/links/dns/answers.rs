@@ -305,9 +305,11 @@ impl<'a> DnsClient<'a> {
         {
             return Some(Vec::from_iter(self.table.services.get(target)));
         }
-        // In each network, a service has a list of names: its main name, and then its aliases.
-        // Compare only the main names (the first 1) at first, and then all names.
-        for names_to_compare in [1, usize::MAX] {
+        // In each network, a service has a list of names: its main name, and then its aliases. A
+        // main name wins over another service's alias.
+        const MAIN_NAME_ONLY: usize = 1;
+        const ALL_NAMES: usize = usize::MAX;
+        for names_to_compare in [MAIN_NAME_ONLY, ALL_NAMES] {
             if let Some(services) =
                 self.find_in_shared_networks(name, network_filter, names_to_compare)
             {

@@ -158,7 +158,9 @@ fn reset(caller: &Async<TcpStream>) {
     let _ = sockopt::set_socket_linger(caller, Some(Duration::ZERO));
 }
 
-/// Connects to a task of `target`, and relays bytes until both sides have finished.
+/// Connects the `caller`, a client of the service named `service`, to `port` of a task of the
+/// service `target`. Tries the `preferred` task first. Then relays bytes until both sides have
+/// finished.
 async fn connect(
     shared: &Rc<LinksState>,
     caller: &Async<TcpStream>,
@@ -174,10 +176,11 @@ async fn connect(
     // A future keeps the memory of its largest step until it completes. Most connections stay open
     // much longer than it takes to connect, so box this step to free its memory as soon as it is
     // done.
-    let (_, upstream, _) =
+    let (_task, upstream, _) =
         Box::pin(connect_upstream(shared, Some(service), target, port, preferred)).await?;
 
     shared.statistics.borrow_mut().record_opened(service, target);
+    // A `SleepableSocket` also holds a guard, which keeps its task from being stopped as idle.
     let relayed = match &upstream {
         Upstream::Socket(socket) | Upstream::SleepableSocket(socket, _) => {
             relay::between_sockets(&shared.buffers, caller, socket).await
@@ -254,9 +257,7 @@ pub(super) async fn connect_upstream<'a>(
                 passes_socket_to_ingress: for_ingress,
                 is_from_ingress: for_ingress,
             };
-            let has_alternative = untried.iter().any(|candidate| {
-                candidate.node != endpoint.node && !shared.is_deprioritized(candidate.node)
-            });
+            let has_alternative = untried.iter().any(|it| is_alternative(shared, it, endpoint));
             let upstream = if endpoint.node == setting.node {
                 Box::pin(connect_to_local_task(shared, open)).await
             } else {
@@ -266,10 +267,7 @@ pub(super) async fn connect_upstream<'a>(
             match upstream {
                 Ok((upstream, slot)) => return Ok((Some(endpoint.task), upstream, slot)),
                 Err(error) => {
-                    let reason = match &container {
-                        Some(name) => format!("container {name}: {error}"),
-                        None => format!("task {target}.{}: {error}", endpoint.task.0),
-                    };
+                    let reason = failure_reason(container.as_deref(), target, endpoint, &error);
                     let is_last_attempt = false;
                     record_failure(&reason, is_last_attempt);
                     if last_error.kind() != ErrorKind::QuotaExceeded {
@@ -356,11 +354,28 @@ fn take_next<'a>(
     Some(untried.remove(index))
 }
 
-/// Connects to a task on this node.
+/// Returns whether `candidate` is worth trying if the node of `endpoint` does not answer.
+fn is_alternative(shared: &LinksState, candidate: &TaskEndpoint, endpoint: &TaskEndpoint) -> bool {
+    candidate.node != endpoint.node && !shared.is_deprioritized(candidate.node)
+}
+
+/// Describes a failed connection to a task of `target`, for the user. `container` is the name of
+/// the Docker container that the service stands for, if any.
+fn failure_reason(
+    container: Option<&str>,
+    target: &str,
+    endpoint: &TaskEndpoint,
+    error: &io::Error,
+) -> String {
+    match container {
+        Some(name) => format!("container {name}: {error}"),
+        None => format!("task {target}.{}: {error}", endpoint.task.0),
+    }
+}
+/// Connects to a task on this node. Also returns the connection slot, if it had to take one.
 ///
-/// If the ingress (the HTTP reverse proxy) is asking, it is normally handed the connected socket,
-/// which the firewall restricts to public ports. But if the task can scale to zero, this process
-/// keeps the socket and relays the bytes, to see when the connection closes.
+/// For the ingress (the HTTP reverse proxy), the caller normally hands the socket over. But if the
+/// task can scale to zero, this process relays the bytes, to see when the connection closes.
 async fn connect_to_local_task(
     shared: &Rc<LinksState>,
     mut request: OpenRequest,
@@ -368,8 +383,7 @@ async fn connect_to_local_task(
     let is_relayed = request.passes_socket_to_ingress
         && shared.settings().table.sleepable_tasks.contains_key(&request.task);
     let mut slot = None;
-    // A relayed connection counts against this process's limit (it takes a slot). Its socket stays
-    // here, so it need not be restricted.
+    // A relayed connection counts against this process's connection limit.
     if is_relayed {
         slot = Some(shared.connection_slots.take(OUTSIDE_CLIENT, &request.target)?);
         request.passes_socket_to_ingress = false;
@@ -379,8 +393,8 @@ async fn connect_to_local_task(
     // it also returns a guard that keeps the task awake.
     match exit::connect(shared, &request).await? {
         (socket, Some(awake_guard)) => Ok((Upstream::SleepableSocket(socket, awake_guard), slot)),
-        // The task has just been reconfigured, and no longer scales to zero. Returning
-        // `Upstream::Socket` would hand our unrestricted socket to the ingress, so fail instead.
+        // The task has just stopped using scale to zero. A plain `Upstream::Socket` would go to the
+        // ingress, which must get only sockets that were made for it. So fail instead.
         (_, None) if is_relayed => Err(io::Error::new(
             ErrorKind::ConnectionRefused,
             "the task changed while the connection was being opened",
@@ -417,11 +431,9 @@ async fn connect_to_remote_task<'a>(
         }
     }
 
-    // Each relayed connection holds one slot of this process's connection limit. Most callers have
-    // taken theirs already. A request of the HTTP reverse proxy (the ingress) has not, because the
-    // ingress is normally handed the socket, and nothing is relayed.
-    let is_for_local_ingress = request.passes_socket_to_ingress;
-    let slot = if is_for_local_ingress {
+    // Relay the connection, which needs one slot of this process's connection limit. Every caller
+    // except the ingress (the HTTP reverse proxy) has taken its slot already.
+    let slot = if request.passes_socket_to_ingress {
         Some(shared.connection_slots.take(OUTSIDE_CLIENT, &request.target)?)
     } else {
         None

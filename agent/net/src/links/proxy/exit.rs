@@ -323,20 +323,21 @@ async fn connect_without_waking(
         .ok_or_else(not_accepting)?;
     let port = match endpoint.ports.get(&request.port) {
         Some(actual_port) => *actual_port,
-        // A task that can sleep may have opened a port that the table does not list.
+        // A sleeping task has no open ports to list. So after it wakes, try the requested port even
+        // if the configuration lacks it.
         None if endpoint.own_network && can_sleep(shared, request) => request.port,
         None => return Err(not_accepting()),
     };
 
-    // A task that has an address in the cluster's container network.
+    // A task that has an IP address (`routed`) in the cluster's container network.
     if let Some(address) = endpoint.routed {
         return dial_in_switch(shared, address, port, request).await;
     }
-    // A container that Docker runs.
+    // A container that Docker runs. It shares the node's network, or has an IP address of its own.
     if let Some(name) = &target.container {
-        return match settings.table.containers.get(name) {
-            Some(Some(ContainerAddress::Node)) => dial_node_port(&settings.host, port).await,
-            Some(Some(ContainerAddress::Ip(ip))) => {
+        return match settings.table.containers.get(name).and_then(Option::as_ref) {
+            Some(ContainerAddress::Node) => dial_node_port(&settings.host, port).await,
+            Some(ContainerAddress::Ip(ip)) => {
                 let ip = ip.parse().map_err(io::Error::other)?;
                 with_timeout(CONNECT_TIMEOUT, dial_container(SocketAddr::new(ip, port))).await
             }
@@ -345,6 +346,7 @@ async fn connect_without_waking(
             }
         };
     }
+    // A task in a network namespace of its own, without an address in the container network.
     if endpoint.own_network {
         return dial_in_task_network(shared, request, port).await;
     }
@@ -391,7 +393,8 @@ async fn dial_node_port(host: &str, port: u16) -> io::Result<Async<TcpStream>> {
     let mut last_error = not_accepting();
     for address in resolve(host, port).await? {
         // Behind NAT, the node's public address belongs to the router, whose firewall would drop
-        // the connection. So use the closest address of a local interface.
+        // the connection. In that case, `nearest_own` gives the address of the local interface that
+        // leads to the router.
         let Some(local_ip) = nearest_own(address.ip()) else { continue };
         match with_timeout(CONNECT_TIMEOUT, dial_from_own_address(SocketAddr::new(local_ip, port)))
             .await
@@ -448,15 +451,15 @@ pub(super) async fn dial_in_switch(
     port: u16,
     request: &OpenRequest,
 ) -> io::Result<Async<TcpStream>> {
-    let socket = || shared.switch.socket(&shared.runner, request.passes_socket_to_ingress);
-    // Callers take `TimedOut` to mean that the task's node is unreachable. A slow local runner says
-    // nothing about that node, so change the error's kind.
-    let socket = with_timeout(REPLY_TIMEOUT, retry_once_if_dropped(socket))
+    let request_socket = || shared.switch.socket(&shared.runner, request.passes_socket_to_ingress);
+    // Convert any error to `ErrorKind::Other`. Callers take `TimedOut` to mean that the task's node
+    // is unreachable, but a slow local runner says nothing about that node.
+    let socket = with_timeout(REPLY_TIMEOUT, retry_once_if_dropped(request_socket))
         .await
         .map_err(io::Error::other)?;
 
-    // If the connection is on behalf of any node's ingress, give it the special TTL by which the
-    // switch's firewall recognizes such connections.
+    // A request can also come from another node's ingress. The firewall recognizes the connections
+    // of every ingress by a special TTL.
     if request.is_from_ingress {
         sockopt::set_ip_ttl(&socket, INGRESS_HOPS.into())?;
     }

@@ -1,13 +1,9 @@
-//! Connects two nodes when neither accepts incoming connections, for example because each is behind
-//! a NAT router. Both nodes connect to a third node, which joins the two connections. Each
-//! connection to the third node is a carrier, a TLS connection between two `discod links`
-//! processes.
+//! Connects two nodes when neither accepts incoming connections, as behind NAT routers.
 //!
-//! The calling node sends `RelayRequest` to the third node, naming the node that it wants to reach. The
-//! called node has already opened an idle carrier to the third node (see `offers`). The third node
-//! takes this carrier and sends `Join` on it. Then the two end nodes start a new TLS session with
-//! each other over the joined connection. So the third node only copies bytes that it cannot
-//! decrypt, and the called node authenticates the caller as usual.
+//! Both nodes open a TLS connection (a *carrier*) to a third node, the relay. The called node does
+//! so in advance. When the caller sends `RelayRequest`, the relay sends `Join` to the called node,
+//! and then copies bytes between the two carriers. The end nodes start a new TLS session with each
+//! other, so they authenticate each other as usual, and the relay cannot read the data.
 
 use crate::links::{
     messages::FrameKind,
@@ -57,8 +53,10 @@ pub(super) async fn new_carrier(
     }
 }
 
-/// Asks `relay_node` to join a new connection to `node`, and then starts an end-to-end TLS session
-/// with `node` over it. `kind` is the request to send: `RelayRequest` or `LaneRelayRequest`.
+/// Reaches `node` through `relay_node`: asks the relay to forward a new connection to `node`, and
+/// then starts an end-to-end TLS session over that connection.
+///
+/// `kind` is `RelayRequest` for a proxied connection, or `LaneRelayRequest` for a packet tunnel.
 ///
 /// # Errors
 /// `node` or `relay_node` does not answer, or `relay_node` refuses.

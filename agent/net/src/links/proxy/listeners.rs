@@ -178,6 +178,7 @@ async fn open_on_node(
     desired: &BTreeSet<LinkPort>,
 ) -> io::Result<()> {
     open.retain(|port, _| desired.contains(port));
+    // `index` numbers the task's links, and determines the address at which each link listens.
     for (index, port) in desired {
         if open.contains_key(&(*index, *port)) {
             continue;
@@ -292,7 +293,8 @@ async fn accept_redirected(
     accept.or(wait_for_exit(shared.clone(), process)).await;
 }
 
-/// Accepts connections for ever, and forwards each to `port` of the service `target`.
+/// Accepts connections from the calling `service` for ever, and forwards each to `port` of the
+/// service `target`. No task of `target` is preferred.
 pub(super) async fn accept_all(
     shared: Rc<LinksState>,
     listener: Rc<Async<TcpListener>>,

@@ -1,6 +1,5 @@
-//! Opens the public ports that the proxy serves on this node. It accepts connections for tasks on
-//! other nodes, and IPv6 connections for all containers. The daemon sends the list of these ports
-//! in a table.
+//! Opens this node's public ports for tasks on other nodes, and for IPv6 clients of all containers.
+//! The daemon sends the list of these ports as part of this process's configuration, the *table*.
 //!
 //! If another program occupies a port, this is reported to the cluster's leader, which removes the
 //! port from the table.
@@ -144,21 +143,20 @@ impl PublicPorts {
     ) -> Vec<PortInUse> {
         let mut cached = std::mem::take(&mut self.holders);
         let mut in_use = Vec::new();
-        for (port, only_ipv6, address) in failed {
-            let key = ((*port).clone(), *only_ipv6);
-            let only_ipv6 = *only_ipv6;
+        for &(port, only_ipv6, address) in failed {
+            let key = (port.clone(), only_ipv6);
             let (queried_at, holder) = match cached.remove(&key) {
                 Some((queried_at, holder)) if queried_at.elapsed() < HOLDER_CACHE_TIME => {
                     (queried_at, holder)
                 }
                 _ => {
-                    let address = SocketAddr::new(*address, port.public);
+                    let address = SocketAddr::new(address, port.public);
                     let holder = find_holder(shared, address, port.udp).await;
                     (Instant::now(), holder)
                 }
             };
             if let Some(holder) = &holder {
-                in_use.push(PortInUse { port: (*port).clone(), only_ipv6, holder: holder.clone() });
+                in_use.push(PortInUse { port: port.clone(), only_ipv6, holder: holder.clone() });
             }
             self.holders.insert(key, (queried_at, holder));
         }
@@ -189,9 +187,8 @@ fn record_open_failure(
     error: &io::Error,
 ) -> (String, Instant) {
     let reason = format!("cannot open the public port {}: {error}", port.public);
-    // The statistics count connection failures per pair of caller and target. A closed public port
-    // affects the clients outside the cluster, so they are the caller. Only a connection's last
-    // attempt marks the pair as failing, and here there is nothing else to try.
+    // Record this as a final failure for the clients outside the cluster, so that the statistics
+    // show their connections to the service as failing.
     let is_last_attempt = true;
     shared.statistics.borrow_mut().record_failure(
         OUTSIDE_CLIENT,
@@ -212,7 +209,8 @@ async fn find_holder(shared: &LinksState, address: SocketAddr, udp: bool) -> Opt
     }
 }
 
-/// Returns whether the port, which the table in `setting` lists, has been removed by a newer table.
+/// Returns whether a newer table than the one in `setting` has removed `port`. `only_ipv6` says
+/// that the port is open only for IPv6; the table lists such ports separately, in `published_6`.
 fn is_withdrawn(
     shared: &LinksState,
     setting: &Rc<LinksSettings>,
@@ -240,8 +238,9 @@ fn listen_address(port: &PublishedPort, usual: IpAddr) -> Option<IpAddr> {
     }
 }
 
-/// Opens a public port at the address `at`. Returns the async task that holds and serves the
-/// socket.
+/// Opens the port `port.public` at the address `at`, to forward it to `port.port` of the service
+/// `port.target`. With `only_ipv6`, the socket does not accept IPv4. Returns the async task that
+/// holds and serves the socket.
 async fn publish(
     shared: &Rc<LinksState>,
     port: &PublishedPort,
@@ -307,8 +306,7 @@ async fn report_datagrams(
                  nodes that have root and a TUN device",
                 port.public
             );
-            // `record_failure` always stores the reason, but counts a failed connection only for a
-            // connection's last attempt. A datagram is no connection, so it must not be counted.
+            // Store only the reason. A last attempt would also count as a failed connection.
             let is_last_attempt = false;
             shared.statistics.borrow_mut().record_failure(
                 OUTSIDE_CLIENT,
@@ -317,6 +315,7 @@ async fn report_datagrams(
                 is_last_attempt,
             );
         }
+        // Pause, so that a flood of datagrams costs little processor time.
         async_io::Timer::after(ACCEPT_RETRY_DELAY).await;
     }
 }

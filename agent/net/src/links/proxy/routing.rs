@@ -1,8 +1,8 @@
 //! Tunnels containers' IP packets between nodes. The packets leave and enter this node through a
-//! TUN device in the switch, which is the network namespace that routes between containers.
+//! TUN device. The *table*, which the daemon sends, says which node owns each IP address.
 //!
-//! A tunnel to another node is called a lane. It is a TLS connection, and is opened when packets
-//! need it. The table, which the daemon sends, says which node owns each IP address.
+//! A *lane* is a TLS connection that tunnels packets to another node. There are up to eight
+//! numbered lanes to each node, and each flow of packets chooses one. Lanes are opened on demand.
 
 use super::join;
 use crate::links::{
@@ -192,10 +192,9 @@ fn send_some(shared: &Rc<LinksState>, tun: &Tun, batches: &mut Vec<Rc<Lane>>) ->
     read_result
 }
 
-/// Sends, queues or drops an outgoing packet, which `framed` holds behind its length. The packet
-/// travels on a lane, one of several TLS tunnels to the node that owns its destination.
+/// Sends or queues an outgoing packet. `framed` is a length prefix followed by the packet.
 ///
-/// Returns false if the table has no other node for the destination, so that the caller can hold
+/// Returns false if the destination is unknown or belongs to this node, so that the caller can hold
 /// the packet for a newer table. Adds the lane to `batches` if the caller must call `send_batch` on
 /// it.
 fn try_send(
@@ -204,6 +203,7 @@ fn try_send(
     cipher_buffer: &mut [u8],
     batches: &mut Vec<Rc<Lane>>,
 ) -> bool {
+    // Drop a malformed packet.
     let Some(header) = PacketHeader::parse(&framed[LENGTH_BYTES..]) else { return true };
     let Some(node) = shared.switch.address_owners.borrow().node_of(header.target) else {
         return false;
@@ -218,7 +218,8 @@ fn try_send(
     let lanes = lanes_by_node.entry(node).or_default();
     let number = header.flow % LANE_COUNT;
     let lane = lanes.choose(number);
-    if lane.as_ref().is_none_or(|lane| lane.number != number) {
+    let is_preferred_lane_open = lane.as_ref().is_some_and(|lane| lane.number == number);
+    if !is_preferred_lane_open {
         start_opening_lane(shared, node, lanes, number);
     }
     match lane {
@@ -284,8 +285,9 @@ pub(super) async fn wait_for_lane(shared: &Rc<LinksState>, node: NodeId) -> io::
     }
 }
 
-/// Starts opening the lane (packet tunnel) with this `number` in the background, unless a lane to
-/// `node` is already being opened. Returns a cell that is set when the running attempt finishes.
+/// Starts opening lane `number` to `node` in the background, unless another attempt for that node
+/// is running. `lanes` are the lanes to `node`. Returns a cell that is set when the running attempt
+/// finishes.
 fn start_opening_lane(
     shared: &Rc<LinksState>,
     node: NodeId,
@@ -303,15 +305,16 @@ fn start_opening_lane(
     lanes.opening.get_or_insert_with(begin).clone()
 }
 
-/// Opens a lane (a TLS tunnel for packets) to `node`, sets `finished` when the attempt has
-/// succeeded or failed, and then moves the lane's packets until it closes.
+/// Opens lane `number` to `node`, sets `finished` when the attempt has succeeded or failed, and
+/// then moves the lane's packets until it closes.
 async fn open_and_run_lane(
     shared: Rc<LinksState>,
     node: NodeId,
     number: u8,
     finished: Rc<OnceCell<()>>,
 ) {
-    // Pause after a recent failure.
+    // Pause after a recent failure. The pause is longer if other lanes to the node are open,
+    // because the packets can use those meanwhile.
     let is_paused = |lanes: &Lanes| {
         let delay = if lanes.is_open() { RETRY_DELAY_WITH_OPEN_LANES } else { RETRY_DELAY };
         lanes.last_failed_attempt.is_some_and(|failed_at| failed_at.elapsed() < delay)
@@ -345,9 +348,8 @@ async fn open(shared: &LinksState, node: NodeId, number: u8) -> io::Result<Rc<La
     let address = peer_address(shared, node)
         .ok_or_else(|| io::Error::other("the other node is not part of this node's network"))?;
     if shared.receives_offers_from(node) {
-        // The first carrier may have broken while idle, so try a second one, but no more. A node of
-        // an older release does not support lanes: it closes each carrier and offers a new one, so
-        // this loop would never end.
+        // Try at most two carriers. The first may have broken while idle. More attempts could go on
+        // for ever with a node of an older release, which closes each carrier and offers a new one.
         let mut is_first_attempt = true;
         while let Some(carrier) = shared.take_idle_or_offered_carrier(node).await {
             let result = request_lane(shared, carrier, number).await;
@@ -455,8 +457,9 @@ fn update_lanes(shared: &LinksState, node: NodeId, change: impl FnOnce(&mut Lane
     }
 }
 
-/// Waits for data on a packet tunnel, and writes each complete packet to the TUN device, or holds
-/// it if the current table does not admit it. Returns whether any packet was complete.
+/// Waits for data on a lane, and writes each complete packet to the TUN device. A packet that the
+/// current table does not allow is held for the next table. Returns whether any packet was
+/// complete.
 async fn receive(shared: &LinksState, lane: &Lane) -> io::Result<bool> {
     let sender = lane.carrier.node;
     let mut has_packets = false;
@@ -466,10 +469,11 @@ async fn receive(shared: &LinksState, lane: &Lane) -> io::Result<bool> {
             hold_for_next_table(shared, Some(sender), packet);
         }
     };
-    let split =
+    // `carrier` is the lane's TLS connection. Decrypt its records, and split them into packets.
+    let borrow_buffer = || RefMut::map(buffer(shared), Vec::as_mut_slice);
+    let on_record =
         |bytes: &[u8]| packets::split(&mut lane.partial_packet.borrow_mut(), bytes, &mut deliver);
-
-    lane.carrier.receive_records(|| RefMut::map(buffer(shared), Vec::as_mut_slice), split).await?;
+    lane.carrier.receive_records(borrow_buffer, on_record).await?;
     lane.last_received.set(Instant::now());
     Ok(has_packets)
 }

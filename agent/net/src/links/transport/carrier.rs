@@ -246,16 +246,15 @@ impl Carrier {
         sockopt::set_tcp_keepidle(&socket, Duration::from_secs(5))?;
         sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(5))?;
 
-        let tls = RefCell::new(tls);
-        let is_unread = Cell::new(true);
-        let unprocessed = RefCell::new(unprocessed);
         Ok(Carrier {
             socket,
             node,
-            tls,
-            partial_record: unprocessed,
-            is_first_receive: is_unread,
+            tls: RefCell::new(tls),
+            partial_record: RefCell::new(unprocessed),
+            is_first_receive: Cell::new(true),
+            // No read has found the socket empty yet.
             is_drained: Cell::new(false),
+            // No encrypted bytes wait to be sent, and no received messages wait to be read.
             unsent: RefCell::default(),
             queued_messages: RefCell::default(),
         })

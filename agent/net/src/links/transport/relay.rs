@@ -69,7 +69,7 @@ async fn copy(
     from: &Async<TcpStream>,
     to: &Async<TcpStream>,
 ) -> io::Result<()> {
-    let mut pace = Backpressure::default();
+    let mut backpressure = Backpressure::default();
     loop {
         // Move one chunk with splice(2). `count` bytes were read, and `unsent` has those of them
         // that `to` could not accept yet.
@@ -80,10 +80,10 @@ async fn copy(
         }
         (&*to).write_all(&unsent).await?;
         drop(unsent);
-        pace.wait_after_write(count, to).await?;
+        backpressure.wait_after_write(count, to).await?;
         // After a short read, `from` is empty. Wait for more data, to save a read that finds
         // nothing.
-        wait_if_drained(count, from).await?;
+        wait_after_short_read(count, from).await?;
     }
 }
 
@@ -111,15 +111,15 @@ async fn into_carrier(
     from: &Async<TcpStream>,
     carrier: &Carrier,
 ) -> io::Result<()> {
-    let mut pace = Backpressure::default();
+    let mut backpressure = Backpressure::default();
     loop {
         let step = |mut socket: &TcpStream| {
-            let Buffers { plain, ciphertext_buffer: sealed, .. } = &mut *buffers.borrow_mut();
+            let Buffers { plain, ciphertext_buffer, .. } = &mut *buffers.borrow_mut();
             // The first byte of a message is its kind, so read the data behind that byte.
             let count = socket.read(&mut plain[1..])?;
             let kind = if count == 0 { FrameKind::End } else { FrameKind::Data };
             plain[0] = kind as u8;
-            carrier.send(&plain[..=count], sealed)?;
+            carrier.send(&plain[..=count], ciphertext_buffer)?;
             Ok(count)
         };
         let count = from.read_with(step).await?;
@@ -128,8 +128,8 @@ async fn into_carrier(
             return Ok(());
         }
 
-        pace.wait_after_write(count, &carrier.socket).await?;
-        wait_if_drained(count, from).await?;
+        backpressure.wait_after_write(count, &carrier.socket).await?;
+        wait_after_short_read(count, from).await?;
     }
 }
 
@@ -140,7 +140,7 @@ async fn out_of_carrier(
     to: &Async<TcpStream>,
 ) -> io::Result<()> {
     let mut unsent = Vec::new();
-    let mut pace = Backpressure::default();
+    let mut backpressure = Backpressure::default();
     loop {
         let mut count = 0;
         // The callback cannot wait, so it collects in `unsent` what the socket does not accept at
@@ -167,12 +167,12 @@ async fn out_of_carrier(
         if has_ended {
             return shutdown_write(to);
         }
-        pace.wait_after_write(count, to).await?;
+        backpressure.wait_after_write(count, to).await?;
     }
 }
 
 /// Waits until `from` is readable, if the last read was short. Another read would find nothing.
-async fn wait_if_drained(count: usize, from: &Async<TcpStream>) -> io::Result<()> {
+async fn wait_after_short_read(count: usize, from: &Async<TcpStream>) -> io::Result<()> {
     if count < CHUNK_BYTES { from.readable().await } else { Ok(()) }
 }
 
