@@ -41,11 +41,16 @@ fn unmodified_ranges(smaps: impl BufRead, binary: &str) -> io::Result<Vec<Range<
         let line = line?;
         let (first, rest) = line.split_once(' ').unwrap_or((&line, ""));
         if let Some((start, end)) = first.split_once('-') {
+            // A new mapping begins. It is a candidate if it is a read-only part of the binary.
             let is_code = rest.starts_with("r-") && rest.ends_with(binary);
             mapping = if is_code { address(start).zip(address(end)) } else { None };
         } else if matches!(first, "Anonymous:" | "Swap:") && rest.trim() != "0 kB" {
+            // The mapping has modified pages.
             mapping = None;
-        } else if let (Some((start, end)), "Swap:") = (mapping, first) {
+        } else if first == "Swap:"
+            && let Some((start, end)) = mapping
+        {
+            // Both counts were zero.
             ranges.push(start..end);
         }
     }

@@ -79,7 +79,8 @@ impl DiskReserve {
         if is_full {
             self.release();
         } else {
-            // A file system may hand out the blocks of the test again only after its next commit.
+            // Sync, because some file systems cannot reuse the blocks that the test has just freed
+            // until their next journal commit.
             let _ = file.sync_all();
         }
     }

@@ -50,7 +50,8 @@ pub fn restore_attribute(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Resu
     };
 
     let escaped_name = name.escape_ascii();
-    // `setfattr` would leave the permissions of an access control list to the file's group.
+    // Suggest `setfacl` for an access control list (ACL). After removing an ACL with `setfattr`,
+    // the file's group could have more permissions than before.
     let remove_command = match name {
         ACCESS_ACL | DEFAULT_ACL => "setfacl -b".to_owned(),
         _ => format!("setfattr -x {escaped_name}"),

@@ -28,17 +28,17 @@ const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// Visits `path` and everything below it. Returns how many sockets and devices were skipped.
 ///
 /// `follows_link` applies only to `path` itself. Links below it are never followed. Without
-/// `has_content`, no file is opened.
+/// `reads_files`, no file is opened.
 ///
 /// # Errors
 /// A file cannot be read, or `visit` has failed.
-pub fn walk(path: &Path, follows_link: bool, has_content: bool, visit: Visitor) -> io::Result<u64> {
+pub fn walk(path: &Path, follows_link: bool, reads_files: bool, visit: Visitor) -> io::Result<u64> {
     let name = name_of(path.as_os_str().as_bytes());
     let real = if follows_link { fs::canonicalize(path).map_err(at(path))? } else { path.into() };
     let metadata = fs::symlink_metadata(&real).map_err(at(path))?;
 
     let buffer = vec![0; ATTRIBUTE_BYTES_MAX];
-    let mut walk = Walk { visit, has_content, first_names: HashMap::new(), left_out: 0, buffer };
+    let mut walk = Walk { visit, reads_files, first_names: HashMap::new(), left_out: 0, buffer };
     if kind_of(&metadata).is_none() {
         return Err(at(path)(io::Error::other("a socket or a device cannot be copied")));
     }
@@ -49,7 +49,7 @@ pub fn walk(path: &Path, follows_link: bool, has_content: bool, visit: Visitor) 
 
 struct Walk<'a> {
     visit: Visitor<'a>,
-    has_content: bool,
+    reads_files: bool,
     /// The first name seen for each file with several hard links, by device and inode.
     first_names: HashMap<(u64, u64), Vec<u8>>,
     left_out: u64,
@@ -58,7 +58,8 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     /// Visits the file, folder or link at `path` under the archive name `name`, and for a folder,
-    /// everything below it. Sockets and devices are only counted as skipped.
+    /// everything below it. Sockets and devices are only counted as skipped. Without `reads_files`,
+    /// the entries have neither data nor extended attributes.
     fn add(&mut self, path: &Path, name: &[u8], metadata: &fs::Metadata) -> io::Result<()> {
         let Some(kind) = kind_of(metadata) else {
             self.left_out += 1;
@@ -73,18 +74,18 @@ impl Walk<'_> {
             gid: metadata.gid(),
             modified: metadata.mtime(),
             size: if kind == Kind::File { metadata.len() } else { 0 },
-            xattrs: if self.has_content { self.attributes(path) } else { Vec::new() },
+            xattrs: if self.reads_files { self.attributes(path) } else { Vec::new() },
             ..Entry::default()
         };
         if kind == Kind::Symlink {
             entry.link = fs::read_link(path).map_err(at(path))?.into_os_string().into_vec();
         }
 
-        if kind == Kind::File && self.has_content {
+        if kind == Kind::File && self.reads_files {
             return self.add_file(path, entry);
         }
         (self.visit)(&entry, &mut io::empty())?;
-        if kind == Kind::Folder { self.add_content(path, name) } else { Ok(()) }
+        if kind == Kind::Folder { self.add_children(path, name) } else { Ok(()) }
     }
 
     /// Visits a regular file with its content, or as a hard link if the file was visited before.
@@ -111,7 +112,7 @@ impl Walk<'_> {
     }
 
     /// Visits the entries of a folder, sorted by name.
-    fn add_content(&mut self, folder: &Path, name: &[u8]) -> io::Result<()> {
+    fn add_children(&mut self, folder: &Path, name: &[u8]) -> io::Result<()> {
         let mut names: Vec<_> = fs::read_dir(folder)
             .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect())
             .map_err(at(folder))?;

@@ -1,10 +1,7 @@
-//! Unpacks a tar archive at a path, by the rules of `docker cp`. The archive has one of three
-//! shapes. `One` is a single file or folder. `Whole` is the same, but existing folders also take
-//! the archive's owners and modes. `Arbitrary` is any entries, for an existing folder.
+//! Unpacks a tar archive at a path, by the rules of `docker cp`.
 //!
-//! The archive may come from a compromised node. So each entry must lie in a real folder (not a
-//! link) that an earlier entry has named. `Arbitrary` is exempt, so only a process that is confined
-//! to a root may use it. A file is moved into place only when it is complete.
+//! The archive may come from a compromised node, so its entries must not be able to escape the
+//! destination. Each file is written under a temporary name, and moved into place when complete.
 
 use super::{
     at, restore_attribute,
@@ -53,9 +50,12 @@ pub enum Owners {
     OfFolder,
 }
 
-/// Unpacks the tar `archive` at `to`, by the rules of `docker cp`, and reads the input to its end.
-/// `owners` selects who will own the files. Existing folders keep the files that the archive does
-/// not have. Returns how many devices were skipped.
+/// Unpacks the tar `archive` at `to`, and reads the input to its end. Existing folders keep the
+/// files that the archive does not have. Returns how many devices were skipped.
+///
+/// Normally, the archive must be one file or one folder tree: each entry must lie in a real folder
+/// (not a link) that an earlier entry has named. `Shape::Arbitrary` lifts this rule, so only a
+/// process in a container's root or a chroot may use it.
 ///
 /// # Errors
 /// The archive is damaged or does not fit `to`, or a file cannot be written. Files that were
@@ -64,9 +64,8 @@ pub fn place(archive: impl Read, to: &Path, shape: Shape, owners: Owners) -> io:
     let mut tar = Tar::new(archive);
     let mut next = tar.next_entry()?;
     // Find the path in the archive that is to be unpacked, and its destination on the disk.
-    // `follow` resolves `to` if it is a symbolic link.
     let (archive_root, target) = match (&next, shape) {
-        (_, Shape::Arbitrary) if to.is_dir() => (PathBuf::new(), follow(to)?),
+        (_, Shape::Arbitrary) if to.is_dir() => (PathBuf::new(), resolve_link(to)?),
         (_, Shape::Arbitrary) => {
             return Err(refused(to, "an archive can only be extracted into an existing folder"));
         }
@@ -105,14 +104,17 @@ pub fn place(archive: impl Read, to: &Path, shape: Shape, owners: Owners) -> io:
 fn target_of(first: &Entry, to: &Path) -> io::Result<(PathBuf, PathBuf)> {
     let root_name = relative(&first.path)?;
     let is_folder = first.kind == Kind::Folder;
-    if root_name.components().count() > 1 || root_name.as_os_str().is_empty() && !is_folder {
+    // The first entry must be the archive's root. Only a folder may be unnamed, like `./`.
+    let is_nested = root_name.components().count() > 1;
+    let is_unnamed_file = root_name.as_os_str().is_empty() && !is_folder;
+    if is_nested || is_unnamed_file {
         return Err(refused(&root_name, "this archive entry is outside the requested path"));
     }
 
     // A trailing `/` or `/.` says that `to` must be a folder.
     let spelled_path = to.as_os_str().as_bytes();
     let names_folder = spelled_path.ends_with(b"/") || spelled_path.ends_with(b"/.");
-    let resolved = follow(to)?;
+    let resolved = resolve_link(to)?;
     let target = match fs::metadata(&resolved) {
         Ok(metadata) if metadata.is_dir() => resolved.join(&root_name).components().collect(),
         Ok(_) if is_folder => return Err(refused(to, "a folder cannot replace a file")),
@@ -127,7 +129,7 @@ fn target_of(first: &Entry, to: &Path) -> io::Result<(PathBuf, PathBuf)> {
 }
 
 /// Follows symbolic links at the end of the path, even if the last link is dangling.
-fn follow(path: &Path) -> io::Result<PathBuf> {
+fn resolve_link(path: &Path) -> io::Result<PathBuf> {
     let mut real: PathBuf = path.components().collect();
     for _ in 0..LINKS_MAX {
         let Ok(target) = fs::read_link(&real) else { return Ok(real) };
@@ -194,7 +196,7 @@ impl Placing {
             if existing.is_none() {
                 DirBuilder::new().mode(0o700).create(path)?;
                 // Set the new folder's owner.
-                self.own(path, &entry)?;
+                self.set_owner(path, &entry)?;
             }
             // Queue the folder to get its mode and time at the end, since unpacking its content
             // would disturb them. An existing folder keeps its own, unless the caller wants them
@@ -228,8 +230,9 @@ impl Placing {
     ) -> io::Result<(u32, u32)> {
         let owner = |metadata: &fs::Metadata| (metadata.uid(), metadata.gid());
         Ok(match (self.owners, existing) {
-            // If the files stay with this process's user, the result is never used.
+            // Keep the archive's ids. For `CurrentUser`, the later steps ignore them.
             (Owners::CurrentUser | Owners::FromArchive, _) => (entry.uid, entry.gid),
+            // A replaced file keeps its owner.
             (_, Some(existing)) => owner(existing),
             (Owners::User(uid, gid), None) => (uid, gid),
             (Owners::OfFolder, None) => owner(&fs::metadata(folder_of(path))?),
@@ -259,7 +262,7 @@ impl Placing {
             }
             Kind::Symlink => {
                 symlink(OsStr::from_bytes(&entry.link), temporary)?;
-                self.own(temporary, entry)?;
+                self.set_owner(temporary, entry)?;
             }
             Kind::HardLink => fs::hard_link(self.path_of(&entry.link)?, temporary)?,
             #[cfg(target_os = "linux")]
@@ -279,7 +282,7 @@ impl Placing {
     }
 
     /// Sets the owner of a folder or a symbolic link, unless the files belong to this process.
-    fn own(&self, path: &Path, entry: &Entry) -> io::Result<()> {
+    fn set_owner(&self, path: &Path, entry: &Entry) -> io::Result<()> {
         match self.owners {
             Owners::CurrentUser => Ok(()),
             _ => ignore_unmapped_id(lchown(path, Some(entry.uid), Some(entry.gid))).map(drop),
@@ -295,8 +298,8 @@ impl Placing {
         let is_owner_set = self.owners != Owners::CurrentUser
             && ignore_unmapped_id(fchown(file, Some(entry.uid), Some(entry.gid)))?;
 
-        // Extended attributes can grant privileges, so restore them only if the file has got the
-        // owner that the archive names, and not one that the caller has chosen.
+        // Extended attributes can grant privileges, so restore them only if the file has its
+        // original owner. Except with `FromArchive`, the ids in `entry` have already been replaced.
         let keeps_privileges = is_owner_set && self.owners == Owners::FromArchive;
         if keeps_privileges {
             entry.check_acl()?;

@@ -20,49 +20,55 @@ const READ_FILES_MAX: u64 = 4_000;
 
 /// Summarizes the folder `top`, so that it can be compared with its copy on another machine.
 ///
-/// Returns 256 sums of file sizes, and the folder's total size and digest. The digest shows whether
-/// the folders are equal. The sums show whether the copy is incomplete: if one of them is lower
-/// there, the copy lacks data. With a single sum, extra files could make up for missing ones.
+/// Spreads the files over 256 buckets by name, and returns the bytes in each bucket. If the copy
+/// has fewer bytes in any bucket, it lacks data. With a single total, extra files could hide
+/// missing ones. Also returns the total size, and a digest that shows whether the folders are
+/// equal.
 ///
 /// # Errors
 /// This process may not look there, or the disk fails.
 pub fn of(top: &Path) -> io::Result<(Vec<u64>, FolderSize)> {
     let mut sums = EMPTY.to_vec();
-    let mut size = FolderSize::default();
+    let mut total = FolderSize::default();
     let mut files = 0;
     for_each_file(top, |path, name, metadata| {
-        // The hash of the file's name selects its sum. One byte is added, so that empty files
-        // count.
+        // One byte is added, so that empty files count.
         let bytes = metadata.len() + 1;
         let bucket = usize::from(digest(&SHA256, name.as_os_str().as_bytes()).as_ref()[0]);
         sums[bucket] = sums[bucket].saturating_add(bytes);
 
-        // The size and the digest exclude `.git`, which differs even between faithful copies.
+        // The total and the digest exclude `.git`, which differs even between faithful copies.
         if !is_in_git(name) {
-            size.bytes = size.bytes.saturating_add(bytes);
-            // As in rsync, hash only the name, the length and the modification time for now.
+            total.bytes = total.bytes.saturating_add(bytes);
+            // Like rsync, this pass uses only the name, the length and the modification time.
             let reads_content = false;
-            size.digest ^= hash(path, name, metadata, reads_content);
+            total.digest ^= hash(path, name, metadata, reads_content);
             files += 1;
         }
     })?;
 
-    // If there are few enough files, compute the digest again with their contents. Which files are
-    // read must not depend on the order of the walk, which differs between machines.
     if files <= READ_FILES_MAX {
-        // If the folder is too large to read completely, read only the files that fit into an equal
-        // share of the budget.
+        // If the folder is too large to read completely, give each file an equal share of the
+        // budget. The choice of files must not depend on the order of the walk, which differs
+        // between machines.
         let length_max =
-            if size.bytes <= READ_BYTES_MAX { READ_BYTES_MAX } else { READ_BYTES_MAX / files };
-        size.digest = 0;
-        for_each_file(top, |path, name, metadata| {
-            if !is_in_git(name) {
-                let reads_content = metadata.len() <= length_max;
-                size.digest ^= hash(path, name, metadata, reads_content);
-            }
-        })?;
+            if total.bytes <= READ_BYTES_MAX { READ_BYTES_MAX } else { READ_BYTES_MAX / files };
+        total.digest = digest_with_contents(top, length_max)?;
     }
-    Ok((sums, size))
+    Ok((sums, total))
+}
+
+/// Computes the digest of the folder `top` without `.git`, including the content of each file that
+/// has at most `length_max` bytes.
+fn digest_with_contents(top: &Path, length_max: u64) -> io::Result<u64> {
+    let mut folder_digest = 0;
+    for_each_file(top, |path, name, metadata| {
+        if !is_in_git(name) {
+            let reads_content = metadata.len() <= length_max;
+            folder_digest ^= hash(path, name, metadata, reads_content);
+        }
+    })?;
+    Ok(folder_digest)
 }
 
 fn is_in_git(name: &Path) -> bool {

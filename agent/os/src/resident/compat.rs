@@ -1,16 +1,8 @@
-//! Upgrades the two proxy processes of a node, if they still run the old release f15b0fb3.
+//! Upgrades the proxy processes `discod links` and `discod ingress` of the old release f15b0fb3.
 //!
-//! `discod links` forwards connections between services, and `discod ingress` serves HTTP. In an
-//! upgrade, a new process (the *successor*) takes over the listening sockets while the old one
-//! finishes its connections. The old release has no support for that: it reports neither its
-//! process id nor its connections, and hands over no sockets. So this module asks the kernel
-//! instead.
-//!
-//! The old `discod links` exits, and cuts its connections, if its socket file `links.sock` is
-//! replaced. The successor therefore listens at `links.current` until the old process has exited.
-//!
-//! The old ingress does not ask its clients to reconnect, so a client that never pauses for 30
-//! seconds keeps it running.
+//! In an upgrade, a new process (the *successor*) takes over the listening sockets while the old
+//! one finishes its connections. The old release reports neither its process id nor its
+//! connections, and hands over no sockets. So this module asks the kernel instead.
 
 use super::{ProcessFiles, listens};
 use crate::syscall::{self, ProcessHandle};
@@ -55,6 +47,9 @@ pub(super) fn predecessor(files: &ProcessFiles<'_>) -> io::Result<Option<PathBuf
 }
 
 /// Like [`ProcessFiles::promote`], if the current process is a `discod links` of that release.
+///
+/// The old `discod links` exits, and cuts its connections, if its socket file `links.sock` is
+/// replaced. The successor therefore listens at `links.current` until the old process has exited.
 ///
 /// # Errors
 /// The folder cannot be used.
@@ -120,7 +115,8 @@ impl InspectedProcess {
     pub fn open(pid: u32, users: &[u32]) -> io::Result<InspectedProcess> {
         let started = syscall::process_started(pid).ok_or(ErrorKind::NotFound)?;
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        // The start time shows that the status was read from this process.
+        // The pid may have been reused since its start time was read. `open` compares the start
+        // time again, which also proves that `status` belongs to the same process.
         let handle = ProcessHandle::open(pid, started)?.ok_or(ErrorKind::NotFound)?;
 
         let ids = status
@@ -170,7 +166,7 @@ impl InspectedProcess {
         for number in self.tcp_sockets()? {
             match pidfd_getfd(&self.handle, number, PidfdGetfdFlags::empty()) {
                 // The process may have closed or reused the number meanwhile, so check that this is
-                // a listening TCP socket.
+                // a listening TCP socket. Only a TCP socket has the option `TCP_NODELAY`.
                 Ok(socket)
                     if sockopt::socket_acceptconn(&socket) == Ok(true)
                         && sockopt::tcp_nodelay(&socket).is_ok() =>

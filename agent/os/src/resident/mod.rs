@@ -1,18 +1,9 @@
-//! The life cycle of the processes that outlive the daemon: the runner, `discod links` and
-//! `discod ingress`.
+//! The life cycle of the processes that outlive the daemon: the runner (which runs the tasks), and
+//! the proxies `discod links` and `discod ingress`.
 //!
-//! Each listens on a Unix socket, at which the next daemon finds it again. The runner changes its
-//! program in place, because it must stay the parent of its tasks. The other two hold TLS sessions,
-//! which cannot move to another program. So a successor starts beside them, and the predecessor
-//! stays until its connections have closed. The names of the sockets in the data dir say which
-//! process is which. They change by link(2) and rename(2) only, so a daemon that dies leaves a
-//! state that the next daemon can read:
-//!
-//! | name | process |
-//! |---|---|
-//! | `ROLE.sock` | the current one |
-//! | `ROLE.next` | a successor that is being prepared |
-//! | `ROLE.PID.old` | a predecessor |
+//! Each listens on a Unix socket in the data dir, at which the next daemon finds it again. To
+//! upgrade a proxy, a *successor* starts beside it. The old process, the *predecessor*, stays until
+//! its connections have closed.
 
 pub mod compat;
 
@@ -131,6 +122,19 @@ pub fn launch(mut command: Command, role: ResidentProcess) -> io::Result<()> {
 }
 
 /// The files of `discod links` or `discod ingress` in the daemon's data dir.
+///
+/// A proxy holds TLS sessions, which cannot move to another program, so an upgrade needs a second
+/// process. (The runner instead replaces its program in place, because it must stay the parent of
+/// its tasks.) The socket's name shows each process's role:
+///
+/// | name | process |
+/// |---|---|
+/// | `ROLE.sock` | the current one |
+/// | `ROLE.next` | a successor that is being prepared |
+/// | `ROLE.PID.old` | a predecessor |
+///
+/// The names change only by link(2) and rename(2), so a daemon that dies leaves a state that the
+/// next daemon can read.
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessFiles<'a> {
     pub folder: &'a Path,
@@ -165,6 +169,7 @@ impl ProcessFiles<'_> {
     /// # Errors
     /// The folder cannot be used.
     pub fn predecessors(&self) -> io::Result<Vec<PathBuf>> {
+        // A predecessor's socket is named `ROLE.PID.old`, except for one of the old release.
         let mut running = Vec::from_iter(compat::predecessor(self)?);
         let inode = |path: &Path| fs::symlink_metadata(path).ok().map(|metadata| metadata.ino());
         for entry in fs::read_dir(self.folder)? {
@@ -174,7 +179,8 @@ impl ProcessFiles<'_> {
                 continue;
             }
 
-            // Skip the current process, which also has an `.old` name if `promote` was interrupted.
+            // Delete the name if nothing listens there, or if it is a hard link to the current
+            // process's socket. An interrupted upgrade can leave such a link.
             if listens(&path) && inode(&path) != inode(&self.current()) {
                 running.push(path)
             } else {

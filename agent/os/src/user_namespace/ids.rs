@@ -146,13 +146,16 @@ impl IdRanges {
     /// # Errors
     /// One of the two programs cannot be run, or refuses the mapping.
     pub fn write_id_maps(&self, pid: u32, map: IdMap) -> Result<(), IdsError> {
-        for (kind, program, table) in &self.tables {
+        // There is one entry for the user ids, and one for the group ids.
+        for (kind, program_path, table) in &self.tables {
             // The parent namespace is the machine's own, so its ids need no translation. The
             // programs take the numbers of a `uid_map` file as their arguments.
             let parent_map = IdMap::Identity;
             let text = table.text(map, parent_map);
-            let output =
-                Command::new(program).arg(pid.to_string()).args(text.split_whitespace()).output();
+            let output = Command::new(program_path)
+                .arg(pid.to_string())
+                .args(text.split_whitespace())
+                .output();
             let output =
                 output.map_err(|error| IdsError::CannotRun { program: kind.program, error })?;
             if !output.status.success() {
@@ -177,7 +180,12 @@ pub fn map(pid: u32, map: IdMap) -> Result<(), IdsError> {
 }
 
 impl Kind {
-    /// Reads the user's ranges from this kind's file. Fails if they have too few ids.
+    /// Reads the user's ranges of subordinate ids from `self.file`, which is /etc/subuid or
+    /// /etc/subgid.
+    ///
+    /// # Errors
+    /// The file is unreadable, or gives the user too few ids. For the second case, the error
+    /// suggests a `usermod` command, with its option and the first free id.
     fn ranges(&self, name: &str, uid: u32) -> Result<Vec<Range>, IdsError> {
         let text = match fs::read_to_string(self.file) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -242,11 +250,9 @@ impl Table {
             inside = inside.saturating_add(range.count);
         }
 
-        // A container may be told to run with our user's id, as in `--user $(id -u)`, so that id
-        // should also be valid inside. So far, the valid ids are `0..inside`. A large id, like
-        // 1234567 from a directory service, is not among them. In that case, take the last machine
-        // id off the last range, and map 1234567 to it. Do so only if the ids up to 65535
-        // (`SPARE_ID`) stay valid inside.
+        // So far, the ids `0..inside` are valid in the namespace. For `--user $(id -u)` to work,
+        // our user's id must be valid too, even if it is as large as 1234567. Such an id is mapped
+        // to the last subordinate id, provided that the ids 0 to 65535 all stay valid.
         let is_own_number_unmapped = self.own_id >= inside;
         let can_spare_an_id = inside > SPARE_ID + 1;
         if let Some((_, last)) = rows.last_mut()
@@ -265,27 +271,30 @@ impl Table {
     /// whose parent namespace has the mapping `outer_map`. Each line has the first id inside, the
     /// first id in the parent, and the count.
     ///
-    /// There are three mappings. With `Identity`, ids are those of the machine. With `Root`, our
-    /// user is 0, and the subordinate ids follow from 1. `KeepId` is like `Root`, but our user
-    /// keeps its id, say 1000. To make room for that, `Root`'s 1000 becomes the otherwise unused
-    /// 65535 (`SPARE_ID`), and `Root`'s 65535 becomes 0.
+    /// With `Identity`, ids are those of the machine. For a user with the id 1000, the other two
+    /// mappings differ in only three ids:
+    ///
+    /// | machine id | `Root` | `KeepId` |
+    /// |---|---|---|
+    /// | the user's own | 0 | 1000 |
+    /// | the 1000th subordinate id | 1000 | 65535 (`SPARE_ID`) |
+    /// | the 65535th subordinate id | 65535 | 0 |
     fn text(&self, map: IdMap, outer_map: IdMap) -> String {
-        // Each of the three ids that `KeepId` moves needs a line of its own. 0 already has one, so
-        // split the ranges around the other two.
-        let borders = match [map, outer_map].contains(&IdMap::KeepId) {
+        // With `KeepId`, these three ids each need a line of their own. The user's own id is
+        // already a row by itself, so split the rows around the other two.
+        let split_points = match [map, outer_map].contains(&IdMap::KeepId) {
             true => vec![self.own_id, self.own_id + 1, SPARE_ID, SPARE_ID + 1],
             false => Vec::new(),
         };
 
         let mut text = String::new();
-        // Walk through the ids as `Root` numbers them: each row maps the ids from `start` to the
-        // `range` of machine ids. `id_under` translates `id` to either of the two mappings.
+        // `start` and `id` are ids under `Root`, and `range` has the corresponding machine ids.
         for (start, range) in self.rows() {
             let end = start.saturating_add(range.count);
             let mut id = start;
             while id < end {
                 let next =
-                    borders.iter().copied().filter(|border| *border > id).fold(end, u32::min);
+                    split_points.iter().copied().filter(|point| *point > id).fold(end, u32::min);
                 let id_under = |map| match map {
                     IdMap::Root => id,
                     IdMap::KeepId => self.to_keep_id(id),

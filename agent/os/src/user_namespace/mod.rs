@@ -77,15 +77,16 @@ fn forbidden_by(read: impl Fn(&str) -> Option<String>) -> Option<String> {
 /// As [`map`], or user namespaces are forbidden.
 pub fn enter_new(ids: IdMap) -> io::Result<()> {
     let parent_pid = std::process::id();
-    let (mut go_reader, go) = io::pipe()?;
+    // The parent writes a byte to this pipe once it has entered the namespace.
+    let (mut entered_reader, entered_writer) = io::pipe()?;
     // Fork a child that stays outside, because only a process outside the namespace can write its
     // id maps.
     let mapper_pid = match syscall::fork()? {
         Fork::Parent { child } => child,
         Fork::Child => {
-            drop(go);
-            let is_inside = go_reader.read(&mut [0]).is_ok_and(|read| read == 1);
-            let mapped = if is_inside {
+            drop(entered_writer);
+            let has_parent_entered = entered_reader.read(&mut [0]).is_ok_and(|read| read == 1);
+            let mapped = if has_parent_entered {
                 map(parent_pid, ids).map_err(String::from)
             } else {
                 Err("the namespace is missing".into())
@@ -101,10 +102,10 @@ pub fn enter_new(ids: IdMap) -> io::Result<()> {
     };
 
     // Enter the namespace, and let the child map the ids.
-    let entered = syscall::new_user_namespace().and_then(|()| (&go).write_all(&[1]));
-    drop(go);
+    let entered = syscall::new_user_namespace().and_then(|()| (&entered_writer).write_all(&[1]));
+    drop(entered_writer);
     let status = wait_for(mapper_pid);
-
+    // If a kernel setting forbids user namespaces, name that setting instead of the raw error.
     entered.map_err(|error| forbidden().map_or(error, io::Error::other))?;
     if status == Some(ChildStatus::Code(0)) {
         Ok(())

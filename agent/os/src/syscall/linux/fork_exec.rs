@@ -160,13 +160,15 @@ impl HeldChild {
         let go = self.go.take().expect("only `release` takes it, and `release` consumes self");
         // This write fails if the child has already exited. In that case the child may have written
         // the reason to the `failure` pipe.
-        let signal_result = (&go).write_all(&[1]);
+        let write_result = (&go).write_all(&[1]);
 
+        // A failure report has one byte for the step that failed, and four for the errno.
         let mut report = [0; 5];
         match self.failure.read_exact(&mut report) {
             // A successful exec closes the pipe, so end-of-file without a report means that the
             // program has started.
-            Err(_) => signal_result.map_err(|source| {
+            Err(_) => write_result.map_err(|source| {
+                // The child died before it was released, so report its first step as failed.
                 wait_for(self.pid);
                 failed(ExecStep::Session, source)
             }),
@@ -206,12 +208,13 @@ const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
 /// Like fork(2), but the child begins in new namespaces and in a control group. Moving it into the
 /// group later would take about 10 ms.
-fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
+fn fork_into(clone_flags: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
     // SAFETY: an all-zero `struct clone_args` is a valid value: it means fork(2).
     let mut arguments: libc::clone_args = unsafe { std::mem::zeroed() };
-    arguments.flags = u64::from(namespaces);
-    // With CLONE_PARENT, the child inherits the signal, and the kernel refuses another.
-    if namespaces & libc::CLONE_PARENT.cast_unsigned() == 0 {
+    arguments.flags = u64::from(clone_flags);
+    // Ask for SIGCHLD when the child exits. With CLONE_PARENT, the child inherits this process's
+    // exit signal instead, and clone3(2) fails if one is given.
+    if clone_flags & libc::CLONE_PARENT.cast_unsigned() == 0 {
         arguments.exit_signal = libc::SIGCHLD as u64;
     }
     if let Some(group) = group {

@@ -188,18 +188,23 @@ fn program(child: u32) -> Vec<u8> {
     let pid_position = pid_position.addr() - start.addr();
     code[pid_position..pid_position + 4].copy_from_slice(&child.to_ne_bytes());
 
-    // The ELF header.
+    // The ELF header begins with the magic number, and says: 64 bits, little-endian, version 1.
     let total = HEADERS + length as u64;
     let mut file = b"\x7fELF\x02\x01\x01".to_vec();
     file.resize(16, 0);
+    // e_type (an executable) and e_machine, then e_version.
     file.extend([2_u16, MACHINE].map(u16::to_le_bytes).as_flattened());
     file.extend(1_u32.to_le_bytes());
+    // e_entry, e_phoff (the program header follows) and e_shoff (no sections), then e_flags.
     file.extend([ADDRESS + HEADERS, 64, 0].map(u64::to_le_bytes).as_flattened());
     file.extend(0_u32.to_le_bytes());
+    // e_ehsize, e_phentsize, e_phnum, and three fields about sections.
     file.extend([64_u16, 56, 1, 0, 0, 0].map(u16::to_le_bytes).as_flattened());
 
     // The program header: one loadable segment that is readable and executable.
+    // p_type (PT_LOAD) and p_flags (PF_R + PF_X).
     file.extend([1_u32, 5].map(u32::to_le_bytes).as_flattened());
+    // p_offset, p_vaddr, p_paddr, p_filesz, p_memsz and p_align.
     file.extend([0, ADDRESS, ADDRESS, total, total, 4096].map(u64::to_le_bytes).as_flattened());
 
     file.extend(code);

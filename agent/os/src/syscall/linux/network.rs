@@ -54,17 +54,20 @@ pub fn open_tun(name: &str) -> io::Result<File> {
 pub const PACKET_PEER: [u8; 6] = [2, 0xd1, 0x5c, 2, 0, 1];
 
 /// Opens a socket for the IPv4 packets of an interface (packet(7)). At one end of a veth pair, it
-/// stands in for a TUN device. An Ethernet header lies between `struct virtio_net_hdr` and packet.
+/// stands in for a TUN device.
+///
+/// Each frame on the socket has three parts: a `struct virtio_net_hdr`, an Ethernet header, and the
+/// IP packet.
 ///
 /// # Errors
 /// As socket(2) and bind(2).
 pub fn open_packet_socket(interface: u32) -> io::Result<OwnedFd> {
     const PACKET_VNET_HDR: i32 = 15;
-    const WAITING_BYTES: usize = 4 << 20;
+    const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
     set_option(&socket, libc::SOL_PACKET, PACKET_VNET_HDR, 1)?;
-    sockopt::set_socket_recv_buffer_size(&socket, WAITING_BYTES)?;
+    sockopt::set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER_BYTES)?;
 
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,

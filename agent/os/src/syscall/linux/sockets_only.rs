@@ -95,7 +95,7 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
         // With this flag, sending connects a socket.
         (SYS_sendto, 3, Without(MSG_FASTOPEN)),
         (SYS_sendmsg, 2, Without(MSG_FASTOPEN)),
-        // A socket for datagrams could send to any address.
+        // Forbid the type bits of datagram sockets, which could send to any address.
         (SYS_socketpair, 1, Without(SOCK_TYPE_MASK & !(SOCK_STREAM | SOCK_SEQPACKET))),
         (SYS_mmap, 2, Without(PROT_EXEC)),
         (SYS_mprotect, 2, Without(PROT_EXEC)),
@@ -103,21 +103,24 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
         (SYS_fcntl, 1, OneOf(&[F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD_CLOEXEC])),
         (SYS_clone, 0, With(CLONE_THREAD)),
         (SYS_prctl, 0, OneOf(&[PR_SET_NAME])),
+        // The pid 0 means this process.
         (SYS_prlimit64, 0, OneOf(&[0])),
         // abort(3), in glibc and in musl.
         (SYS_tgkill, 0, OneOf(&[own_pid])),
         (SYS_tkill, 1, OneOf(&[SIGABRT])),
     ];
 
-    // Check the architecture, then the limited calls, then the calls that are always allowed.
+    // Refuse calls of any architecture but this machine's. The last two arguments of `jump` say how
+    // many instructions to skip if the test is true, and if it is false.
     let mut program =
         vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 1, 0), refuse(ENOSYS), load(NUMBER)];
     for (call, position, argument) in limited {
-        let verdict = judge(&argument);
-        let length = u8::try_from(verdict.len() + 1).expect("it is short");
+        // For this call, load the argument and check it. For any other call, skip both.
+        let check = check_argument(&argument);
+        let skipped = u8::try_from(check.len() + 1).expect("it is short");
         program
-            .extend([jump(BPF_JEQ, number(call), 0, length), load(FIRST_ARGUMENT + 8 * position)]);
-        program.extend(verdict);
+            .extend([jump(BPF_JEQ, number(call), 0, skipped), load(FIRST_ARGUMENT + 8 * position)]);
+        program.extend(check);
     }
     program.extend(ALLOWED.iter().copied().flatten().flat_map(|call| allow_if(number(*call))));
     // A filter cannot read the flags of clone3(2). After ENOSYS, glibc uses clone(2).
@@ -127,7 +130,7 @@ fn filter(own_pid: c_int) -> Vec<Instruction> {
 
 /// Returns instructions that allow the call if the loaded argument meets the condition, and refuse
 /// it otherwise.
-fn judge(argument: &Argument) -> Vec<Instruction> {
+fn check_argument(argument: &Argument) -> Vec<Instruction> {
     let mut verdict = match argument {
         Argument::OneOf(values) => {
             values.iter().flat_map(|value| allow_if(value.cast_unsigned())).collect()
