@@ -8,7 +8,7 @@
 use crate::{
     CheckSummary, Error, RepositorySecret, RepositoryStorage, VerificationJournal,
     format::{BlobKind, Id, NodeKind},
-    repository::{Prefetch, Repository, damaged, fetch, pack_name, place_error},
+    repository::{OnDamage, Prefetch, Repository, damaged, fetch, pack_name, storage_error},
     unpack::{Buffers, Sink, Unpacker},
     walk::DEPTH_MAX,
 };
@@ -36,33 +36,28 @@ impl CheckSample {
         u32::from(u16::from_be_bytes(bytes).wrapping_sub(self.first)) < self.count
     }
 
-    /// Lists the repository's files that belong to this sample, with their lengths.
-    ///
-    /// A sample is a range of two-byte prefixes, and `has` tests whether a prefix lies in it. The
-    /// result has each file whose id starts with such a prefix, and the files that a backup has
-    /// just written.
+    /// Lists the repository's files that are in this sample, with their lengths. For example, a
+    /// sample may have all files whose ids begin with `12f0` to `1310`. The files that a backup has
+    /// just written are always included.
     fn files(&self, storage: &mut dyn RepositoryStorage) -> Result<BTreeMap<String, u64>, Error> {
-        // Packs lie in subfolders that are named after the first byte of their id. List only the
-        // subfolders in which some second byte completes a prefix of the sample.
-        let first_bytes = Vec::from_iter(
-            (0..=u8::MAX).filter(|high| (0..=u8::MAX).any(|low| self.has([*high, low]))),
-        );
-        let mut files = packs_in(storage, &first_bytes)?;
-
-        // A backup reads neither earlier snapshots nor superseded index files, so nothing else
-        // would notice their damage.
+        let mut files = packs_in(storage, &self.pack_folders())?;
+        // Include index files and snapshots. Backups never read the old ones, so their damage would
+        // otherwise go unnoticed.
         for folder in ["index", "snapshots"] {
-            files.extend(storage.list(folder).map_err(place_error("list", folder))?);
+            files.extend(storage.list(folder).map_err(storage_error("list", folder))?);
         }
-
         files.retain(|(name, _)| id_of(name).is_some_and(|id| self.has([id.0[0], id.0[1]])));
-        Ok(self
-            .written
-            .iter()
-            .filter(|(name, _)| id_of(name).is_some())
-            .cloned()
-            .chain(files)
-            .collect())
+
+        let just_written = self.written.iter().filter(|(name, _)| id_of(name).is_some());
+        Ok(just_written.cloned().chain(files).collect())
+    }
+
+    /// Returns the subfolders that may have packs of this sample. A pack's subfolder is the first
+    /// byte of its id.
+    fn pack_folders(&self) -> Vec<u8> {
+        (0..=u8::MAX)
+            .filter(|first| (0..=u8::MAX).any(|second| self.has([*first, second])))
+            .collect()
     }
 }
 
@@ -104,8 +99,7 @@ pub fn read_back(
     if let Some(snapshot) = snapshot {
         let mut repository = Repository::open(storage, secret)?;
         let tree = repository.snapshot(snapshot)?.tree;
-        // `false` means that damaged index files are not skipped.
-        repository.load_index(false)?;
+        repository.load_index(OnDamage::Fail)?;
         // `needed` has one entry for each item in the index, to mark those that the snapshot uses.
         let mut check =
             Check { needed: vec![None; repository.index.len()], repository, checked: &mut checked };
@@ -144,16 +138,18 @@ impl Check<'_, '_> {
         }
 
         // Folders with the same content share one tree, so this tree may have been visited already.
-        if self.needed[self.repository.position(id)?].replace(BlobKind::Tree)
-            == Some(BlobKind::Tree)
-        {
+        let position = self.repository.position(id)?;
+        if self.needed[position] == Some(BlobKind::Tree) {
             return Ok(());
         }
+        self.needed[position] = Some(BlobKind::Tree);
 
         for node in self.repository.nodes(id)? {
             let node = node?;
             self.checked.files += u64::from(node.kind != NodeKind::Dir);
             for chunk in node.content.iter().flatten() {
+                // A chunk may have the same bytes as a tree that is verified already. Keep that
+                // mark.
                 self.needed[self.repository.position(chunk)?].get_or_insert(BlobKind::Data);
             }
             if let Some(tree) = &node.subtree {
@@ -163,62 +159,86 @@ impl Check<'_, '_> {
         Ok(())
     }
 
-    /// Verifies the chunks that are marked as needed, unless `journal` lists them as verified.
-    /// Reads one pack (a repository file with many chunks) at a time.
+    /// Verifies the chunks that are marked as needed, one pack at a time. Skips those that
+    /// `journal` lists as verified.
     ///
     /// `files` lists the repository files that must be verified as a whole. If a chunk's pack is
     /// among them, one read does both checks, and the pack is removed from `files`.
     fn chunks(
-        self,
+        mut self,
         files: &mut BTreeMap<String, u64>,
         journal: &mut VerificationJournal,
     ) -> Result<(), Error> {
-        let Check { mut repository, needed, checked } = self;
-        repository.release_buffers();
-
-        // Find the index positions of the chunks to read, and announce the amount of work. The
-        // packs in `files` have already been announced.
-        let mut positions = Vec::new();
-        for (position, _) in (0u32..).zip(needed).filter(|(_, kind)| *kind == Some(BlobKind::Data))
-        {
-            let (pack, blob) = repository.locate(position as usize)?;
-            if journal.has_chunk(&pack, blob.offset) {
-                continue;
-            }
-            positions.push(position);
-            checked.bytes += blob.plain_length();
-            if !files.contains_key(&pack_name(&pack)) {
-                repository.storage.will_process(blob.length.into());
-            }
-        }
-        // Sort the chunks by their stored location, so that most requests fetch several chunks.
-        positions.sort_unstable_by_key(|position| repository.index.order(*position as usize));
+        // All trees have been read, so free their cache.
+        self.repository.release_buffers();
+        let positions = self.take_unverified_chunks(files, journal)?;
 
         let mut remaining = &positions[..];
         while let Some(first) = remaining.first() {
-            let (pack, _) = repository.locate(*first as usize)?;
+            let (pack, _) = self.repository.locate(*first as usize)?;
             let is_in_pack = |position: &&u32| {
-                let location = repository.index.at(**position as usize);
+                let location = self.repository.index.at(**position as usize);
                 location.is_some_and(|(its_pack, _)| its_pack == pack)
             };
-            let in_pack;
-            (in_pack, remaining) =
-                remaining.split_at(remaining.iter().take_while(is_in_pack).count());
+            let count = remaining.iter().take_while(is_in_pack).count();
+            self.verify_in_pack(pack, &remaining[..count], files, journal)?;
+            remaining = &remaining[count..];
+        }
+        Ok(())
+    }
 
-            let whole_file = files.remove_entry(&pack_name(&pack));
-            if let Some((name, length)) = &whole_file {
-                repository.release_buffers();
-                read_pack(&mut repository, name, *length, in_pack)?;
-                journal.add_file(&pack);
+    /// Returns the index positions of the needed chunks that `journal` does not list yet, sorted by
+    /// pack and offset. Adds their sizes to the total for progress reports, except in the packs in
+    /// `files`, which that total includes already.
+    fn take_unverified_chunks(
+        &mut self,
+        files: &BTreeMap<String, u64>,
+        journal: &mut VerificationJournal,
+    ) -> Result<Vec<u32>, Error> {
+        let mut positions = Vec::new();
+        for (position, kind) in std::mem::take(&mut self.needed).into_iter().enumerate() {
+            if kind != Some(BlobKind::Data) {
+                continue;
             }
-            for position in in_pack {
-                let (_, blob) = repository.locate(*position as usize)?;
-                if whole_file.is_none() {
-                    repository.stream(pack, &[blob], Prefetch::Chunks, &mut |_| ())?;
-                    repository.storage.has_processed(blob.length.into());
-                }
-                journal.add_chunk(&pack, blob.offset);
+            let (pack, blob) = self.repository.locate(position)?;
+            if journal.has_chunk(&pack, blob.offset) {
+                continue;
             }
+            positions.push(position as u32);
+            self.checked.bytes += blob.plain_length();
+            if !files.contains_key(&pack_name(&pack)) {
+                self.repository.storage.will_process(blob.length.into());
+            }
+        }
+        // In this order, most requests fetch several chunks.
+        positions.sort_unstable_by_key(|position| self.repository.index.order(*position as usize));
+        Ok(positions)
+    }
+
+    /// Verifies the chunks of `pack` at these index `positions`, and records them in `journal`. If
+    /// the pack is in `files`, also verifies it as a whole, and removes it from `files`.
+    fn verify_in_pack(
+        &mut self,
+        pack: Id,
+        positions: &[u32],
+        files: &mut BTreeMap<String, u64>,
+        journal: &mut VerificationJournal,
+    ) -> Result<(), Error> {
+        let repository = &mut self.repository;
+        let whole_file = files.remove_entry(&pack_name(&pack));
+        if let Some((name, length)) = &whole_file {
+            // `read_pack` has buffers of its own.
+            repository.release_buffers();
+            read_pack(repository, name, *length, positions)?;
+            journal.add_file(&pack);
+        }
+        for position in positions {
+            let (_, blob) = repository.locate(*position as usize)?;
+            if whole_file.is_none() {
+                repository.stream(pack, &[blob], Prefetch::Chunks, &mut |_| ())?;
+                repository.storage.has_processed(blob.length.into());
+            }
+            journal.add_chunk(&pack, blob.offset);
         }
         Ok(())
     }
@@ -265,9 +285,14 @@ fn read_whole(
     }
 }
 
+/// Lists the names and lengths of all packs in the repository.
+pub(crate) fn all_packs(storage: &mut dyn RepositoryStorage) -> Result<Vec<(String, u64)>, Error> {
+    packs_in(storage, &Vec::from_iter(0..=u8::MAX))
+}
+
 /// Lists the names and lengths of the packs whose ids begin with one of the bytes in `folders`. The
 /// result may include other packs too.
-pub(crate) fn packs_in(
+fn packs_in(
     storage: &mut dyn RepositoryStorage,
     folders: &[u8],
 ) -> Result<Vec<(String, u64)>, Error> {
@@ -277,7 +302,7 @@ pub(crate) fn packs_in(
         if folders.len() > 4 { storage.list("data").unwrap_or_default() } else { Vec::new() };
     if packs.is_empty() {
         for folder in folders.iter().map(|byte| format!("data/{byte:02x}")) {
-            packs.extend(storage.list(&folder).map_err(place_error("list", &folder))?);
+            packs.extend(storage.list(&folder).map_err(storage_error("list", &folder))?);
         }
     }
     packs.retain(|(name, _)| crate::is_name(name));

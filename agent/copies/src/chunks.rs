@@ -243,9 +243,9 @@ impl Chunk<'_> {
         self.is_held.then(|| &self.buffer[..self.length])
     }
 
-    /// Reads a chunk that is too long to be held in memory a second time, and passes its parts to
-    /// `visit`. Returns false if the file has changed since the first read, so that the chunk's id
-    /// does not describe the visited bytes.
+    /// Reads a long chunk from its file again, and passes its parts to `visit`. Returns false if
+    /// the file has changed since the first read, so that the chunk's id does not describe the
+    /// visited bytes.
     ///
     /// The caller then tries again with `recomputes_id`. The chunk then takes its id, length and
     /// fingerprint from the bytes that are read now (possibly none), so the result is always true.
@@ -259,8 +259,7 @@ impl Chunk<'_> {
         let mut fingerprint = [0; 16];
         let mut length = 0;
 
-        // A short part means that the file has ended.
-        while length < self.length && length.is_multiple_of(PART_BYTES) {
+        while length < self.length {
             let unfilled = &mut self.buffer[..PART_BYTES.min(self.length - length)];
             let part =
                 read_part(self.file, self.start + length as u64, unfilled).map_err(self.failed)?;
@@ -268,9 +267,17 @@ impl Chunk<'_> {
                 break;
             }
             visit(part)?;
-            digest.iter_mut().for_each(|digest| digest.update(part));
+            if let Some(digest) = &mut digest {
+                digest.update(part);
+            }
+            // `self.fingerprints` is the keyed function that computes fingerprints.
             self.fingerprints.add(&mut fingerprint, part);
             length += part.len();
+
+            // A short part means that the chunk or the file has ended.
+            if part.len() < PART_BYTES {
+                break;
+            }
         }
 
         if let Some(digest) = digest {

@@ -1,20 +1,19 @@
-//! Makes a backup of folders that services are using. It walks the folders in several *passes*.
-//! The first passes upload most of the data while the services run. For the last pass the services
-//! are paused, and the remaining changes are saved on this machine ("held") for a later upload.
+//! Makes a backup of folders that services are using, by walking the folders in several passes.
+//! The first passes upload most of the data while the services run. For the final pass the services
+//! are paused, and the remaining changes are saved on this machine for a later upload.
 //!
-//! Each pass writes a *draft*: a temporary list of the files that it has found. The struct `Copy`
-//! (not the trait) is the state of one running backup.
+//! Each pass writes a *draft*: a temporary list of the files that it has found.
 
 use crate::{
     CopyOptions, CopySummary, Error, RepositorySecret, RepositoryStorage,
     chunks::Chunker,
     draft::{Draft, DraftWriter},
     finish::{FileCounts, SnapshotFinisher},
-    format::{SnapshotFile, Time},
+    format::{Id, SnapshotFile, Time},
     packs::Packs,
     parent,
     pause::{HeldChanges, Pause, PauseControl},
-    repository::Repository,
+    repository::{OnDamage, Repository},
     spool::Spool,
     walk::{SourceFolder, Walk},
 };
@@ -55,13 +54,15 @@ pub fn copy(
     options: &CopyOptions,
     pause: &mut dyn FnMut(bool) -> io::Result<()>,
 ) -> Result<CopySummary, Error> {
-    let mut sources =
-        folders.iter().map(|(name, path)| top(name, path)).collect::<Result<Vec<_>, _>>()?;
+    let mut sources = folders
+        .iter()
+        .map(|(name, path)| open_source(name, path))
+        .collect::<Result<Vec<_>, _>>()?;
     sources.sort_unstable_by_key(|top| top.name);
     let paths: Vec<String> = sources.iter().map(|top| format!("/{}", top.name)).collect();
 
     let mut repository = Repository::open(storage, secret)?;
-    repository.load_index(false)?;
+    repository.load_index(OnDamage::Fail)?;
     // Data that the index lists is not stored again, so make sure that its packs still exist.
     repository.check_packs()?;
 
@@ -87,49 +88,33 @@ pub fn copy(
     packs.index_early();
     let chunker = Chunker::new(secret.chunk_seed());
     let held = HeldChanges::new(spool, sources.iter().map(|top| top.folder.as_fd()))?;
-    let mut copy = Copy {
+    let mut backup = Backup {
         repository,
         packs,
         chunker,
         held,
         options,
-        tops: sources,
+        sources,
         draft: draft.finish()?,
-        since: changed_since,
+        last_pass_began_at: changed_since,
     };
-    copy.read_running()?;
+    backup.run_passes_while_running()?;
     let paused =
-        if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
+        if options.pause_max.is_zero() { Duration::ZERO } else { backup.run_final_pass(pause)? };
 
-    // Store the data that was cloned or copied aside during the pause, and build restic's trees
-    // from the last draft.
-    let Copy { mut repository, mut packs, chunker, held, draft, since: changed_since, .. } = copy;
+    let Backup { mut repository, mut packs, chunker, held, draft, last_pass_began_at, .. } = backup;
     let is_cloned = held.is_cloned;
-    packs.upload(repository.storage)?;
-    let mut finisher = SnapshotFinisher {
-        repository: &mut repository,
-        packs: &mut packs,
-        chunker,
-        held,
-        draft,
-        zeros: None,
-        counts: FileCounts::default(),
-    };
-    let tree = finisher.tree(0, Path::new(""))?;
-    let FileCounts { files, bytes, skipped_devices } = finisher.counts;
-    drop(finisher);
-    packs.flush(&mut repository)?;
+    let (tree, FileCounts { files, bytes, skipped_devices }) =
+        store_remaining_data(&mut repository, &mut packs, chunker, held, draft)?;
 
     // Write the snapshot last, when all the data that it refers to is stored.
-    let hostname = options.host.clone();
-    let tags = options.tags.clone();
     let snapshot = SnapshotFile {
-        time: changed_since,
+        time: last_pass_began_at,
         parent: parent.map(|(id, _)| id),
         tree,
         paths,
-        hostname,
-        tags,
+        hostname: options.host.clone(),
+        tags: options.tags.clone(),
         origins,
         has_container_ids: true,
     };
@@ -145,8 +130,34 @@ pub fn copy(
     })
 }
 
+/// Uploads the changes that were saved locally during the pause (`held`), and the listings of all
+/// folders in the last `draft`. Returns the id of the root listing, and the totals.
+fn store_remaining_data<'a>(
+    repository: &mut Repository<'a>,
+    packs: &mut Packs<'a>,
+    chunker: Chunker,
+    held: HeldChanges<'a>,
+    draft: Draft<'a>,
+) -> Result<(Id, FileCounts), Error> {
+    packs.upload(repository.storage)?;
+    let mut finisher = SnapshotFinisher {
+        repository,
+        packs,
+        chunker,
+        held,
+        draft,
+        zeros: None,
+        counts: FileCounts::default(),
+    };
+    let tree = finisher.tree(0, Path::new(""))?;
+    let counts = finisher.counts;
+    drop(finisher);
+    packs.flush(repository)?;
+    Ok((tree, counts))
+}
+
 /// Validates the name of a folder to back up, and opens the folder.
-fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
+fn open_source<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
     let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
     if name.is_empty()
         || name.starts_with('.')
@@ -164,35 +175,49 @@ fn top<'a>(name: &'a str, path: &'a Path) -> Result<SourceFolder<'a>, Error> {
 }
 
 /// A backup in progress.
-struct Copy<'a> {
+struct Backup<'a> {
     repository: Repository<'a>,
     packs: Packs<'a>,
     held: HeldChanges<'a>,
     chunker: Chunker,
     options: &'a CopyOptions,
-    tops: Vec<SourceFolder<'a>>,
+    sources: Vec<SourceFolder<'a>>,
     /// The files that the last pass has found. Before the first pass, the files of the previous
     /// backup.
     draft: Draft<'a>,
-    /// When the last pass began.
-    since: Time,
+    /// Read from the clock for file times, so that it can be compared with those.
+    last_pass_began_at: Time,
 }
 
-impl<'a> Copy<'a> {
+/// The role of one pass over the folders.
+enum Pass<'r, 'a> {
+    /// Compares the folders with the previous backup.
+    First,
+    /// Compares the folders with the pass before, while the services still run.
+    Repeated,
+    /// Like `Repeated`, but the services are paused.
+    Final(&'r mut Pause<'a>),
+}
+
+impl<'a> Backup<'a> {
     /// Backs up the folders while the services run, in repeated passes that each store what has
     /// changed since the one before. Stops once a pass is quick enough that the next one should fit
     /// into the pause of the services, or after `PASSES_MAX` passes. If no pause is allowed, makes
     /// one pass.
-    fn read_running(&mut self) -> Result<(), Error> {
-        for pass in 1..=PASSES_MAX {
-            let pass_began_at = now();
-            let started = Instant::now();
+    fn run_passes_while_running(&mut self) -> Result<(), Error> {
+        for number in 1..=PASSES_MAX {
+            // The next pass compares `began_at` with the files' timestamps.
+            let began_at = now();
+            let stopwatch = Instant::now();
             // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write
             // to a mapped page updates the file's timestamps only if the page was clean.
             self.flush()?;
-            self.draft = self.pass(pass == 1, None)?.finish()?;
-            self.since = pass_began_at;
-            if self.options.pause_max.is_zero() || started.elapsed() < self.options.pause_max / 2 {
+            let pass = if number == 1 { Pass::First } else { Pass::Repeated };
+            self.draft = self.run_pass(pass)?.finish()?;
+            self.last_pass_began_at = began_at;
+
+            if self.options.pause_max.is_zero() || stopwatch.elapsed() < self.options.pause_max / 2
+            {
                 break;
             }
         }
@@ -200,75 +225,71 @@ impl<'a> Copy<'a> {
     }
 
     /// Makes the last, consistent pass over the folders: pauses the services with `set_paused`,
-    /// clones or locally copies what has changed since the previous pass, and resumes them, also
-    /// after an error. Returns the length of the pause. Does not use the network.
-    fn read_paused(&mut self, set_paused: PauseControl<'a>) -> Result<Duration, Error> {
-        // A clone waits until the file's dirty pages are on the disk, so write most of them while
-        // the services still run.
-        for _ in 0..FLUSHES_MAX {
-            if !self.held.is_cloned || self.flush()? < QUICK_FLUSH {
-                break;
-            }
+    /// saves on this machine what has changed since the previous pass, and resumes the services,
+    /// also after an error. Returns the length of the pause. Does not use the network.
+    fn run_final_pass(&mut self, set_paused: PauseControl<'a>) -> Result<Duration, Error> {
+        let uses_reflinks = self.held.is_cloned;
+        if uses_reflinks {
+            self.flush_until_quick()?;
         }
 
         let mut pause = Pause::begin(set_paused, self.options.pause_max)?;
-        let draft = self.pass(false, Some(&mut pause));
+        let draft = self.run_pass(Pass::Final(&mut pause));
         let paused = pause.end()?;
         self.draft = draft?.finish()?;
         Ok(paused)
     }
 
+    /// Flushes the file systems repeatedly, until few dirty pages are left. A reflink copy waits
+    /// until its file's dirty pages are on the disk, which would otherwise prolong the pause.
+    fn flush_until_quick(&self) -> Result<(), Error> {
+        for _ in 0..FLUSHES_MAX {
+            let duration = self.flush()?;
+            if duration < QUICK_FLUSH {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Flushes the file systems of all folders to disk. Returns how long that took.
     fn flush(&self) -> Result<Duration, Error> {
         let started = Instant::now();
-        self.tops.iter().try_for_each(|top| {
+        self.sources.iter().try_for_each(|top| {
             syncfs(&top.folder).map_err(|error| top.failed(b"", error.into()))
         })?;
         Ok(started.elapsed())
     }
 
-    /// Walks all folders once, and returns the new draft (list of files). A file is read only if it
-    /// differs from the old draft.
-    ///
-    /// In the first pass (`is_first`), the old draft describes the previous backup. In later
-    /// passes, it comes from the pass before. `pause` is `None` while the services are running.
-    fn pass(
-        &mut self,
-        is_first: bool,
-        mut pause: Option<&mut Pause<'a>>,
-    ) -> Result<DraftWriter<'a>, Error> {
-        // `chunker` cuts files into chunks, and `packs` uploads them. During the pause, changes go
-        // to the local store `held` instead.
-        let Copy { repository, packs, chunker, held, options, tops, draft: old, since } = self;
-        // The new draft is written to temporary storage (a `Spool`).
-        let mut new = DraftWriter::new(Spool::new(options))?;
+    /// Walks all source folders once, and returns the new draft. A file is read only if it has
+    /// changed since the old draft was made.
+    fn run_pass(&mut self, pass: Pass<'_, 'a>) -> Result<DraftWriter<'a>, Error> {
+        let is_first_pass = matches!(pass, Pass::First);
+        let mut pause = match pass {
+            Pass::Final(pause) => Some(pause),
+            Pass::First | Pass::Repeated => None,
+        };
 
-        // `tops` are the top-level folders to back up. `since` is when the previous pass began: a
-        // file that was modified after that is read again.
-        for top in tops {
-            let skip = &options.skip;
-            let since = *since;
-            let pause = pause.as_deref_mut();
-            Walk {
-                repository,
-                packs,
-                chunker,
-                held,
-                skip,
-                only: options.only.as_deref(),
-                old,
-                new: &mut new,
-                since,
-                // The first pass cuts a changed file into chunks from its start. Later passes keep
-                // the file's unchanged chunks.
-                is_first_pass: is_first,
-                pause,
-                top,
+        let mut new_draft = DraftWriter::new(Spool::new(self.options))?;
+        for source in &self.sources {
+            let walk = Walk {
+                repository: &mut self.repository,
+                packs: &mut self.packs,
+                chunker: &mut self.chunker,
+                held: &mut self.held,
+                skip: &self.options.skip,
+                only: self.options.only.as_deref(),
+                old: &mut self.draft,
+                new: &mut new_draft,
+                since: self.last_pass_began_at,
+                is_first_pass,
+                pause: pause.as_deref_mut(),
+                top: source,
                 path: Vec::new(),
-            }
-            .run()?;
+            };
+            walk.run()?;
         }
-        Ok(new)
+        Ok(new_draft)
     }
 }
 

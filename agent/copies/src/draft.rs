@@ -209,19 +209,22 @@ impl Draft<'_> {
         let metadata =
             FileMetadata { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
 
-        let [depth, average, is_cloned, pieces] = self.numbers()?.map(|number| number as usize);
+        // `is_cloned` is 1 if a reflink copy of the file was made. Pieces are the ranges of its
+        // content.
+        let [depth, average_chunk_length, is_cloned, piece_count] =
+            self.numbers()?.map(|number| number as usize);
         let [name, target, attributes] = [self.bytes()?, self.bytes()?, self.bytes()?];
         let attributes =
             if attributes.is_empty() { Vec::new() } else { serde_json::from_slice(&attributes)? };
 
-        let pieces = (0..pieces).map(|_| self.piece()).collect::<io::Result<_>>()?;
+        let pieces = (0..piece_count).map(|_| self.piece()).collect::<io::Result<_>>()?;
         Ok(Some(DraftEntry {
             depth,
             name,
             metadata,
             target,
             attributes,
-            average_chunk_length: average,
+            average_chunk_length,
             is_cloned: is_cloned == 1,
             pieces,
         }))

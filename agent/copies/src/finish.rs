@@ -39,11 +39,8 @@ pub(crate) struct FileCounts {
 
 impl SnapshotFinisher<'_, '_> {
     /// Stores one folder as a restic tree, including its subfolders, and returns the tree's id. The
-    /// folder's entries come next in the draft (the list of files from the last pass), at this
-    /// `depth`. `path` is the folder's path in the snapshot, for error messages.
-    ///
-    /// Sockets and devices other than overlayfs whiteouts are left out, and the devices are
-    /// counted.
+    /// folder's entries come next in the draft, at this `depth`. `path` is the folder's path in the
+    /// snapshot, for error messages.
     pub(crate) fn tree(&mut self, depth: usize, path: &Path) -> Result<Id, Error> {
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         let mut tree = TreeBuilder::new();
@@ -53,7 +50,9 @@ impl SnapshotFinisher<'_, '_> {
             match node.kind {
                 NodeKind::Dir => node.subtree = Some(self.tree(depth + 1, &path)?),
                 NodeKind::File => self.content(entry, &mut node, &path)?,
+                // `CharDevice` is only the device 0:0, with which overlayfs marks a deleted file.
                 NodeKind::Symlink | NodeKind::Fifo | NodeKind::CharDevice => {}
+                // Sockets and all other devices are left out.
                 NodeKind::Other => {
                     let is_socket =
                         FileType::from_raw_mode(entry.metadata.mode) == FileType::Socket;

@@ -91,31 +91,31 @@ impl Index {
 
     /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in
     /// memory, because the process that makes a backup never reads the blobs that it has written.
-    /// Only the index file records the location.
     pub(crate) fn add(&mut self, id: &Id) {
-        // To save memory, the index keeps only the first half of each id. Inserting into the sorted
-        // list is slow, so new ids first collect in the set `fresh`.
+        // Inserting into the sorted list is slow, so new ids first collect in the set `fresh`.
         self.fresh.insert(id_prefix(id));
-        if self.fresh.len() < (self.sorted.len() / 16).clamp(FRESH_MIN, FRESH_MAX) {
-            return;
+        if self.fresh.len() >= (self.sorted.len() / 16).clamp(FRESH_MIN, FRESH_MAX) {
+            self.merge_fresh();
         }
+    }
 
-        // Merge the set into the sorted list. These entries have no location.
-        let blob = |half| Blob {
-            prefix: half,
-            pack: u32::MAX,
-            offset: 0,
-            length: 0,
-            uncompressed_length: 0,
-        };
-        let mut end = self.sorted.len();
-        self.sorted.resize(end + self.fresh.len(), blob(IdPrefix::default()));
-        // Merge from the back, so that each entry moves once.
-        for (smaller_count, half) in std::mem::take(&mut self.fresh).into_iter().enumerate().rev() {
-            let position = self.sorted[..end].partition_point(|blob| blob.prefix < half);
-            self.sorted.copy_within(position..end, position + smaller_count + 1);
-            self.sorted[position + smaller_count] = blob(half);
-            end = position;
+    /// Moves the ids in the set `fresh` into the list `sorted`, in place. Fills the enlarged list
+    /// from its end, so that each entry moves only once.
+    fn merge_fresh(&mut self) {
+        let without_location =
+            |prefix| Blob { prefix, pack: u32::MAX, offset: 0, length: 0, uncompressed_length: 0 };
+        let mut unmoved_end = self.sorted.len();
+        let mut free_slots = self.fresh.len();
+        self.sorted.resize(unmoved_end + free_slots, without_location(IdPrefix::default()));
+
+        for prefix in std::mem::take(&mut self.fresh).into_iter().rev() {
+            // Shift the greater entries past all free slots, and put this id just before them.
+            let first_greater =
+                self.sorted[..unmoved_end].partition_point(|blob| blob.prefix < prefix);
+            self.sorted.copy_within(first_greater..unmoved_end, first_greater + free_slots);
+            free_slots -= 1;
+            self.sorted[first_greater + free_slots] = without_location(prefix);
+            unmoved_end = first_greater;
         }
     }
 
@@ -125,8 +125,8 @@ impl Index {
 
     /// The position of this id in the sorted index. The position is valid until something is added.
     pub(crate) fn position(&self, id: &Id) -> Option<usize> {
-        let half = id_prefix(id);
-        self.sorted.binary_search_by_key(&half, |blob| blob.prefix).ok()
+        let prefix = id_prefix(id);
+        self.sorted.binary_search_by_key(&prefix, |blob| blob.prefix).ok()
     }
 
     /// Returns the pack that contains the blob at this position of the index, and the blob's

@@ -44,7 +44,7 @@ mod unpack;
 mod walk;
 
 use format::{Config, Id};
-use repository::{Repository, place_error};
+use repository::{Repository, storage_error};
 use seal::sha256;
 use std::{
     io,
@@ -155,28 +155,29 @@ pub struct Snapshot {
     pub folders: Vec<String>,
 }
 
-/// Creates an empty repository in `storage`, encrypted with `secret`. If it already exists, only
-/// replaces a lost key file or `config`.
+/// Makes sure that `storage` has the two files that make it a repository, encrypted with `secret`:
+/// a key file and `config`. Any backups that are there already stay as they are.
 ///
 /// # Errors
 /// An operation on `storage` failed, or it already holds a repository that is damaged or has a
 /// different secret.
 pub fn create(storage: &mut dyn RepositoryStorage, secret: &RepositorySecret) -> Result<(), Error> {
-    let exists = match storage.get("config", 0, 0) {
+    let has_config = match storage.get("config", 0, 0) {
         Ok(_) => true,
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        Err(error) => return Err(place_error("read", "config")(error)),
+        Err(error) => return Err(storage_error("read", "config")(error)),
     };
-    if exists && Repository::open(storage, secret)?.has_key_file()? {
+    if has_config && Repository::open(storage, secret)?.has_key_file()? {
         return Ok(());
     }
 
     let mut put = |name: &str, bytes: &[u8]| {
-        storage.put(name, bytes.len() as u64, &mut &*bytes).map_err(place_error("write", name))
+        storage.put(name, bytes.len() as u64, &mut &*bytes).map_err(storage_error("write", name))
     };
-    let key = secret.key_file(copy::now().into());
+    let created_at = copy::now();
+    let key = secret.key_file(created_at.into());
     put(&format!("keys/{}", Id(sha256(&key))), &key)?;
-    if exists {
+    if has_config {
         return Ok(());
     }
 

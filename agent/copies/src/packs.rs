@@ -1,9 +1,8 @@
-//! Collects blobs (chunks of files, and folder listings called trees) in larger files, called
-//! packs, and uploads the packs to the backup repository. Index files list each pack's blobs.
+//! Collects *blobs* (chunks of files, and folder listings called trees) in larger files, called
+//! *packs*, and uploads the packs to the backup repository. Index files list each pack's blobs.
 //!
-//! A pack is first built in a local file. It cannot be uploaded before it is complete, because its
-//! name is the digest of its whole content. At the end of a backup, the services that use the data
-//! are paused briefly. Finished packs then stay here, because a slow upload would prolong that.
+//! A pack is built in a temporary file, and uploaded only when it is complete, because its name is
+//! the digest of its whole content.
 
 use crate::{
     Error, RepositoryStorage,
@@ -12,7 +11,7 @@ use crate::{
     index::Index,
     merge,
     pieces::PART_BYTES,
-    repository::{Repository, pack_name, place_error},
+    repository::{Repository, pack_name, storage_error},
     seal::{Cipher, Key, NONCE_BYTES, TAG_BYTES, random, sha256},
     spool::Spool,
     tree::BuiltTree,
@@ -36,8 +35,13 @@ const INDEX_PACKS: usize = 32;
 /// Positions in `Packs::open`.
 const CHUNKS: usize = 0;
 const TREES: usize = 1;
-const OTHER: usize = 2;
+const JSON_FILE: usize = 2;
 const JSON_PART_BYTES: usize = 64 << 10;
+/// The longest entry in a pack's header: a byte of flags, two lengths and an id.
+const HEADER_ENTRY_BYTES_MAX: usize = 1 + 4 + 4 + 32;
+/// The flags of a blob in a pack's header.
+const TREE_FLAG: u8 = 1;
+const COMPRESSED_FLAG: u8 = 2;
 
 pub(crate) struct Packs<'a> {
     spool: Spool<'a>,
@@ -48,7 +52,8 @@ pub(crate) struct Packs<'a> {
     /// The open packs. Chunks and trees go into separate packs, because restic reads them
     /// differently. The third is an index or a snapshot, which is written like a pack's only blob.
     open: [Option<Pack>; 3],
-    /// Finished packs that are not in the repository yet.
+    /// Finished packs that are not in the repository yet. While the services are paused, packs stay
+    /// here, because a slow upload would prolong the pause.
     waiting: Vec<(File, u64, IndexPack)>,
     /// Packs that are uploaded, but not listed in an index file yet.
     unlisted: IndexFile,
@@ -69,7 +74,7 @@ struct Pack {
 /// [`Packs::commit`] is called. Otherwise the next blob overwrites it.
 struct NewBlob {
     /// The position of the blob's pack in `Packs::open`.
-    pack: usize,
+    slot: usize,
     cipher: Cipher,
     /// The digest and the length of the pack, with what is written of this blob.
     digest: digest::Context,
@@ -151,7 +156,7 @@ impl<'a> Packs<'a> {
             BuiltTree::Compressed { id, .. } if repository.index.has(&id) => Ok(id),
             // A large tree was compressed while it was built, so it only needs to be encrypted.
             BuiltTree::Compressed { id, plain_length, bytes } => {
-                let mut blob = self.begin(TREES)?;
+                let mut blob = self.begin_blob(TREES)?;
                 bytes
                     .chunks(PART_BYTES)
                     .try_for_each(|part| self.push(&mut blob, part, Compression::Never))?;
@@ -189,8 +194,9 @@ impl<'a> Packs<'a> {
     /// If the file has changed in between, a second attempt stores the bytes that are there now,
     /// and gives the chunk their id.
     fn add_from_file(&mut self, index: &mut Index, chunk: &mut Chunk<'_>) -> Result<(), Error> {
-        for recomputes_id in [false, true] {
-            let mut blob = self.begin(CHUNKS)?;
+        for attempt in 1..=2 {
+            let recomputes_id = attempt == 2;
+            let mut blob = self.begin_blob(CHUNKS)?;
             let mut push = |part: &[u8]| self.push(&mut blob, part, Compression::Always);
             let matches_id = chunk.read_again(recomputes_id, &mut push)?;
 
@@ -225,8 +231,8 @@ impl<'a> Packs<'a> {
         storage: &mut dyn RepositoryStorage,
         existing_packs: Vec<IndexPack>,
     ) -> Result<(), Error> {
-        self.finish(false)?;
-        self.finish(true)?;
+        self.finish(CHUNKS)?;
+        self.finish(TREES)?;
         self.upload(storage)?;
         self.unlisted.packs.extend(existing_packs);
         self.list(storage)
@@ -236,15 +242,15 @@ impl<'a> Packs<'a> {
     fn append(&mut self, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
         let compression =
             if bytes.len() > PART_BYTES { Compression::Always } else { Compression::IfItPays };
-        let mut blob = self.begin(if kind == BlobKind::Tree { TREES } else { CHUNKS })?;
+        let mut blob = self.begin_blob(if kind == BlobKind::Tree { TREES } else { CHUNKS })?;
         bytes.chunks(PART_BYTES).try_for_each(|part| self.push(&mut blob, part, compression))?;
         self.commit(blob, id)
     }
 
-    /// Starts a new blob at the end of the open pack `slot`, which is `CHUNKS`, `TREES` or `OTHER`.
-    /// Creates the pack's temporary file if necessary, and puts the blob's random nonce into the
-    /// buffer.
-    fn begin(&mut self, slot: usize) -> Result<NewBlob, Error> {
+    /// Starts a new blob at the end of one of the open packs. `slot` selects the pack, as an index
+    /// into `self.open`. Creates the pack's temporary file if necessary, and puts the blob's random
+    /// nonce into the buffer.
+    fn begin_blob(&mut self, slot: usize) -> Result<NewBlob, Error> {
         let pack = match &mut self.open[slot] {
             Some(pack) => pack,
             empty_slot => empty_slot.insert(Pack {
@@ -258,9 +264,11 @@ impl<'a> Packs<'a> {
         let nonce = self.buffer.first_chunk_mut().expect("the buffer has room for a nonce");
         random(nonce);
         let cipher = self.key.cipher(nonce);
+        // The blob works on copies of the pack's digest and length, so that the pack is unchanged
+        // if the blob is abandoned.
         let digest = pack.digest.clone();
         Ok(NewBlob {
-            pack: slot,
+            slot,
             cipher,
             digest,
             end: pack.length,
@@ -285,22 +293,29 @@ impl<'a> Packs<'a> {
 
         let temporary_file_error = self.temporary_file_error();
         let output = &mut self.buffer[blob.buffered..];
-        let mut length = part.len();
-        if compression != Compression::Never {
-            length =
-                self.compressor.compress_to_buffer(part, output).map_err(temporary_file_error)?;
-        }
+        let compress =
+            || self.compressor.compress_to_buffer(part, output).map_err(temporary_file_error);
+        let compressed_length = match compression {
+            Compression::Never => None,
+            Compression::Always => Some(compress()?),
+            // This is used only for a blob with a single part. It must save more than 1/32, because
+            // photos and archives barely compress, and are faster to read as they are.
+            Compression::IfItPays => {
+                Some(compress()?).filter(|length| *length < part.len() - part.len() / 32)
+            }
+        };
 
-        // Use the compressed form if it is required, or saves more than 1/32. Photos and archives
-        // barely compress, and are faster to read as they are.
-        if compression == Compression::Always || length < part.len() - part.len() / 32 {
-            // Restic records the original length only for compressed blobs; 0 means "not
-            // compressed".
-            blob.uncompressed_length += part.len() as u32;
-        } else {
-            length = part.len();
-            output[..length].copy_from_slice(part);
-        }
+        let length = match compressed_length {
+            Some(length) => {
+                // Restic records the original length only for compressed blobs.
+                blob.uncompressed_length += part.len() as u32;
+                length
+            }
+            None => {
+                output[..part.len()].copy_from_slice(part);
+                part.len()
+            }
+        };
 
         blob.cipher.encrypt(&mut output[..length]);
         blob.buffered += length;
@@ -309,7 +324,7 @@ impl<'a> Packs<'a> {
 
     /// Writes the buffered bytes of a blob to the pack's file.
     fn write_buffer(&self, blob: &mut NewBlob) -> Result<(), Error> {
-        let pack = self.open[blob.pack].as_ref();
+        let pack = self.open[blob.slot].as_ref();
         let bytes = &self.buffer[..std::mem::take(&mut blob.buffered)];
         let written = pack.expect("`begin` has opened it").file.write_all_at(bytes, blob.end);
         blob.digest.update(bytes);
@@ -324,55 +339,40 @@ impl<'a> Packs<'a> {
         self.write_buffer(blob)
     }
 
-    /// Completes `blob`, and makes it part of its pack under this `id`. Until then, the next blob
-    /// would overwrite it. Queues the pack for upload if it is full.
+    /// Completes `blob`, whose bytes were written after the end of its pack, and extends the pack
+    /// to include the blob under this `id`. Queues the pack for upload if it is full.
     fn commit(&mut self, mut blob: NewBlob, id: Id) -> Result<(), Error> {
         self.write_end(&mut blob)?;
-        let is_tree = blob.pack == TREES;
-        let pack = self.open[blob.pack].as_mut().expect("`begin` has opened it");
+        let pack = self.open[blob.slot].as_mut().expect("`begin` has opened it");
         let length = blob.end - pack.length;
         pack.blobs.push(IndexBlob {
             id,
-            kind: if is_tree { BlobKind::Tree } else { BlobKind::Data },
+            kind: if blob.slot == TREES { BlobKind::Tree } else { BlobKind::Data },
             offset: pack.length.try_into().expect("a pack is far below 4 GiB"),
             length: length as u32,
             uncompressed_length: blob.uncompressed_length,
         });
 
-        (pack.digest, pack.length) = (blob.digest, blob.end);
+        // The blob has tracked what the pack's digest and length are with the blob included.
+        pack.digest = blob.digest;
+        pack.length = blob.end;
         self.new_bytes += length;
         let is_full = pack.length >= PACK_BYTES || pack.blobs.len() >= INDEX_BLOBS;
-        if is_full { self.finish(is_tree) } else { Ok(()) }
+        if is_full { self.finish(blob.slot) } else { Ok(()) }
     }
 
-    /// Finishes the open pack of trees or of chunks: appends the list of its blobs, and queues the
-    /// pack for upload.
-    fn finish(&mut self, is_tree: bool) -> Result<(), Error> {
-        let open = self.open[usize::from(is_tree)].take();
+    /// Finishes the open pack in `slot` (`CHUNKS` or `TREES`): appends the list of its blobs, and
+    /// queues the pack for upload.
+    fn finish(&mut self, slot: usize) -> Result<(), Error> {
+        let open = self.open[slot].take();
         let Some(mut pack) = open.filter(|pack| !pack.blobs.is_empty()) else { return Ok(()) };
 
-        // Build restic's pack header: the type, lengths and id of each blob.
-        let mut header = Vec::with_capacity(NONCE_BYTES + pack.blobs.len() * 41 + TAG_BYTES + 4);
-        header.resize(NONCE_BYTES, 0);
-        for blob in &pack.blobs {
-            let is_compressed = blob.uncompressed_length > 0;
-            header.push(u8::from(is_tree) + if is_compressed { 2 } else { 0 });
-            header.extend(blob.length.to_le_bytes());
-            if is_compressed {
-                header.extend(blob.uncompressed_length.to_le_bytes());
-            }
-            header.extend(blob.id.0);
-        }
-
-        // Append the encrypted header, followed by its length.
-        self.key.seal_in_place(&mut header);
-        header.extend((header.len() as u32).to_le_bytes());
+        let header = self.encode_header(&pack.blobs);
         pack.file.write_all_at(&header, pack.length).map_err(self.temporary_file_error())?;
         pack.digest.update(&header);
         pack.length += header.len() as u64;
 
-        // Truncate the file, because a blob that was not committed may have left bytes after the
-        // header.
+        // An abandoned blob may have left bytes beyond the header, so truncate the file.
         pack.file.set_len(pack.length).map_err(self.temporary_file_error())?;
         pack.blobs.shrink_to_fit();
 
@@ -384,13 +384,35 @@ impl<'a> Packs<'a> {
         Ok(())
     }
 
+    /// Encodes the end of a pack, which restic calls its header: the encrypted list of its `blobs`,
+    /// followed by the length of that list.
+    fn encode_header(&self, blobs: &[IndexBlob]) -> Vec<u8> {
+        let list_bytes_max = NONCE_BYTES + blobs.len() * HEADER_ENTRY_BYTES_MAX + TAG_BYTES;
+        let mut header = Vec::with_capacity(list_bytes_max + size_of::<u32>());
+        header.resize(NONCE_BYTES, 0);
+        for blob in blobs {
+            let is_compressed = blob.uncompressed_length > 0;
+            let kind_flag = if blob.kind == BlobKind::Tree { TREE_FLAG } else { 0 };
+            header.push(if is_compressed { kind_flag | COMPRESSED_FLAG } else { kind_flag });
+            header.extend(blob.length.to_le_bytes());
+            if is_compressed {
+                header.extend(blob.uncompressed_length.to_le_bytes());
+            }
+            header.extend(blob.id.0);
+        }
+
+        self.key.seal_in_place(&mut header);
+        header.extend((header.len() as u32).to_le_bytes());
+        header
+    }
+
     /// Uploads the finished packs to the repository. Once enough of them have accumulated, also
     /// lists them in an index file, so that the next backup can reuse them if this one is
     /// interrupted.
     pub(crate) fn upload(&mut self, storage: &mut dyn RepositoryStorage) -> Result<(), Error> {
         for (mut file, length, pack) in self.waiting.drain(..) {
             let name = pack_name(&pack.id);
-            storage.put(&name, length, &mut file).map_err(place_error("write", &name))?;
+            storage.put(&name, length, &mut file).map_err(storage_error("write", &name))?;
             self.unlisted.packs.push(pack);
         }
 
@@ -406,8 +428,8 @@ impl<'a> Packs<'a> {
     /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to
     /// their blobs. Also merges small index files if there are enough of them.
     pub(crate) fn flush(&mut self, repository: &mut Repository<'_>) -> Result<(), Error> {
-        self.finish(false)?;
-        self.finish(true)?;
+        self.finish(CHUNKS)?;
+        self.finish(TREES)?;
         // The last packs are listed below, so they need no index file of their own.
         self.packs_per_index = INDEX_PACKS;
         self.upload(repository.storage)?;
@@ -425,37 +447,36 @@ impl<'a> Packs<'a> {
     }
 
     /// Uploads `content` to `folder` as compressed and encrypted JSON, and returns the file's id.
-    /// Used for the files that are not packs: indexes and snapshots.
+    /// Used for index files and snapshots.
     pub(crate) fn write(
         &mut self,
         storage: &mut dyn RepositoryStorage,
         folder: &str,
         content: &impl Serialize,
     ) -> Result<Id, Error> {
-        // Such a file is encrypted like a blob, so build it as the only blob of a temporary pack.
-        // `OTHER` is the slot for that pack in `self.open`, beside those for chunks and trees.
-        let mut blob = self.begin(OTHER)?;
+        // Such a file is encrypted exactly like one blob, so reuse the code that writes blobs.
+        let mut blob = self.begin_blob(JSON_FILE)?;
         // A first byte of 2 means that the rest is compressed.
         self.push(&mut blob, &[2], Compression::Never)?;
-
-        let failed = self.temporary_file_error();
-        // `Frames` is a writer that compresses its input with zstd, and appends it to the blob.
-        let mut json = BufWriter::with_capacity(JSON_PART_BYTES, Frames(self, &mut blob));
-        let result = serde_json::to_writer(&mut json, content).map_err(io::Error::from);
-        result
-            .and_then(|()| json.flush())
-            .map_err(|error| error.downcast().unwrap_or_else(failed))?;
-        drop(json);
+        self.push_json(&mut blob, content)?;
         self.write_end(&mut blob)?;
 
-        let mut file = self.open[OTHER].take().expect("`begin` has opened it").file;
+        let mut file = self.open[JSON_FILE].take().expect("`begin` has opened it").file;
+        let file_length = blob.end;
         let id = Id::from(blob.digest);
         let name = format!("{folder}/{id}");
-        // The only blob ends where the file does, so `blob.end` is the file's length. `place_error`
-        // adds the action and the file's name to an error of the storage.
-        storage.put(&name, blob.end, &mut file).map_err(place_error("write", &name))?;
-        self.new_bytes += blob.end;
+        storage.put(&name, file_length, &mut file).map_err(storage_error("write", &name))?;
+        self.new_bytes += file_length;
         Ok(id)
+    }
+
+    /// Appends `content` to `blob` as compressed JSON, without holding the whole text in memory.
+    fn push_json(&mut self, blob: &mut NewBlob, content: &impl Serialize) -> Result<(), Error> {
+        let failed = self.temporary_file_error();
+        let mut json = BufWriter::with_capacity(JSON_PART_BYTES, CompressingWriter(self, blob));
+        let written = serde_json::to_writer(&mut json, content).map_err(io::Error::from);
+        // The writer wraps this crate's errors in `io::Error`, so unwrap them again.
+        written.and_then(|()| json.flush()).map_err(|error| error.downcast().unwrap_or_else(failed))
     }
 
     fn temporary_file_error(&self) -> impl FnOnce(io::Error) -> Error + use<'a> {
@@ -465,9 +486,9 @@ impl<'a> Packs<'a> {
 }
 
 /// A writer that compresses its input into a blob, one zstd frame per write.
-struct Frames<'r, 'a>(&'r mut Packs<'a>, &'r mut NewBlob);
+struct CompressingWriter<'r, 'a>(&'r mut Packs<'a>, &'r mut NewBlob);
 
-impl Write for Frames<'_, '_> {
+impl Write for CompressingWriter<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = &bytes[..bytes.len().min(PART_BYTES)];
         self.0.push(self.1, part, Compression::Always).map_err(io::Error::other)?;

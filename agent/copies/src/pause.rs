@@ -1,13 +1,8 @@
-//! To get a consistent backup, the services that use the data are paused for its last step. This
-//! module keeps that pause short: changed data is only captured ("held") on this machine, and is
-//! cut into chunks, hashed and compressed afterwards.
+//! For a consistent backup, the services that use the data are paused during its last step. To keep
+//! that pause short, changed data is only saved on this machine, and is processed afterwards.
 //!
-//! If the file system supports it, a changed file is cloned (ioctl_ficlone(2)), which reads none of
-//! its data. Otherwise the file is compared with its earlier chunks, and the parts that differ are
-//! copied to a temporary file ("set aside").
-//!
-//! A clone takes time for each extent of the file, and what the services overwrite while a clone
-//! exists becomes new extents. So each clone is closed as soon as it is read.
+//! If the file system supports it, a changed file is *cloned*: it gets a reflink copy, which reads
+//! no data. Otherwise its changed ranges are copied to a temporary file ("set aside").
 
 use crate::{Error, pieces::FilePiece, spool::Spool};
 use rustix::{
@@ -28,7 +23,7 @@ use std::{
 const CLONE_BYTES_MIN: u64 = 256 << 10;
 /// Cloning requires free disk space: a quarter of the clones' total size, or this much if that is
 /// less. While a clone exists, the services need new space for all that they overwrite.
-const ROOM_ENOUGH: u64 = 4 << 30;
+const REQUIRED_FREE_BYTES_MAX: u64 = 4 << 30;
 /// Each clone needs a descriptor. This many are left for folders and packs.
 const OTHER_DESCRIPTORS: u64 = 512;
 const BUFFER_BYTES: u64 = 128 << 10;
@@ -86,7 +81,8 @@ pub(crate) struct HeldChanges<'a> {
     /// A temporary file with the changed parts of the files that were not cloned.
     pub aside: File,
     aside_bytes: u64,
-    /// In the order of their entries in the draft.
+    /// In the order of their entries in the draft. Each clone is closed as soon as it is read:
+    /// while it exists, the services' writes fragment the file, which slows down later cloning.
     pub clones: VecDeque<File>,
     clones_max: u64,
     cloned_bytes: u64,
@@ -102,12 +98,13 @@ impl<'a> HeldChanges<'a> {
         spool: Spool<'a>,
         mut folders: impl Iterator<Item = BorrowedFd<'f>>,
     ) -> Result<HeldChanges<'a>, Error> {
-        let is_cloned =
-            folders.all(|folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok());
+        let can_clone = folders.all(|folder| {
+            create_unnamed_file(folder).and_then(|empty| clone(folder, &empty)).is_ok()
+        });
 
         // Each clone stays open until it is read, so the limit of open files bounds their number.
         let clones_max =
-            if is_cloned { raise_descriptors().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
+            if can_clone { raise_open_files_limit().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
         Ok(HeldChanges {
             spool,
             aside: spool.file()?,
@@ -115,7 +112,7 @@ impl<'a> HeldChanges<'a> {
             clones: VecDeque::new(),
             clones_max,
             cloned_bytes: 0,
-            is_cloned,
+            is_cloned: can_clone,
         })
     }
 
@@ -127,14 +124,10 @@ impl<'a> HeldChanges<'a> {
             return false;
         }
 
-        // Cloning needs a spare file descriptor, and free disk space for what the services
-        // overwrite while the clones exist. Require a quarter of the clones' total size, but never
-        // more than `ROOM_ENOUGH` (4 GiB).
         let bytes = self.cloned_bytes.saturating_add(size);
-        if (self.clones.len() as u64) < self.clones_max
-            && fstatvfs(file).is_ok_and(|disk| {
-                disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOM_ENOUGH.min(bytes / 4)
-            })
+        let has_spare_descriptor = (self.clones.len() as u64) < self.clones_max;
+        if has_spare_descriptor
+            && has_space_for_clones(file, bytes)
             && let Ok(clone) = clone(folder, file)
         {
             self.clones.push_back(clone);
@@ -142,14 +135,16 @@ impl<'a> HeldChanges<'a> {
             return true;
         }
 
-        // The flag says that all large files were cloned, which is no longer true.
+        // Record for the backup's summary that not all large files could be cloned.
         self.is_cloned = false;
         false
     }
 
-    /// Captures the changed parts of `file` while the services are paused: copies the unread
-    /// `pieces` to the temporary file `self.aside`, and changes their offsets to refer to that
-    /// file. Returns false, and copies nothing, if that file would exceed its size limit.
+    /// Copies the changed ranges of `file` to the temporary file `self.aside`. Returns false, and
+    /// copies nothing, if the temporary file would exceed its size limit.
+    ///
+    /// The changed ranges are the `Unread` items of `pieces`, which means "not in the backup yet".
+    /// Each stays `Unread`, but its offsets then refer to the temporary file.
     ///
     /// `pause` resumes the services if this takes too long. `failed` converts a read error.
     pub(crate) fn try_set_aside(
@@ -192,16 +187,23 @@ impl<'a> HeldChanges<'a> {
     }
 }
 
+/// Returns whether the disk of `file` has enough free space for clones of `cloned_bytes` in total.
+/// While clones exist, the services need new space for all that they overwrite.
+fn has_space_for_clones(file: &File, cloned_bytes: u64) -> bool {
+    let required_bytes = (cloned_bytes / 4).min(REQUIRED_FREE_BYTES_MAX);
+    fstatvfs(file).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= required_bytes)
+}
+
 /// Clones `file` into an unnamed file in `folder`, which is the file's own folder. The clone must
 /// be on the same mount, and on btrfs it must inherit the same flags.
 fn clone(folder: BorrowedFd<'_>, file: &File) -> io::Result<File> {
-    let clone = nameless(folder)?;
+    let clone = create_unnamed_file(folder)?;
     ioctl_ficlone(&clone, file)?;
     Ok(clone)
 }
 
 /// Creates an unnamed file, which the services cannot see. The folder's timestamps do not change.
-fn nameless(folder: BorrowedFd<'_>) -> io::Result<File> {
+fn create_unnamed_file(folder: BorrowedFd<'_>) -> io::Result<File> {
     Ok(openat(
         folder,
         ".",
@@ -212,7 +214,7 @@ fn nameless(folder: BorrowedFd<'_>) -> io::Result<File> {
 }
 
 /// Raises this process's limit of open files to the hard limit, and returns the resulting limit.
-fn raise_descriptors() -> u64 {
+fn raise_open_files_limit() -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         .map_or(current, |()| maximum)

@@ -82,9 +82,9 @@ impl Fingerprints {
     /// `old_pieces`, which describe its earlier content, and returns the pieces that describe it
     /// now.
     ///
-    /// Chunks that are unchanged and at the same offset are kept. The rest becomes runs of zeros
-    /// for holes, or unread pieces that the caller must store. Calls `tick` for each chunk that is
-    /// compared, so that the caller can watch the time.
+    /// Chunks that are unchanged and at the same offset are kept. Long holes become `Zeros`. All
+    /// other ranges become `Unread`, and the caller must store them. Calls `tick` for each chunk
+    /// that is compared, so that the caller can watch the time.
     pub(crate) fn compare(
         &self,
         file: &File,
@@ -100,10 +100,11 @@ impl Fingerprints {
         for (index, piece) in old_pieces.iter().enumerate() {
             let start = end;
             end += piece.length();
-            // Stop if the file has shrunk, and no longer reaches the end of this piece. Also stop
-            // at the last piece of a file that has grown: that piece was cut short by the old end
-            // of the file, so it must be chunked again together with the new data.
-            if end > size || end < size && index + 1 == old_pieces.len() {
+            let has_shrunk = size < end;
+            // The last piece was cut short by the old end of the file. If the file has grown, that
+            // piece must be chunked again together with the new data.
+            let has_grown = index + 1 == old_pieces.len() && size > end;
+            if has_shrunk || has_grown {
                 break;
             }
             let FilePiece::Chunk { id, length, fingerprint } = *piece else { continue };
@@ -113,14 +114,9 @@ impl Fingerprints {
             let length = length as usize;
             buffer.resize(buffer.len().max(length.min(PART_BYTES)), 0);
             let is_same = match fingerprint {
-                Some(fingerprint) => {
-                    // Compute the fingerprint of the bytes that are there now, one buffer at a
-                    // time.
-                    let mut actual = [0; 16];
-                    let mut add = |part: &mut [u8]| self.add(&mut actual, part);
-                    each_part(file, start, length, &mut buffer, &mut add)
-                        .map(|()| actual == fingerprint)
-                }
+                Some(fingerprint) => self
+                    .fingerprint_at(file, start, length, &mut buffer)
+                    .map(|actual| actual == fingerprint),
                 None => digest_at(file, start, length, &mut buffer).map(|actual| actual.0 == id),
             };
             let is_same = match is_same {
@@ -137,6 +133,19 @@ impl Fingerprints {
 
         add_unread(file, covered..size, &mut pieces)?;
         Ok(pieces)
+    }
+
+    /// Like [`digest_at`], but computes the fingerprint.
+    fn fingerprint_at(
+        &self,
+        file: &File,
+        start: u64,
+        length: usize,
+        buffer: &mut [u8],
+    ) -> io::Result<[u8; 16]> {
+        let mut fingerprint = [0; 16];
+        each_part(file, start, length, buffer, &mut |part| self.add(&mut fingerprint, part))?;
+        Ok(fingerprint)
     }
 }
 

@@ -7,18 +7,18 @@
 
 use crate::{
     Error, RepositorySecret, RepositoryStorage,
-    check::packs_in,
+    check::all_packs,
     format::{BlobKind, Id, IndexFile, IndexPack, SnapshotFile},
     packs::Packs,
-    repository::{Repository, damaged, pack_name, place_error},
+    repository::{OnDamage, Repository, damaged, pack_name, storage_error},
     spool::Spool,
     walk::DEPTH_MAX,
 };
 use std::collections::BTreeMap;
 
-/// A pack is rewritten if at least 1/`UNUSED_PART` of it is unused. So at most a fifth of the
+/// A pack is rewritten if at least 1/`WASTE_DIVISOR` of it is unused. So at most a fifth of the
 /// repository is unused.
-const UNUSED_PART: u64 = 5;
+const WASTE_DIVISOR: u64 = 5;
 
 /// The tag of the snapshots that thinning may delete. A node reports the id of each new snapshot, so
 /// without this tag a wrong id could have any older backup deleted.
@@ -57,20 +57,24 @@ pub fn prune<P: RepositoryStorage>(
     expired: ExpiredSnapshots<'_>,
     free_bytes: impl Fn(&mut P) -> u64,
 ) -> Result<u64, Error> {
-    let trees = forget(&mut Repository::open(storage, secret)?, expired)?;
+    let remaining_trees = delete_snapshots(&mut Repository::open(storage, secret)?, expired)?;
 
-    // The first pass has no budget and writes no pack, so it frees space for the later passes. Each
-    // later pass may use half of the free space.
-    let (mut freed, mut budget) = (0, 0);
-    loop {
-        let result = pass(storage, secret, &trees, budget)?;
+    // The first pass may copy 0 bytes, so it only deletes. That frees space for the later passes.
+    let mut result = pass(storage, secret, &remaining_trees, 0)?;
+    let mut freed = result.freed;
+    while result.needs_another_pass {
+        let copy_budget = free_bytes(storage) / 2;
+        if copy_budget == 0 {
+            break;
+        }
+        result = pass(storage, secret, &remaining_trees, copy_budget)?;
+        // This amount is negative if the pass has written more than it has deleted.
         freed += result.freed;
-        let is_stuck = budget > 0 && result.freed <= 0;
-        budget = if result.needs_another_pass && !is_stuck { free_bytes(storage) / 2 } else { 0 };
-        if budget == 0 {
-            return Ok(freed.max(0).unsigned_abs());
+        if result.freed <= 0 {
+            break;
         }
     }
+    Ok(freed.max(0).unsigned_abs())
 }
 
 /// Deletes old snapshots, and returns the root folder listings (trees) of the remaining ones.
@@ -78,7 +82,7 @@ pub fn prune<P: RepositoryStorage>(
 /// Suppose that there are the snapshots 1 to 5, and `expired.up_to` names 3. Then 1, 2 and 3 are
 /// deleted. The other fields of `expired` make exceptions. If a snapshot that must be kept is
 /// missing, nothing is deleted, because the listing may be incomplete.
-fn forget(
+fn delete_snapshots(
     repository: &mut Repository<'_>,
     expired: ExpiredSnapshots<'_>,
 ) -> Result<Vec<Id>, Error> {
@@ -92,9 +96,7 @@ fn forget(
     // The request also names exceptions (`kept`), which are never deleted.
     let protected =
         expired.kept.iter().map(|prefix| require(prefix)).collect::<Result<Vec<_>, _>>()?;
-    // `held` names the last snapshot from before the volume suddenly lost most of its data. The
-    // user may need that data. So `has_expired` spares this snapshot and all older ones, except the
-    // one that `up_to` itself names.
+    // Snapshots from before a volume suddenly lost most of its data are kept longer.
     let last_before_data_loss = expired.held.map(require).transpose()?;
     let newest_expired = expired.up_to.and_then(find);
     // `thinned` names single snapshots to delete early, although they are not too old yet.
@@ -141,11 +143,11 @@ struct PrunePass<'p> {
     index_files_per_pack: BTreeMap<Id, usize>,
     /// How many bytes may be written before the old ones are deleted.
     budget: u64,
-    done: Done,
+    result: PassResult,
 }
 
 #[derive(Default)]
-struct Done {
+struct PassResult {
     freed: i64,
     /// The budget was too small for some packs.
     needs_another_pass: bool,
@@ -162,31 +164,34 @@ fn pass(
     secret: &RepositorySecret,
     trees: &[Id],
     budget: u64,
-) -> Result<Done, Error> {
+) -> Result<PassResult, Error> {
     let mut repository = Repository::open(storage, secret)?;
-    repository.load_index(false)?;
+    repository.load_index(OnDamage::Fail)?;
     repository.check_packs()?;
+    // One entry for each blob in the index. `mark` sets those that a snapshot needs.
     let used = vec![None; repository.index.len()];
     let mut pass = PrunePass {
         repository,
         used,
         index_files_per_pack: BTreeMap::new(),
         budget,
-        done: Done::default(),
+        result: PassResult::default(),
     };
 
-    trees.iter().try_for_each(|tree| pass.mark(tree, 0))?;
-    pass.repository
-        .index
-        .listed_packs()
-        .iter()
-        .for_each(|pack| *pass.index_files_per_pack.entry(*pack).or_default() += 1);
+    // Mark each snapshot from its root, which has depth 0.
+    for root in trees {
+        pass.mark(root, 0)?;
+    }
+    // A pack may be deleted only with the last index file that lists it, so count those files.
+    for pack in pass.repository.index.listed_packs().iter() {
+        *pass.index_files_per_pack.entry(*pack).or_default() += 1;
+    }
 
     pass.delete_leftovers()?;
     for (id, _) in pass.repository.index_files.clone() {
         pass.rewrite(&id, secret)?;
     }
-    Ok(pass.done)
+    Ok(pass.result)
 }
 
 impl PrunePass<'_> {
@@ -198,10 +203,11 @@ impl PrunePass<'_> {
         }
 
         // Identical folders share one tree, so this tree may have been visited already.
-        if self.used[self.repository.position(id)?].replace(BlobKind::Tree) == Some(BlobKind::Tree)
-        {
+        let position = self.repository.position(id)?;
+        if self.used[position] == Some(BlobKind::Tree) {
             return Ok(());
         }
+        self.used[position] = Some(BlobKind::Tree);
 
         for node in self.repository.nodes(id)? {
             let node = node?;
@@ -223,13 +229,12 @@ impl PrunePass<'_> {
             }
         }
 
-        // Packs are stored in 256 subfolders, by the first byte of their id. List all of them.
-        for (name, length) in packs_in(self.repository.storage, &Vec::from_iter(0..=u8::MAX))? {
+        for (name, length) in all_packs(self.repository.storage)? {
             if crate::check::id_of(&name)
                 .is_some_and(|id| !self.index_files_per_pack.contains_key(&id))
             {
                 delete(self.repository.storage, &name)?;
-                self.done.freed += length.cast_signed();
+                self.result.freed += length.cast_signed();
             }
         }
         Ok(())
@@ -269,11 +274,7 @@ impl PrunePass<'_> {
             // fate is decided with the last file that lists it.
             let is_only_listed_here = self.index_files_per_pack[&pack.id] == 1;
             if is_only_listed_here {
-                // A pack is wasteful if at least a fifth of it is unused.
-                let is_wasteful = bytes.saturating_sub(used_bytes) >= bytes / UNUSED_PART;
-                let exceeds_budget = used_bytes > copy_budget;
-                self.done.needs_another_pass |= is_wasteful && exceeds_budget;
-                if !is_wasteful || exceeds_budget || !self.repository.fits_in_memory(&used_blobs) {
+                if !self.should_repack(bytes, &used_blobs, used_bytes, copy_budget) {
                     retained.push(pack);
                     continue;
                 }
@@ -287,17 +288,39 @@ impl PrunePass<'_> {
             return Ok(());
         }
 
-        // Write the new index file first, then delete the old index file, and only then its packs.
+        // Upload the new packs, and a new index file that lists them and the retained packs. Then
+        // delete the old index file, and only then its other packs.
         new_packs.flush_with(self.repository.storage, retained)?;
-        self.done.freed -= new_packs.new_bytes.cast_signed();
+        self.result.freed -= new_packs.new_bytes.cast_signed();
         delete(self.repository.storage, &name)?;
         for (pack, bytes, was_only_listed_here) in unlisted {
             if was_only_listed_here {
                 delete(self.repository.storage, &pack_name(&pack))?;
-                self.done.freed += bytes.cast_signed();
+                self.result.freed += bytes.cast_signed();
             }
         }
         Ok(())
+    }
+
+    /// Decides whether to replace a pack of `pack_bytes`, of which snapshots need the `used_blobs`
+    /// with `used_bytes` in total. If only the budget prevents that, requests another pass.
+    fn should_repack(
+        &mut self,
+        pack_bytes: u64,
+        used_blobs: &[usize],
+        used_bytes: u64,
+        copy_budget: u64,
+    ) -> bool {
+        let unused_bytes = pack_bytes.saturating_sub(used_bytes);
+        if unused_bytes < pack_bytes / WASTE_DIVISOR {
+            return false;
+        }
+        if used_bytes > copy_budget {
+            self.result.needs_another_pass = true;
+            return false;
+        }
+        // Blobs are copied through memory, so a pack with a huge blob stays.
+        self.repository.fits_in_memory(used_blobs)
     }
 
     /// Returns the index positions of the blobs that snapshots need from `pack`, and the total
@@ -325,14 +348,16 @@ impl PrunePass<'_> {
                 continue;
             }
 
-            if self.repository.locate(position)?.0 == pack.id {
+            // Several packs may have the same blob, but the index points to only one of them.
+            let (indexed_pack, _) = self.repository.locate(position)?;
+            if indexed_pack == pack.id {
                 let plain = self.repository.blob(position, blob.kind)?;
                 new_packs.store_again(self.repository.storage, blob.kind, blob.id, &plain)?;
-                // This pack is about to be deleted, so a later pack with the same blob must not try
-                // to read the blob from here.
+                // The blob is safe now. Clear its mark, so that it is skipped in later packs. The
+                // index still points to this pack, which is about to be deleted.
                 self.used[position] = None;
             } else if self.repository.fits_in_memory(&[position]) {
-                // Readers use a duplicate in another pack. Verify that the duplicate is intact.
+                // Verify the duplicate in the other pack by reading it, unless it is too large.
                 self.repository.blob(position, blob.kind)?;
             }
         }
@@ -341,5 +366,5 @@ impl PrunePass<'_> {
 }
 
 fn delete(storage: &mut dyn RepositoryStorage, name: &str) -> Result<(), Error> {
-    storage.delete(name).map_err(place_error("delete", name))
+    storage.delete(name).map_err(storage_error("delete", name))
 }

@@ -53,6 +53,14 @@ pub(crate) enum Prefetch {
     Nothing,
 }
 
+/// What to do about a damaged index file.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum OnDamage {
+    Fail,
+    /// Skip the file. Its blobs then count as missing.
+    Skip,
+}
+
 /// The bytes that were last read from a pack.
 #[derive(Default)]
 struct ReadCache {
@@ -97,9 +105,8 @@ impl<'a> Repository<'a> {
     }
 
     /// Loads the index, which says where each blob is stored, from all index files that no merged
-    /// file has superseded. With `skips_damage`, damaged index files are skipped, and their blobs
-    /// count as missing.
-    pub(crate) fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
+    /// file has superseded.
+    pub(crate) fn load_index(&mut self, on_damage: OnDamage) -> Result<(), Error> {
         let mut files = self.list("index")?;
         let mut superseded = BTreeSet::new();
 
@@ -111,7 +118,7 @@ impl<'a> Repository<'a> {
                 continue;
             }
             let file: IndexFile = match self.file(&format!("index/{id}")) {
-                Err(Error::Damaged { .. }) if skips_damage => continue,
+                Err(Error::Damaged { .. }) if on_damage == OnDamage::Skip => continue,
                 file => file?,
             };
             superseded.extend(file.supersedes);
@@ -125,43 +132,50 @@ impl<'a> Repository<'a> {
 
     /// Checks that each pack in the index exists and is long enough for its blobs. Does not verify
     /// the content.
-    ///
-    /// To save requests, this takes the lengths from one listing of all packs, or else from one
-    /// listing per subfolder.
     pub(crate) fn check_packs(&mut self) -> Result<(), Error> {
-        // Each element is a pair: a pack's id, and the offset at which its last blob ends.
-        let packs = self.index.packs();
-        // `listed` holds pairs of a pack's id and its actual length. An error is ignored here: if
+        let expected = self.index.packs();
+
+        // To save requests, try to get all lengths from one listing. An error is ignored here: if
         // the storage has failed, the listings below fail too.
-        let mut listed = if (1..=LISTED_PACKS_MAX).contains(&packs.len()) {
+        let mut listing = if (1..=LISTED_PACKS_MAX).contains(&expected.len()) {
             self.list("data").unwrap_or_default()
         } else {
             Vec::new()
         };
-        let has_all = !listed.is_empty();
+        let must_list_subfolders = listing.is_empty();
 
-        // Packs lie in subfolders named after the first byte of their id (`.0.0[0]` of a pair).
-        // Check one subfolder at a time.
-        for packs in packs.chunk_by(|left, right| left.0.0[0] == right.0.0[0]) {
-            if !has_all {
-                listed = self.list(&format!("data/{:02x}", packs[0].0.0[0]))?;
+        // A pack's subfolder is the first byte of its id.
+        let subfolder_of = |pack: &Id| pack.0[0];
+        for group in expected.chunk_by(|(a, _), (b, _)| subfolder_of(a) == subfolder_of(b)) {
+            if must_list_subfolders {
+                let (first_pack, _) = &group[0];
+                listing = self.list(&format!("data/{:02x}", subfolder_of(first_pack)))?;
             }
-            for (pack, end) in packs {
-                let name = pack_name(pack);
-                let is_whole = match listed.binary_search_by_key(pack, |(id, _)| *id).ok() {
-                    Some(index) => listed[index].1 >= *end,
-                    // The storage may be another machine with an older Disco, whose listings of
-                    // packs are empty. So try to read the last byte that the pack must have.
-                    None => {
-                        !self.storage.get(&name, end - 1, 1).map_err(read_error(&name))?.is_empty()
-                    }
-                };
-                if !is_whole {
-                    return Err(damaged(&name, "it is too short"));
-                }
+            for (pack, min_length) in group {
+                self.check_pack_length(pack, *min_length, &listing)?;
             }
         }
         Ok(())
+    }
+
+    /// Checks that `pack` has at least `min_length` bytes. `listing` has the ids and the actual
+    /// lengths of packs, sorted by id.
+    fn check_pack_length(
+        &mut self,
+        pack: &Id,
+        min_length: u64,
+        listing: &[(Id, u64)],
+    ) -> Result<(), Error> {
+        let name = pack_name(pack);
+        let is_long_enough = match listing.binary_search_by_key(pack, |(id, _)| *id) {
+            Ok(index) => listing[index].1 >= min_length,
+            // The storage may be another machine with an older Disco, whose listings of packs are
+            // empty. So try to read the last byte that the pack must have.
+            Err(_) => {
+                !self.storage.get(&name, min_length - 1, 1).map_err(read_error(&name))?.is_empty()
+            }
+        };
+        if is_long_enough { Ok(()) } else { Err(damaged(&name, "it is too short")) }
     }
 
     /// Reads all snapshots, with their ids, the oldest first.
@@ -191,24 +205,23 @@ impl<'a> Repository<'a> {
         match crate::is_name(&name).then(|| self.storage.get(&name, 0, 0)) {
             Some(Ok(sealed)) => self.parse(&name, sealed),
             Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
-                Err(place_error("read", &name)(error))
+                Err(storage_error("read", &name)(error))
             }
             _ => Err(Error::Missing(format!("snapshot {id}"))),
         }
     }
 
-    /// Lists the ids and lengths of the files in a folder, sorted by id.
+    /// Lists the ids and lengths of the files in a folder, sorted by id. Ignores the files whose
+    /// names are not valid in a repository.
     pub(crate) fn list(&mut self, folder: &str) -> Result<Vec<(Id, u64)>, Error> {
-        let files = self
-            .storage
-            .list(folder)
-            .map_err(place_error("list", folder))?
+        // A file's id is the last component of its path, in hexadecimal.
+        let parse_id = |path: &str| Id::try_from(path.rsplit('/').next()?.to_owned()).ok();
+
+        let listing = self.storage.list(folder).map_err(storage_error("list", folder))?;
+        let mut files: Vec<_> = listing
             .into_iter()
-            .filter(|(name, _)| crate::is_name(name));
-        let mut files: Vec<_> = files
-            .filter_map(|(name, length)| {
-                Some((name.rsplit('/').next()?.to_owned().try_into().ok()?, length))
-            })
+            .filter(|(path, _)| crate::is_name(path))
+            .filter_map(|(path, length)| Some((parse_id(&path)?, length)))
             .collect();
         files.sort_unstable();
         Ok(files)
@@ -311,29 +324,18 @@ impl<'a> Repository<'a> {
         sink: Sink<'_>,
     ) -> Result<(), Error> {
         let (Some(first), Some(last)) = (blobs.first(), blobs.last()) else { return Ok(()) };
-        // `windows` are the two read caches. `has_grown` says whether the previous call needed
-        // large `buffers`.
-        let Repository {
-            storage,
-            key,
-            read_caches: windows,
-            buffers,
-            has_large_buffers: has_grown,
-            ..
-        } = self;
+        let Repository { storage, key, read_caches, buffers, has_large_buffers, .. } = self;
 
-        // `cache.read` below caches only short reads with prefetching. Other reads stream through
-        // it, and need large buffers. Free those when a cached read follows, so that the cache and
-        // the large buffers do not both take memory.
-        let needs_large_buffers =
-            nearby == Prefetch::Nothing || first.length as usize > SHORT_BYTES;
-        if *has_grown && !needs_large_buffers {
+        // A read uses either the cache or large buffers. To save memory, free the large buffers of
+        // the previous read if this one uses the cache.
+        let uses_cache = nearby != Prefetch::Nothing && first.length as usize <= SHORT_BYTES;
+        if uses_cache && *has_large_buffers {
             *buffers = Buffers::default();
         }
-        *has_grown = needs_large_buffers;
+        *has_large_buffers = !uses_cache;
 
         // Trees and chunks are read in alternation, so each kind has a cache of its own.
-        let [chunk_cache, tree_cache] = windows;
+        let [chunk_cache, tree_cache] = read_caches;
         let cache = if nearby == Prefetch::Trees { tree_cache } else { chunk_cache };
 
         let mut unpacker = Unpacker::new(key, buffers, blobs.iter().copied(), first.start());
@@ -394,11 +396,7 @@ impl<'a> Repository<'a> {
 
 impl ReadCache {
     /// Passes a range of the stored bytes of `pack` to `sink`, from this cache if it has them, and
-    /// otherwise from `storage`.
-    ///
-    /// Each request takes time, so a request for a short range also fills the cache with what is
-    /// probably needed next. `nearby` says what that is: the trees on both sides, the following
-    /// chunks, or nothing.
+    /// otherwise from `storage`. `nearby` says what else to fetch into the cache in that case.
     fn read(
         &mut self,
         storage: &mut dyn RepositoryStorage,
@@ -407,49 +405,69 @@ impl ReadCache {
         nearby: Prefetch,
         sink: Sink<'_>,
     ) -> Result<(), Error> {
-        // The cache holds one range of one pack, from `self.from` to `last_end`. Go to the storage
-        // unless that range contains the requested one.
-        let last_end = (self.pack == Some(pack)).then_some(self.from + self.bytes.len() as u64);
-        if start < self.from || last_end.is_none_or(|cached_end| cached_end < end) {
-            let name = pack_name(&pack);
-
-            // Stream the bytes without caching them if they are long, or if nothing is to be
-            // prefetched.
-            if nearby == Prefetch::Nothing || end - start > SHORT_BYTES as u64 {
+        let is_cached = self.pack == Some(pack) && self.from <= start && end <= self.end();
+        if !is_cached {
+            let bypasses_cache = nearby == Prefetch::Nothing || end - start > SHORT_BYTES as u64;
+            if bypasses_cache {
                 // Leave the cache empty, but positioned at `end`. The next call can then tell
                 // whether it continues this read.
                 *self = ReadCache { pack: Some(pack), from: end, bytes: Vec::new() };
-                return (start..end).step_by(PART_BYTES as usize).try_for_each(|from| {
-                    let length = PART_BYTES.min(end - from);
-                    // `fetch` takes the minimum and the maximum number of bytes to read.
-                    fetch(storage, &name, from, length..=length, sink)
-                });
+                return fetch_in_parts(storage, &pack_name(&pack), start..end, sink);
             }
-
-            // Refill the cache with `from..to`: the requested range plus a margin. Chunks get a
-            // margin only if they are read in sequence, that is, if the request begins in or right
-            // after the cached range, and runs past its end.
-            let is_sequential =
-                last_end.is_some_and(|cached_end| (start..=end).contains(&cached_end));
-            let (from, to) = match nearby {
-                Prefetch::Trees => (start.saturating_sub(NEAR), end + NEAR),
-                Prefetch::Chunks if is_sequential => (start, end + 4 * NEAR),
-                _ => (start, end),
-            };
-
-            (self.pack, self.from) = (None, from);
-            self.bytes.clear();
-            self.bytes.reserve_exact((to - from) as usize);
-            let mut collect = |bytes: &[u8]| self.bytes.extend_from_slice(bytes);
-            // Read at least `end - from` bytes, which covers the request, and at most `to - from`.
-            // The margin is optional, because the pack may end before `to`.
-            fetch(storage, &name, from, end - from..=to - from, &mut collect)?;
-            self.pack = Some(pack);
+            self.refill(storage, pack, start..end, nearby)?;
         }
 
         sink(&self.bytes[(start - self.from) as usize..(end - self.from) as usize]);
         Ok(())
     }
+
+    /// The offset in the pack at which the cached bytes end.
+    fn end(&self) -> u64 {
+        self.from + self.bytes.len() as u64
+    }
+
+    /// Replaces the cached bytes with a range of `pack`. Each request takes time, so this also
+    /// fetches what is probably needed next: the trees on both sides, or the following chunks.
+    fn refill(
+        &mut self,
+        storage: &mut dyn RepositoryStorage,
+        pack: Id,
+        Range { start, end }: Range<u64>,
+        nearby: Prefetch,
+    ) -> Result<(), Error> {
+        let continues_last_read =
+            self.pack == Some(pack) && start <= self.end() && self.end() <= end;
+        let (from, to) = match nearby {
+            Prefetch::Trees => (start.saturating_sub(NEAR), end + NEAR),
+            Prefetch::Chunks if continues_last_read => (start, end + 4 * NEAR),
+            _ => (start, end),
+        };
+        // The pack may end before `to`, so only the bytes up to `end` are required.
+        let (min_length, max_length) = (end - from, to - from);
+
+        // The cache is invalid until the fetch has succeeded.
+        self.pack = None;
+        self.from = from;
+        self.bytes.clear();
+        self.bytes.reserve_exact(max_length as usize);
+        let mut collect = |bytes: &[u8]| self.bytes.extend_from_slice(bytes);
+        fetch(storage, &pack_name(&pack), from, min_length..=max_length, &mut collect)?;
+        self.pack = Some(pack);
+        Ok(())
+    }
+}
+
+/// Streams a range of a file to `sink`, with one request for each `PART_BYTES`.
+fn fetch_in_parts(
+    storage: &mut dyn RepositoryStorage,
+    name: &str,
+    Range { start, end }: Range<u64>,
+    sink: Sink<'_>,
+) -> Result<(), Error> {
+    (start..end).step_by(PART_BYTES as usize).try_for_each(|from| {
+        let length = PART_BYTES.min(end - from);
+        fetch(storage, name, from, length..=length, sink)
+    })
 }
 
 /// Streams a part of a file to `sink`, with one request. Asks for the upper bound of `lengths`, and
@@ -486,20 +504,20 @@ fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {
 
 /// Returns a function that wraps an I/O error of a `RepositoryStorage`, adding the action and the
 /// name of the file.
-pub(crate) fn place_error(
+pub(crate) fn storage_error(
     action: &'static str,
     name: &str,
 ) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
 }
 
-/// Like [`place_error`], for a file that must exist: its absence is damage.
+/// Like [`storage_error`], for a file that must exist: its absence is damage.
 pub(crate) fn read_error(name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| {
         if source.kind() == ErrorKind::NotFound {
             damaged(name, "it is missing")
         } else {
-            place_error("read", name)(source)
+            storage_error("read", name)(source)
         }
     }
 }

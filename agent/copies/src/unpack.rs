@@ -14,10 +14,10 @@ use std::iter::Peekable;
 use zstd::zstd_safe::{DCtx, InBuffer, OutBuffer, ResetDirective};
 
 /// How much is decrypted or decompressed at a time.
-const STEP_BYTES: usize = 128 << 10;
+const BATCH_BYTES: usize = 128 << 10;
 /// A blob up to this stored length is authenticated before any of it is used.
-pub(crate) const SHORT_BYTES: usize = NONCE_BYTES + STEP_BYTES + TAG_BYTES;
-const CHANGED: &str = "a blob in it was changed";
+pub(crate) const SHORT_BYTES: usize = NONCE_BYTES + BATCH_BYTES + TAG_BYTES;
+const CORRUPT: &str = "a blob in it was changed";
 
 /// Gets the parts of a blob or of a file, in their order.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]);
@@ -88,7 +88,7 @@ struct OpenBlob {
     cipher: Option<Cipher>,
     digest: Context,
     /// How many stored bytes are not decrypted yet.
-    sealed_left: usize,
+    encrypted_left: usize,
     plain_left: u64,
 }
 
@@ -100,12 +100,12 @@ impl OpenBlob {
             blob,
             cipher: None,
             digest: Context::new(&SHA256),
-            sealed_left: blob.length as usize,
+            encrypted_left: blob.length as usize,
             plain_left: blob.plain_length(),
         }
     }
 
-    /// Collects the next stored `bytes` of this blob. Whenever enough for one step have arrived,
+    /// Collects the next stored `bytes` of this blob. Whenever a whole batch of them has arrived,
     /// decrypts and decompresses them into `sink`. Ignores the bytes after the end of the blob.
     fn push(
         &mut self,
@@ -114,16 +114,18 @@ impl OpenBlob {
         mut bytes: &[u8],
         sink: Sink<'_>,
     ) -> Result<(), &'static str> {
-        while !bytes.is_empty() && self.sealed_left > 0 {
-            // The last step takes all that is left, so that the authentication tag is never split.
-            let step_length =
-                if self.sealed_left <= SHORT_BYTES { self.sealed_left } else { STEP_BYTES };
-            let (taken, rest) = bytes.split_at(bytes.len().min(step_length - buffers.sealed.len()));
+        while !bytes.is_empty() && self.encrypted_left > 0 {
+            // The blob ends with an authentication tag, which must not be split between batches.
+            // So the last batch may be longer: `SHORT_BYTES` is a batch plus a nonce and a tag.
+            let batch_length =
+                if self.encrypted_left <= SHORT_BYTES { self.encrypted_left } else { BATCH_BYTES };
+            let (taken, rest) =
+                bytes.split_at(bytes.len().min(batch_length - buffers.sealed.len()));
             buffers.sealed.extend_from_slice(taken);
             bytes = rest;
-            if buffers.sealed.len() == step_length {
-                self.sealed_left -= step_length;
-                self.step(key, buffers, sink)?;
+            if buffers.sealed.len() == batch_length {
+                self.encrypted_left -= batch_length;
+                self.unpack_batch(key, buffers, sink)?;
                 buffers.sealed.clear();
             }
         }
@@ -133,14 +135,14 @@ impl OpenBlob {
     /// Checks that the blob is complete and matches its digest.
     fn finish(self) -> Result<(), &'static str> {
         let digest = self.digest.finish().as_ref().try_into().expect("SHA-256 has 32 bytes");
-        let is_sound = self.sealed_left == 0 && self.plain_left == 0 && self.blob.is(&digest);
+        let is_sound = self.encrypted_left == 0 && self.plain_left == 0 && self.blob.is(&digest);
         is_sound.then_some(()).ok_or("a blob in it does not match its digest")
     }
 
     /// Decrypts and decompresses the bytes in `buffers.sealed`, which are the next part of this
     /// blob, and passes the result to `sink`. The last part also verifies the authentication tag.
     /// The error says what is wrong with the pack.
-    fn step(
+    fn unpack_batch(
         &mut self,
         key: &Key,
         buffers: &mut Buffers,
@@ -148,37 +150,38 @@ impl OpenBlob {
     ) -> Result<(), &'static str> {
         let Buffers { sealed, plain, decoder } = buffers;
 
-        // Decrypt. The first step begins with the nonce, and the last step ends with the tag.
+        // Decrypt. The first batch begins with the nonce, and the last batch ends with the tag.
         let (mut cipher, mut text) = match self.cipher.take() {
             Some(cipher) => (cipher, &mut sealed[..]),
             None => {
-                let (nonce, text) = sealed.split_first_chunk_mut().ok_or(CHANGED)?;
+                let (nonce, text) = sealed.split_first_chunk_mut().ok_or(CORRUPT)?;
                 (key.cipher(nonce), text)
             }
         };
-        if self.sealed_left > 0 {
+        let has_more_batches = self.encrypted_left > 0;
+        if has_more_batches {
             cipher.decrypt(text);
             self.cipher = Some(cipher);
         } else {
             let tag;
-            (text, tag) = text.split_last_chunk_mut().ok_or(CHANGED)?;
-            cipher.decrypt_last(text, tag).then_some(()).ok_or(CHANGED)?;
+            (text, tag) = text.split_last_chunk_mut().ok_or(CORRUPT)?;
+            cipher.decrypt_last(text, tag).then_some(()).ok_or(CORRUPT)?;
         }
 
         // Decompress, unless the blob is stored uncompressed.
         if self.blob.uncompressed_length == 0 {
             return self.pass_on(text, sink);
         }
-        plain.reserve_exact(STEP_BYTES - plain.len());
+        plain.reserve_exact(BATCH_BYTES - plain.len());
         let mut input = InBuffer::around(text);
         loop {
             plain.clear();
             let mut output = OutBuffer::around(&mut *plain);
-            decoder.decompress_stream(&mut output, &mut input).map_err(|_| CHANGED)?;
+            decoder.decompress_stream(&mut output, &mut input).map_err(|_| CORRUPT)?;
             self.pass_on(plain, sink)?;
 
             // The decoder is drained once it has taken all input and left room in the output.
-            if input.pos() == text.len() && plain.len() < STEP_BYTES {
+            if input.pos() == text.len() && plain.len() < BATCH_BYTES {
                 return Ok(());
             }
         }
@@ -187,7 +190,7 @@ impl OpenBlob {
     /// Adds unpacked bytes to the digest, and passes them to `sink`. Fails if the blob is longer
     /// than the index states.
     fn pass_on(&mut self, plain: &[u8], sink: Sink<'_>) -> Result<(), &'static str> {
-        self.plain_left = self.plain_left.checked_sub(plain.len() as u64).ok_or(CHANGED)?;
+        self.plain_left = self.plain_left.checked_sub(plain.len() as u64).ok_or(CORRUPT)?;
         if !plain.is_empty() {
             self.digest.update(plain);
             sink(plain);

@@ -1,13 +1,9 @@
-//! One pass over the folders that are being backed up. It reads only what has changed since the
-//! earlier pass, which for the first pass is the previous backup. The services that use the folders
-//! run during the first passes. For the last pass they are paused, for a limited time.
+//! One pass over the folders that are being backed up. It writes a *draft*, a list of the files
+//! that it finds, and reads only the files that have changed since the draft of the earlier pass.
+//! For the last pass, the services that use the folders are paused for a limited time.
 //!
-//! A file's content is described as a list of *pieces*. Each is a hole, a byte range that is not
-//! backed up yet, or a *chunk*: a range that is stored in the repository.
-//!
-//! The services may be hostile. So all files are opened relative to their folder, and symbolic
-//! links are never followed. Otherwise a service could use a link to get any file of this machine
-//! into the backup of its volume.
+//! A file's content is a list of *pieces*: holes, stored chunks, and ranges that are not stored
+//! yet.
 
 use crate::{
     Error,
@@ -36,12 +32,18 @@ pub(crate) const DEPTH_MAX: usize = 256;
 /// and to each value.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
+/// The walk of one folder. In the first pass, the previous backup serves as the earlier pass.
+///
+/// The services may be hostile. So all files are opened relative to their folder, and symbolic
+/// links are never followed. Otherwise a service could use a link to get any file of this machine
+/// into the backup of its volume.
 pub(crate) struct Walk<'r, 'p> {
     pub repository: &'r mut Repository<'p>,
     pub packs: &'r mut Packs<'p>,
     pub chunker: &'r mut Chunker,
     pub held: &'r mut HeldChanges<'p>,
     pub skip: &'r [String],
+    /// If set, only the entry with this path in `top` is backed up.
     pub only: Option<&'r OsStr>,
     /// What the earlier pass has found.
     pub old: &'r mut Draft<'p>,
@@ -73,13 +75,12 @@ impl Walk<'_, '_> {
         let name = self.top.name.as_bytes();
         let folder = self.top.folder.as_fd();
         let old = self.old.find(0, name)?;
-        self.folder(folder, 0, name.to_vec(), old)
+        self.add_folder(folder, 0, name.to_vec(), old)
     }
 
     /// Adds the open `folder`, which has this `name` and `depth`, and everything in it to the new
-    /// draft, the list of the files that this pass finds. `old` is the folder's entry in the draft
-    /// of the previous pass.
-    fn folder(
+    /// draft. `old` is the folder's entry from the earlier pass.
+    fn add_folder(
         &mut self,
         folder: BorrowedFd<'_>,
         depth: usize,
@@ -121,9 +122,8 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
-    /// Adds the entry `name` of `folder` to the new draft, the list of the files that this pass
-    /// finds, unless the entry is excluded from the backup or no longer exists. `old` is its entry
-    /// in the draft of the previous pass.
+    /// Adds the entry `name` of `folder` to the new draft, unless the entry is excluded from the
+    /// backup or no longer exists. `old` is its entry from the earlier pass.
     fn visit(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -140,11 +140,10 @@ impl Walk<'_, '_> {
         self.path.extend((parent_length > 0).then_some(b'/'));
         self.path.extend(&name);
 
-        let is_selected = self.only.is_none_or(|only| only.as_bytes() == self.path);
-        if is_selected && !is_skipped(self.skip, &self.path) {
+        if !self.is_current_path_excluded() {
             match statat(folder, &*name, AtFlags::SYMLINK_NOFOLLOW) {
                 Ok(stat) => {
-                    self.entry(folder, DraftEntry::new(depth, name, describe(&stat)), old)?
+                    self.add_entry(folder, DraftEntry::new(depth, name, describe(&stat)), old)?
                 }
                 Err(Errno::NOENT) => {}
                 Err(error) => return Err(self.failed(error)),
@@ -155,12 +154,19 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
-    /// Completes `entry`, a file, link or subfolder in `folder`, and adds it to the new draft, the
-    /// list of the files that this pass finds. Skips it if it was deleted or replaced meanwhile.
+    /// Returns whether the backup leaves out `self.path`, because it is limited to another path
+    /// (`only`), or because this path is among those to `skip`.
+    fn is_current_path_excluded(&self) -> bool {
+        self.only.is_some_and(|only| only.as_bytes() != self.path)
+            || is_skipped(self.skip, &self.path)
+    }
+
+    /// Completes `entry`, a file, link or subfolder in `folder`, and adds it to the new draft.
+    /// Skips it if it was deleted or replaced meanwhile.
     ///
     /// `old` is its entry from the previous pass. An unchanged file takes its content from there,
     /// and a changed file is read.
-    fn entry(
+    fn add_entry(
         &mut self,
         folder: BorrowedFd<'_>,
         mut entry: DraftEntry,
@@ -171,11 +177,12 @@ impl Walk<'_, '_> {
                 let child = open(folder, &entry.name, OFlags::DIRECTORY)
                     .map_err(|error| self.failed(error))?;
                 return child.map_or(Ok(()), |child| {
-                    self.folder(child.as_fd(), entry.depth, entry.name, old)
+                    self.add_folder(child.as_fd(), entry.depth, entry.name, old)
                 });
             }
             (NodeKind::File, Some(old)) if self.is_unchanged(&old.metadata, &entry.metadata) => {
                 (entry.attributes, entry.pieces) = (old.attributes, old.pieces);
+                // Report the file as progress, but only once for all passes.
                 if self.is_first_pass {
                     self.repository.storage.has_processed(entry.metadata.size);
                 }
@@ -195,7 +202,7 @@ impl Walk<'_, '_> {
                     return Ok(());
                 }
                 entry.attributes = attributes(file.as_fd()).map_err(|error| self.failed(error))?;
-                entry.pieces = self.content(folder, &file.into(), &mut entry, old)?;
+                entry.pieces = self.back_up_content(folder, &file.into(), &mut entry, old)?;
             }
             (NodeKind::Symlink, _) => match readlinkat(folder, &*entry.name, Vec::new()) {
                 Ok(target) => entry.target = target.into_bytes(),
@@ -212,7 +219,7 @@ impl Walk<'_, '_> {
     ///
     /// Also records in `entry` the average chunk length, and whether a reflink copy of the file was
     /// made to be read later.
-    fn content(
+    fn back_up_content(
         &mut self,
         folder: BorrowedFd<'_>,
         file: &File,
@@ -260,7 +267,7 @@ impl Walk<'_, '_> {
     }
 
     /// Uploads the parts of `file` that differ from `old_pieces`, its content in the earlier pass.
-    /// Returns the pieces that describe the file now.
+    /// Returns the pieces that describe the file now. Used only while the services are running.
     fn upload_changes(
         &mut self,
         file: &File,
@@ -271,12 +278,10 @@ impl Walk<'_, '_> {
         // Add the file's full path to a read error. `top` is the top-level folder being backed up.
         let failed = |source| top.failed(path, source);
 
-        // `compare` calls this regularly, so that the last pass can watch the time limit of its
-        // pause. Here the services are running, so there is nothing to watch.
-        let check_deadline = &mut || ();
+        // Find the changed ranges. There is no time limit to watch, so the callback does nothing.
         let pieces = chunker
             .fingerprints
-            .compare(file, entry.metadata.size, old_pieces, check_deadline)
+            .compare(file, entry.metadata.size, old_pieces, &mut || ())
             .map_err(failed)?;
         let mut upload = |chunk: &mut Chunk<'_>| {
             // Report the progress.
@@ -297,11 +302,18 @@ impl Walk<'_, '_> {
         entry: &mut DraftEntry,
         old_pieces: Vec<FilePiece>,
     ) -> Result<Vec<FilePiece>, Error> {
-        // `captured` stores the saved data. `top` is the top-level folder being backed up, which
-        // completes the file's path in errors.
-        let Walk { repository, packs, chunker, held: captured, pause, top, path, .. } = self;
+        let Walk {
+            repository,
+            packs,
+            chunker,
+            held: captured,
+            pause,
+            top: source_folder,
+            path,
+            ..
+        } = self;
         let pause = pause.as_mut().expect("the caller has checked that the services are paused");
-        let failed = |source| top.failed(path, source);
+        let failed = |error| source_folder.failed(path, error);
 
         // A clone (reflink) reads no data. It is compared with the old pieces after the pause.
         entry.is_cloned = captured.try_clone(folder, file, entry.metadata.size);

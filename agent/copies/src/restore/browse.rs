@@ -4,7 +4,7 @@ use super::{find_top_level_folder, headers, latest};
 use crate::{
     Error, RepositorySecret, RepositoryStorage,
     format::{BlobKind, Id, Node, NodeKind, unix_mode, unquote},
-    repository::{Repository, damaged},
+    repository::{OnDamage, Repository, damaged},
     tree::TreeNodes,
 };
 use std::{
@@ -93,8 +93,7 @@ pub fn browse(
 
     // Tolerate damaged index files. If the index then lacks something, the browser completes it
     // once, from the headers of the files that hold the data (packs).
-    let skips_damage = true;
-    repository.load_index(skips_damage)?;
+    repository.load_index(OnDamage::Skip)?;
     let mut browser =
         Browser { repository, is_index_completed: false, first_names: HashMap::new() };
     // Look up the root tree only to trigger that repair, if it is needed.
@@ -103,6 +102,7 @@ pub fn browse(
         .ok_or_else(|| Error::Missing(format!("folder `{folder}` in snapshot {id}")))?;
 
     let node = browser.find(root, path, follows_link)?;
+    // Visited paths are relative to the selected one, so the walk starts with an empty path.
     browser.walk(&node, Vec::new(), path, visit)
 }
 
@@ -133,6 +133,17 @@ impl Browser<'_> {
         self.repository.nodes(&tree)
     }
 
+    /// Finds the entry with this `name` in `folder`.
+    fn child(&mut self, folder: &Node, name: &[u8]) -> Result<Option<Node>, Error> {
+        for node in self.content_of(folder)? {
+            let node = node?;
+            if unquote(&node.name).is_some_and(|its_name| its_name == name) {
+                return Ok(Some(node));
+            }
+        }
+        Ok(None)
+    }
+
     /// Resolves `path` to its node in the snapshot as the kernel would, if `root` were the root
     /// folder. Symbolic links on the way are followed, and one at the end only with `follows_link`.
     fn find(&mut self, root: Node, path: &[u8], follows_link: bool) -> Result<Node, Error> {
@@ -140,8 +151,10 @@ impl Browser<'_> {
         let fails = |kind: ErrorKind, reason: &str| failed(path, io::Error::new(kind, reason));
 
         // `pending` is a stack of the components still to resolve, with the next one on top.
-        let (mut pending, mut ancestors, mut current, mut links_followed) =
-            (parts(path), Vec::new(), root, 0);
+        let mut pending = parts(path);
+        let mut ancestors = Vec::new();
+        let mut current = root;
+        let mut links_followed = 0;
         while let Some(part) = pending.pop() {
             if current.kind != NodeKind::Dir {
                 return Err(fails(
@@ -156,12 +169,12 @@ impl Browser<'_> {
                 continue;
             }
 
-            let has_name = |node: &Node| unquote(&node.name).is_some_and(|name| name == part);
-            let matching =
-                self.content_of(&current)?.find(|node| node.as_ref().map_or(true, has_name));
-            let node = matching
-                .ok_or_else(|| fails(ErrorKind::NotFound, "it is not in this backup"))??;
-            if node.kind != NodeKind::Symlink || pending.is_empty() && !follows_link {
+            let Some(node) = self.child(&current, &part)? else {
+                return Err(fails(ErrorKind::NotFound, "it is not in this backup"));
+            };
+            let is_last = pending.is_empty();
+            let must_follow = node.kind == NodeKind::Symlink && (follows_link || !is_last);
+            if !must_follow {
                 ancestors.push(std::mem::replace(&mut current, node));
                 continue;
             }
@@ -172,6 +185,7 @@ impl Browser<'_> {
                 return Err(fails(ErrorKind::InvalidInput, "too many levels of symbolic links"));
             }
             if target_of(&node).starts_with(b"/") {
+                // Go back to the root, which is the first ancestor, or else the current folder.
                 current = ancestors.drain(..).next().unwrap_or(current);
             }
             pending.extend(parts(target_of(&node)));

@@ -12,7 +12,10 @@ use rustix::{
     fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek},
     io::Errno,
 };
-use std::{collections::HashSet, fs::File, io, num::NonZeroU64, ops::Range, os::unix::fs::FileExt};
+use std::{
+    collections::HashSet, fs::File, io, iter::Peekable, num::NonZeroU64, ops::Range,
+    os::unix::fs::FileExt,
+};
 
 /// The shortest hole on common file systems, in bytes.
 pub(super) const BLOCK: u64 = 4096;
@@ -57,8 +60,7 @@ pub(super) fn write(
         // Check whether the file already has the chunk: an interrupted restore may have written it,
         // and a hole equals a chunk of zeros.
         let is_there = if has_old_data {
-            let mut buffer = vec![0; PART_BYTES.min(chunk.length as usize)];
-            digest_at(file, offset, chunk.length as usize, &mut buffer).map_err(failed)? == chunk.id
+            has_chunk_at(file, offset, chunk).map_err(failed)?
         } else {
             zeros.contains(&chunk.id)
         };
@@ -70,16 +72,8 @@ pub(super) fn write(
             // consecutive in the pack. For a short file, prefetch the neighbouring chunks instead,
             // which belong to other files.
             let fetches_run = size > ROW_BYTES && offset >= old_size;
-            while fetches_run
-                && let Some((_, next)) = chunks.peek()
-                && let (_, blob) = locate(repository, next)?
-                && blob.follows(&blobs[blobs.len() - 1])
-                && blob.start() - first.start() < ROW_BYTES
-                && blob.end() - first.start() < 2 * ROW_BYTES
-            {
-                blobs.push(blob);
-                end += next.length;
-                chunks.next();
+            if fetches_run {
+                end += extend_run(repository, &mut chunks, &mut blobs)?;
             }
 
             let nearby = if fetches_run { Prefetch::Nothing } else { Prefetch::Chunks };
@@ -104,10 +98,8 @@ pub(super) fn write(
 
         if has_old_data {
             // Free the blocks at the chunk's two ends if they now hold only zeros.
-            [offset, end]
-                .into_iter()
-                .try_for_each(|edge| free_edge(file, edge, size))
-                .map_err(failed)?;
+            free_edge(file, offset, size).map_err(failed)?;
+            free_edge(file, end, size).map_err(failed)?;
         }
 
         if end - flushed >= FLUSH_BYTES || end == size && size >= FLUSH_BYTES / 16 {
@@ -119,6 +111,34 @@ pub(super) fn write(
     }
 
     if size < old_size { free_edge(file, size, size).map_err(failed) } else { Ok(()) }
+}
+
+/// Returns whether `file` already has the content of `chunk` at `offset`.
+fn has_chunk_at(file: &File, offset: u64, chunk: &Chunk) -> io::Result<bool> {
+    let mut buffer = vec![0; PART_BYTES.min(chunk.length as usize)];
+    Ok(digest_at(file, offset, chunk.length as usize, &mut buffer)? == chunk.id)
+}
+
+/// Moves the next `chunks` to `run`, as long as they directly follow the run in its pack, and the
+/// run is short enough for one request. Returns how many bytes of the file the added chunks cover.
+fn extend_run<'c>(
+    repository: &Repository<'_>,
+    chunks: &mut Peekable<impl Iterator<Item = (u64, &'c Chunk)>>,
+    run: &mut Vec<Blob>,
+) -> Result<u64, Error> {
+    let run_start = run[0].start();
+    let mut added_bytes = 0;
+    while let Some((_, next)) = chunks.peek()
+        && let (_, blob) = locate(repository, next)?
+        && blob.follows(&run[run.len() - 1])
+        && blob.start() - run_start < ROW_BYTES
+        && blob.end() - run_start < 2 * ROW_BYTES
+    {
+        run.push(blob);
+        added_bytes += next.length;
+        chunks.next();
+    }
+    Ok(added_bytes)
 }
 
 /// Returns the pack and the location of a chunk. Fails if the index has another length for it.
@@ -185,10 +205,16 @@ enum Step {
 /// Writes `new` at `offset`, but skips the blocks that equal `old`, and turns blocks of zeros into
 /// holes. `old` is the current content of the range, or `None` if the range is a hole.
 fn replace(file: &File, offset: u64, old: Option<&[u8]>, new: &[u8]) -> io::Result<()> {
-    let action = |block: Range<usize>| match &new[block.clone()] {
-        new if new == old.map_or(&ZEROS[..new.len()], |old| &old[block]) => Step::Keep,
-        new if is_zero(new) => Step::Clear,
-        _ => Step::Write,
+    let action = |block: Range<usize>| {
+        let new_block = &new[block.clone()];
+        let old_block = old.map_or(&ZEROS[..new_block.len()], |old| &old[block]);
+        if new_block == old_block {
+            Step::Keep
+        } else if is_zero(new_block) {
+            Step::Clear
+        } else {
+            Step::Write
+        }
     };
 
     // Handle each run of blocks that need the same step with one system call.
@@ -200,11 +226,16 @@ fn replace(file: &File, offset: u64, old: Option<&[u8]>, new: &[u8]) -> io::Resu
         }
         let run_offset = offset + run.start as u64;
 
-        // If the file system cannot punch holes, write the zeros.
-        if action == Step::Write
-            || action == Step::Clear && !punch(file, run_offset, run.len() as u64)?
-        {
-            file.write_all_at(&new[run], run_offset)?;
+        match action {
+            Step::Keep => {}
+            Step::Write => file.write_all_at(&new[run], run_offset)?,
+            Step::Clear => {
+                // If the file system cannot punch holes, write the zeros.
+                let is_punched = punch(file, run_offset, run.len() as u64)?;
+                if !is_punched {
+                    file.write_all_at(&new[run], run_offset)?;
+                }
+            }
         }
     }
     Ok(())

@@ -153,6 +153,21 @@ impl Files<'_, '_, '_> {
             remove(folder, name).map_err(failed)?;
         }
 
+        self.write_entry(folder, entry, is_reused, failed)
+    }
+
+    /// Writes the content and the attributes of `entry` in `folder`. With `is_reused`, a regular
+    /// file is updated in place. In all other cases, the entry's name must be free.
+    fn write_entry(
+        &mut self,
+        folder: BorrowedFd<'_>,
+        entry: &Entry,
+        is_reused: bool,
+        failed: &dyn Fn(io::Error) -> Error,
+    ) -> Result<(), Error> {
+        let name = &*entry.name.0;
+        let node = &entry.node;
+
         // Write the file's content, or create the link, pipe or whiteout. Both branches also set
         // the attributes, and return whether that was permitted.
         let could_set_attributes = if node.kind == NodeKind::File {
@@ -190,29 +205,35 @@ impl Files<'_, '_, '_> {
 
 /// Creates a symbolic link, a whiteout or a named pipe, with its attributes. Returns false if this
 /// process may not create the whiteout, or set the owner or an extended attribute.
-fn create_special_file(
-    folder: BorrowedFd<'_>,
-    Entry { name, node, .. }: &Entry,
-) -> io::Result<bool> {
-    if node.kind == NodeKind::Symlink {
-        symlinkat(
-            node.linktarget_raw.as_ref().map_or(node.linktarget.as_bytes(), |target| &target.0),
-            folder,
-            &*name.0,
-        )?;
-        return set_link_attributes(folder, &name.0, node);
-    }
-    if node.kind == NodeKind::CharDevice {
-        if !ignore_refusal(mknodat(folder, &*name.0, FileType::CharacterDevice, Mode::empty(), 0))?
-        {
-            return Ok(false);
+fn create_special_file(folder: BorrowedFd<'_>, entry: &Entry) -> io::Result<bool> {
+    let name: &[u8] = &entry.name.0;
+    let node = &entry.node;
+    match node.kind {
+        NodeKind::Symlink => {
+            // Restic stores a target that is not valid UTF-8 in `linktarget_raw`.
+            let target =
+                node.linktarget_raw.as_ref().map_or(node.linktarget.as_bytes(), |target| &target.0);
+            symlinkat(target, folder, name)?;
+            set_link_attributes(folder, name, node)
         }
-        let mode = Mode::from_raw_mode(unix_mode(node.mode) & 0o777);
-        chmodat(folder, &*name.0, mode, AtFlags::empty())?;
-        return set_link_attributes(folder, &name.0, node);
+        // The only device in a backup is a whiteout: the character device 0:0, with which overlayfs
+        // marks a deleted file.
+        NodeKind::CharDevice => {
+            let is_created =
+                ignore_refusal(mknodat(folder, name, FileType::CharacterDevice, Mode::empty(), 0))?;
+            if !is_created {
+                return Ok(false);
+            }
+            let mode = Mode::from_raw_mode(unix_mode(node.mode) & 0o777);
+            chmodat(folder, name, mode, AtFlags::empty())?;
+            // Like a link, a whiteout cannot be opened, so its attributes are set by name.
+            set_link_attributes(folder, name, node)
+        }
+        _ => {
+            mkfifoat(folder, name, OWNER_READ_WRITE)?;
+            set_attributes(open(folder, name, OFlags::RDONLY | OFlags::NONBLOCK)?.as_fd(), node)
+        }
     }
-    mkfifoat(folder, &*name.0, OWNER_READ_WRITE)?;
-    set_attributes(open(folder, &name.0, OFlags::RDONLY | OFlags::NONBLOCK)?.as_fd(), node)
 }
 
 /// Makes `name` in `folder` a hard link to the file at `first_path`, which is relative to `top`.

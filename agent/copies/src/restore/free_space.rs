@@ -1,10 +1,8 @@
 //! Finds out whether a snapshot fits on the disk, before a restore writes anything.
 //!
-//! Files are restored in chunks. A chunk is *present* if an earlier restore has already written it
-//! to the target folder, and otherwise *missing*. Its *span* is the size of the disk blocks that it
-//! covers. It may take less than that, because blocks of zeros become holes, and a snapshot does
-//! not say where those are. So the needed space is first estimated as a lower and an upper bound.
-//! Chunks are fetched and measured only while the available space lies between the bounds.
+//! Files are restored in chunks, and an earlier restore may have written some of them. A chunk's
+//! *span* is its length in whole disk blocks, counted in bytes. The chunk may need less space than
+//! that, because blocks of zeros become holes.
 
 use super::{
     content::{BLOCK, blocks, is_zero},
@@ -48,14 +46,14 @@ pub(super) fn check(
 
     // Narrow the bounds by measuring chunks, until it is certain whether the snapshot fits.
     let mut entries = list.read()?;
+    // Sparse files repeat chunks of zeros many times, so remember those and fetch each only once.
     let mut zeros = HashSet::new();
     while (lower_bound..upper_bound).contains(&available)
-        && let Some(entry) = entries.next_if(|_| true)?
+        && let Some(entry) = entries.next_entry()?
     {
         for (offset, id, span) in missing_spans(&entry) {
-            // So far, this chunk adds `assumed` (a guess from its compressed length) to the lower
-            // bound, and its whole `span` to the upper bound.
-            let assumed = at_least(repository, id, span);
+            // So far, this chunk adds `assumed` to the lower bound, and `span` to the upper bound.
+            let assumed = estimated_minimum(repository, id, span);
             if assumed == span || !(lower_bound..upper_bound).contains(&available) {
                 continue;
             }
@@ -63,12 +61,10 @@ pub(super) fn check(
             if measured == 0 {
                 zeros.insert(*id);
             }
-            // In both bounds, replace the chunk's estimate with its measured size, capped at
-            // `span`.
-            (lower_bound, upper_bound) = (
-                lower_bound - assumed + measured.min(span),
-                upper_bound - span + measured.min(span),
-            );
+            // In both bounds, replace the chunk's estimate with its measured size.
+            let measured = measured.min(span);
+            lower_bound = lower_bound - assumed + measured;
+            upper_bound = upper_bound - span + measured;
         }
     }
 
@@ -89,7 +85,7 @@ fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64,
 
     // Skip the first entry, which is the folder `data` itself.
     entries.read_root_entry()?;
-    while let Some(entry) = entries.next_if(|_| true)? {
+    while let Some(entry) = entries.next_entry()? {
         // The entries come depth first, so the previous path begins with this entry's parent.
         path = path.iter().take(entry.depth - 1).chain([entry.name()]).collect();
 
@@ -100,16 +96,16 @@ fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64,
         // A missing chunk takes at most its span. Zeros compress to almost nothing, so its
         // compressed length is about the least that it takes.
         for (_offset, id, span) in missing_spans(&entry) {
-            lower_bound += at_least(repository, id, span);
+            lower_bound += estimated_minimum(repository, id, span);
             upper_bound += span;
         }
     }
     Ok((lower_bound, upper_bound))
 }
 
-/// Returns how much disk space `entry` will take after the restore, not counting its missing
-/// chunks. That is one block for a folder that does not exist yet. For a file, it is the space that
-/// its present chunks take at `path` in the target folder `data`.
+/// Returns the part of the disk space for `entry` that needs no estimate. For a folder that does
+/// not exist yet, that is one block. For a file, it is the space of the chunks that an earlier
+/// restore has written already. The file is at `path` in the target folder `data`.
 fn known_space(entry: &Entry, data: &Path, path: &Path) -> u64 {
     let present_bytes: u64 = present_spans(entry).map(|(_offset, _id, span)| span).sum();
     if present_bytes == 0 {
@@ -156,7 +152,7 @@ fn spans(entry: &Entry, is_there: bool) -> impl Iterator<Item = (u64, &Id, u64)>
 }
 
 /// Estimates the least disk space that a chunk with this span takes, from its compressed length.
-fn at_least(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
+fn estimated_minimum(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
     match stored(repository, id) {
         Ok(blob) if blob.uncompressed_length == 0 || span <= BLOCK => span,
         Ok(blob) => span.min(u64::from(blob.length) / BLOCK * BLOCK),

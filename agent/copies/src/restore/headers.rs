@@ -3,7 +3,7 @@
 
 use crate::{
     Error, GET_BYTES_MAX,
-    check::{id_of, packs_in},
+    check::{all_packs, id_of},
     format::{BlobKind, Id, IndexBlob, IndexPack},
     repository::{Repository, read_error},
 };
@@ -13,12 +13,12 @@ use crate::{
 /// damaged is skipped.
 pub(super) fn complete_index(repository: &mut Repository<'_>) -> Result<(), Error> {
     let listed = repository.index.packs();
-    for (name, length) in packs_in(repository.storage, &Vec::from_iter(0..=u8::MAX))? {
-        let Some(id) =
-            id_of(&name).filter(|id| listed.binary_search_by_key(id, |(id, _)| *id).is_err())
-        else {
+    for (name, length) in all_packs(repository.storage)? {
+        let Some(id) = id_of(&name) else { continue };
+        let is_listed = listed.binary_search_by_key(&id, |(id, _)| *id).is_ok();
+        if is_listed {
             continue;
-        };
+        }
         match header(repository, &name, length) {
             Ok(Some(blobs)) => repository.index.load(vec![IndexPack { id, blobs }]),
             Ok(None) | Err(Error::Damaged { .. }) => {}

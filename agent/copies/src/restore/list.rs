@@ -64,8 +64,13 @@ impl Entry {
             .scan(0, |end, chunk| Some((std::mem::replace(end, *end + chunk.length), chunk)))
     }
 
+    /// Marks the entry and all its chunks as missing, so that the restore writes them.
+    pub(super) fn mark_missing(&mut self) {
+        self.set_on_disk(false);
+    }
+
     /// Marks the entry and all its chunks as present on the disk, or as missing.
-    pub(super) fn set_on_disk(&mut self, is_there: bool) {
+    fn set_on_disk(&mut self, is_there: bool) {
         self.is_there = is_there;
         self.chunks.iter_mut().for_each(|chunk| chunk.is_there = is_there);
     }
@@ -229,6 +234,11 @@ impl Reader {
         Ok(self.next.take_if(|entry| accepts(entry)))
     }
 
+    /// Returns the next entry, whatever its depth, or `None` at the end of the list.
+    pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, Error> {
+        self.next_if(|_| true)
+    }
+
     /// Parses the next entry, which is one line of JSON. Returns `None` at the end of the list.
     fn entry(&mut self) -> io::Result<Option<Entry>> {
         let mut line = Vec::new();
@@ -249,8 +259,7 @@ impl Reader {
         // Each entry records whether its file was on the disk when the list was written. If the
         // restore that wrote the list has finished since, all files are there.
         if self.has_restore_finished {
-            let is_on_disk = true;
-            entry.set_on_disk(is_on_disk);
+            entry.set_on_disk(true);
         }
         Ok(Some(entry))
     }

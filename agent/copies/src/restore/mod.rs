@@ -1,13 +1,8 @@
-//! Restores a folder from a snapshot in a restic repository. The repository keeps its data (blobs)
-//! in large files called packs, and its index files say which pack has which blob.
+//! Restores a folder from a snapshot in a restic repository.
 //!
 //! The target folder may be empty, or hold what an earlier restore has written, finished or not. A
-//! restore first saves a list of the files that the folder must contain, and notes in it what is
-//! already there. It then deletes all other files, and writes what is missing. It never changes
-//! what it has noted as present, so the next restore can rely on the list even after a crash.
-//!
-//! Files are opened relative to their folder, and symbolic links are never followed. So nothing
-//! outside of the folder can change, even if the backup contains malicious names or links.
+//! restore first saves a *list* of the files that the folder must contain, and marks those that are
+//! there already. It then deletes all other files, and writes what is missing.
 
 mod attributes;
 pub(crate) mod browse;
@@ -22,7 +17,7 @@ mod prune;
 use crate::{
     Error, RepositorySecret, RepositoryStorage, RestoreSummary,
     format::{Id, Node, NodeKind, SnapshotFile},
-    repository::Repository,
+    repository::{OnDamage, Repository},
 };
 use list::Lists;
 use rustix::{
@@ -37,6 +32,12 @@ use std::{
 };
 
 /// A folder that is being restored. Nothing but [`UnfinishedRestore::catch_up`] may change it.
+///
+/// A restore never changes what its list marks as present, so the next restore can rely on the list
+/// even after a crash.
+///
+/// Files are opened relative to their folder, and symbolic links are never followed. So nothing
+/// outside of the folder can change, even if the backup contains malicious names or links.
 #[derive(Clone, Copy, Debug)]
 pub struct UnfinishedRestore<'a> {
     /// The folder with the data. It need not exist.
@@ -67,8 +68,8 @@ impl UnfinishedRestore<'_> {
     ///
     /// # Errors
     /// After [`Error::NoRoom`], the folder is unchanged. After other errors, and after a crash, the
-    /// next call continues the work. With `on_unreadable`, damage is an error only if the list of
-    /// the top folder cannot be read.
+    /// next call continues the work. With `on_unreadable`, damage is an error only if the
+    /// entries of `folder` itself cannot be read.
     pub fn catch_up(
         &self,
         storage: &mut dyn RepositoryStorage,
@@ -79,11 +80,10 @@ impl UnfinishedRestore<'_> {
         let mut repository = Repository::without_config(storage, secret);
         let snapshot = id_of(&mut repository, snapshot)?;
         let tree = repository.snapshot(&snapshot)?.tree;
-        // `true` skips damaged index files instead of failing.
-        repository.load_index(true)?;
+        repository.load_index(OnDamage::Skip)?;
 
-        // First try with the index files alone. After damage, or if files may be left out, complete
-        // the index from the packs' own lists of blobs.
+        // Index files say which data file (pack) has which chunk. First rely on them alone. After
+        // damage, or if files may be left out, also read the header of each unindexed pack.
         if on_unreadable.is_none() {
             match self.attempt(&mut repository, &tree, (&snapshot, folder), None) {
                 // Perhaps only an index file is lost.
@@ -110,7 +110,7 @@ impl UnfinishedRestore<'_> {
     ) -> Result<RestoreSummary, Error> {
         let failed = |source| Error::File { action: "restore", path: self.data.to_owned(), source };
         let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
-        let top = find_top_level_folder(repository, tree, folder)?.ok_or_else(missing)?;
+        let source = find_top_level_folder(repository, tree, folder)?.ok_or_else(missing)?;
 
         // Write the new list of files into `self.notes`, the folder for such lists. The list of an
         // earlier restore tells which files are already there.
@@ -118,26 +118,28 @@ impl UnfinishedRestore<'_> {
         let is_new = !self.data.try_exists().map_err(failed)?;
         let earlier = if is_new { None } else { lists.earlier() };
         let (list, missing_bytes_max) =
-            plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut on_unreadable)?;
+            plan::plan(repository, source, earlier, lists.begin(snapshot)?, &mut on_unreadable)?;
         repository.release_buffers();
         // `self.room` is the free disk space. Check closely only if the worst case does not fit.
         if missing_bytes_max > self.room {
             free_space::check(repository, &list, self.data, self.room)?;
         }
 
-        // Make the new list the current one (`adopt`) before changing the folder, so that a crash
-        // cannot leave an outdated list. If files may be left out, the new list may be incomplete,
-        // and no later restore must rely on it. In that case, only delete the old list (`forget`).
-        if on_unreadable.is_some() { lists.forget() } else { lists.adopt() }?;
-
-        // Open the target folder, which `top` means from here on. Delete the files that are not in
-        // the list, and then write the missing ones.
-        let top = attributes::enter(CWD, self.data.as_os_str().as_bytes()).map_err(failed)?;
-        if !is_new {
-            prune::prune(top.as_fd(), list.read()?)?;
+        // Retire the old list before changing the folder, so that a crash cannot leave it outdated.
+        if on_unreadable.is_some() {
+            // Files may be left out, so no later restore must rely on the new list either.
+            lists.forget()?;
+        } else {
+            lists.adopt()?;
         }
-        let restored = files::write(repository, top.as_fd(), list.read()?, &mut on_unreadable)?;
-        syncfs(&top).map_err(|error| failed(error.into()))?;
+
+        // Open the target folder, delete the files that are not in the list, and write the rest.
+        let target = attributes::enter(CWD, self.data.as_os_str().as_bytes()).map_err(failed)?;
+        if !is_new {
+            prune::prune(target.as_fd(), list.read()?)?;
+        }
+        let restored = files::write(repository, target.as_fd(), list.read()?, &mut on_unreadable)?;
+        syncfs(&target).map_err(|error| failed(error.into()))?;
         if on_unreadable.is_none() {
             // Record that the folder now has everything in the list.
             lists.finish()?;
@@ -172,15 +174,15 @@ pub fn restore(
         || tempfile::Builder::new().prefix(".restore-").tempdir_in(parent_folder).map_err(failed);
     // One temporary folder receives the data, and the other the restore's list of files.
     let data = temporary()?;
-    let notes = temporary()?;
+    let list_folder = temporary()?;
 
     let disk = statvfs(parent_folder).map_err(|error| failed(error.into()))?;
-    let unfinished = UnfinishedRestore {
-        data: data.path(),
-        notes: notes.path(),
-        room: disk.f_bavail.saturating_mul(disk.f_frsize),
-    };
-    // Write the files. `None` means that a damaged file is an error, instead of being left out.
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+
+    // Run an incremental restore that starts from an empty folder. `None` means that a damaged file
+    // is an error, instead of being left out.
+    let unfinished =
+        UnfinishedRestore { data: data.path(), notes: list_folder.path(), room: free_bytes };
     let restored = unfinished.catch_up(storage, secret, (snapshot, folder), None)?;
 
     // The rename fails if `into` is not empty.
@@ -213,8 +215,7 @@ pub fn snapshot_owner(
     let mut repository = Repository::without_config(storage, secret);
     let id = id_of(&mut repository, snapshot)?;
     let file = repository.snapshot(&id)?;
-    // `true` skips damaged index files instead of failing.
-    repository.load_index(true)?;
+    repository.load_index(OnDamage::Skip)?;
 
     let node = match find_top_level_folder(&mut repository, &file.tree, folder) {
         // Perhaps only an index file is lost. Each pack also lists its own blobs, so fill the gaps

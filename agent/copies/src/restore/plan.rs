@@ -201,18 +201,16 @@ impl Plan<'_, '_, '_> {
     /// Appends one entry to the list of the files to restore, and adds its missing parts to the
     /// disk space needed and to the total for progress reports.
     fn push(&mut self, mut entry: Entry) -> Result<(), Error> {
-        // If several paths are hard links to one file, the file is written at the first path. The
-        // other entries name that path in `first`. An entry from the earlier list may have an
-        // outdated `first`, so determine it again.
+        // If `a` and `b` are hard links to one file, the content is written to `a`, and the entry
+        // `b` gets `first = a`. An entry that comes from the earlier list has its old value here.
         let was_hard_link = entry.first.is_some();
         entry.first = self.hard_link_target(&entry.node);
         let is_hard_link = entry.first.is_some();
 
         // A path that is or was a hard link shares its content with another path, and writing that
-        // path changes both. So do not rely on what it has on the disk.
+        // path changes both. So restore it again.
         if was_hard_link || is_hard_link {
-            let is_on_disk = false;
-            entry.set_on_disk(is_on_disk);
+            entry.mark_missing();
         }
 
         self.bytes_needed += free_space::missing_bytes_max(&entry);
