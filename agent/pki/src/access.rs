@@ -138,6 +138,8 @@ impl CallerVerifier {
             Subject::Read(id) => (id, Principal::Reader),
         };
 
+        // Administrators, deployers and readers all need a CA that is still trusted, and a key that
+        // the cluster's list still admits.
         self.trust.check_admin_again(certificate, wall_ms())?;
         self.check_admin(&id, &identity.public_key, principal)
     }
@@ -164,13 +166,12 @@ impl CallerVerifier {
         key: &[u8],
         principal: Principal,
     ) -> Result<AdmittedCaller, Refusal> {
+        // The caller is known by the id in its certificate, and by an id derived from its key.
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
-        let admitted = self
-            .access()
-            .authorities
-            .admins
-            .as_ref()
-            .map_or(Ok(()), |admins| admins.admit(key, ids));
+        let admitted = match &self.access().authorities.admins {
+            Some(admins) => admins.admit(key, ids),
+            None => Ok(()),
+        };
         admitted.map_err(|reason| match reason {
             NotAdmitted::Revoked => Refusal::Revoked,
             NotAdmitted::Unlisted => Refusal::Unlisted,

@@ -160,18 +160,20 @@ impl Header {
             file.strip_prefix(FIRST_LINE.as_bytes())?.split_inclusive(|byte| *byte == b'\n');
         let mut lines = lines.map(|line| str::from_utf8(line).ok()?.strip_suffix('\n'));
         let recipient = lines.next()??;
-        let wrapped = lines.next()??;
-        let last = lines.next()??;
-
-        let (salt, work) = recipient.strip_prefix("-> scrypt ")?.split_once(' ')?;
-        let before_last = FIRST_LINE.len() + recipient.len() + wrapped.len() + 2;
+        let encrypted_key = lines.next()??;
+        let mac_line = lines.next()??;
+        let (salt, work_factor) = recipient.strip_prefix("-> scrypt ")?.split_once(' ')?;
+        let with_newline = |line: &str| line.len() + 1;
+        let mac_line_offset =
+            FIRST_LINE.len() + with_newline(recipient) + with_newline(encrypted_key);
         Some(Header {
             salt: BASE64.decode(salt).ok()?,
-            work: work.parse().ok().filter(|work| (1..=WORK_MAX).contains(work))?,
-            wrapped: BASE64.decode(wrapped).ok()?,
-            mac: BASE64.decode(last.strip_prefix("--- ")?).ok()?,
-            signed_bytes: before_last + "---".len(),
-            bytes: before_last + last.len() + 1,
+            work: work_factor.parse().ok().filter(|work| (1..=WORK_MAX).contains(work))?,
+            wrapped: BASE64.decode(encrypted_key).ok()?,
+            mac: BASE64.decode(mac_line.strip_prefix("--- ")?).ok()?,
+            // The MAC covers the header up to and including the three dashes.
+            signed_bytes: mac_line_offset + "---".len(),
+            bytes: mac_line_offset + with_newline(mac_line),
         })
     }
 }

@@ -58,7 +58,8 @@ pub fn check_csr(csr: &[u8]) -> Result<Vec<u8>, PkiError> {
                 why: error.to_string(),
             })?;
 
-    // The signature check used this key, so an ed25519 key implies an ed25519 signature.
+    // `from_der` has verified the request's signature with this key. So if the key is ed25519, the
+    // signature is too.
     if request.public_key.algorithm() != &PKCS_ED25519 || request.public_key.der_bytes().len() != 32
     {
         return Err(PkiError::OtherKeyKind("certificate request"));

@@ -105,8 +105,8 @@ impl KeyFiles {
     /// # Errors
     /// A file is missing, damaged or unreadable.
     pub fn all_certificates(&self) -> Result<(Vec<Vec<u8>>, TrustedCas), FilesError> {
-        // Validate the first certificate of each file.
-        let (_, _) = self.certificates()?;
+        // Fail early unless the node's certificate file and the CA file each have a certificate.
+        self.certificates()?;
 
         let text = self.required(CA)?;
         let parse_all = |name: &'static str, text: &[u8]| {
@@ -115,8 +115,8 @@ impl KeyFiles {
         };
         let trusted = parse_all(CA, &text)?.into_iter().map(CaCertificate).collect();
 
-        // The first line of the CA file may give the version of its list. Without one, the version
-        // is 0.
+        // The list of trusted CAs has a version, so that an older list never replaces a newer one.
+        // It is in the file's first line, and is 0 if that line is missing.
         let version = text
             .strip_prefix(VERSION.as_bytes())
             .and_then(|rest| rest.split(|byte| *byte == b'\n').next());

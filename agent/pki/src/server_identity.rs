@@ -97,9 +97,9 @@ impl ExpectedServer {
                 managers.check(node)?;
                 true
             }
-            // In an early release, certificates did not say whether a node is a manager. The client
-            // must then find that out after connecting, before it sends any other request. Pin the
-            // first key, so that later connections reach the server that it has checked.
+            // The certificates of an early release do not mark managers, so that cannot be required
+            // here. Instead, the client asks the server after connecting. All later connections
+            // must present the same key, so that they reach the server that the client has asked.
             ExpectedServer::SavedManagerOfOldRelease(managers, pinned_key) => {
                 managers.check(node)?;
                 if *pinned_key.get_or_init(|| server.public_key.clone()) != server.public_key {
@@ -111,7 +111,7 @@ impl ExpectedServer {
 
         // If the cluster's node list has a key for this node, the server must present that key.
         let has_wrong_key =
-            node_list.nodes.iter().any(|(id, key, _)| *id == node && *key != server.public_key);
+            node_list.nodes.iter().any(|(id, key, ..)| *id == node && *key != server.public_key);
         if has_wrong_key {
             return Err(PkiError::OtherKey(node));
         }

@@ -1,10 +1,9 @@
-//! The certificates that this process presents ("shows") in TLS, and the CAs that it accepts. Both
-//! can change while the sockets stay open.
+//! The certificates that this process presents in TLS, and the CAs that it accepts.
 //!
-//! A node keeps listening while its certificate is renewed. It also keeps listening while it
-//! becomes a manager and receives the CA's keys, or stops being a manager and deletes them. So the
-//! TLS settings made here look up the current values at each handshake. While the cluster replaces
-//! its CA, a node trusts both CAs and may have a certificate from each.
+//! Both can change while the sockets stay open, for example when a certificate is renewed or the
+//! node becomes a manager. So the TLS settings made here look up the current values at each
+//! handshake. While the cluster replaces its CA, a node trusts both CAs and may have a certificate
+//! from each.
 
 use super::{
     Authority, PkiError, Subject, ca_cluster, ca_digest,
@@ -41,7 +40,7 @@ use webpki::KeyUsage;
 /// with.
 #[derive(Default)]
 pub struct TlsTrust {
-    shown: RwLock<Option<Arc<PresentedCertificate>>>,
+    current: RwLock<Option<Arc<PresentedCertificate>>>,
     /// The CAs whose private keys this node holds.
     signers: RwLock<Vec<Arc<Authority>>>,
     /// The nodes and their keys, as far as this process knows them.
@@ -190,7 +189,7 @@ impl TlsTrust {
             as_client,
             checked_admin: Mutex::default(),
         };
-        *self.shown.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(current));
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(current));
         Ok(())
     }
 
@@ -200,12 +199,12 @@ impl TlsTrust {
     /// The certificate is damaged, has another key or cluster, or its CA is not trusted here. Then
     /// nothing has changed.
     pub fn install_renewed(&self, certificate: &[u8]) -> Result<Vec<Vec<u8>>, PkiError> {
-        let current = self.shown()?;
+        let current = self.current()?;
         signed_by(certificate, &current.anchors).ok_or_else(not_signed)?;
         let mut certificates = current.certificates();
         certificates.push(certificate.to_vec());
         self.install_all(&certificates, &current.key, current.trusted_cas.clone())?;
-        Ok(self.shown()?.certificates())
+        Ok(self.current()?.certificates())
     }
 
     /// Adopts the cluster's list of trusted CAs. Returns whether the list was new. This node must
@@ -215,9 +214,9 @@ impl TlsTrust {
     /// A CA is damaged or belongs to another cluster, or none of the CAs signed a certificate of
     /// this node. Then nothing has changed.
     pub fn learn(&self, authorities: &TrustedCas) -> Result<bool, PkiError> {
-        let current = self.shown()?;
-        // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate
-        // of this node depends on it.
+        let current = self.current()?;
+        // The cluster sends its list of administrators along with the CAs. Leave it out, because no
+        // certificate of this node depends on it.
         let authorities = &TrustedCas { admins: None, ..authorities.clone() };
 
         if authorities.trusted.is_empty()
@@ -227,7 +226,8 @@ impl TlsTrust {
             return Ok(false);
         }
 
-        // Keep only the certificates whose CA stays trusted.
+        // Keep only the certificates whose CA stays trusted. Each of this node's certificates
+        // (`leaves`) is stored with the index of its CA in the current list.
         let is_trusted =
             |ca: &usize| authorities.trusted.contains(&current.trusted_cas.trusted[*ca]);
         let still_valid: Vec<Vec<u8>> = current
@@ -244,19 +244,19 @@ impl TlsTrust {
 
     /// The certificates of the CAs that this process trusts.
     pub fn authorities(&self) -> Vec<CaCertificate> {
-        self.shown().map(|current| current.trusted_cas.trusted.clone()).unwrap_or_default()
+        self.current().map(|current| current.trusted_cas.trusted.clone()).unwrap_or_default()
     }
 
     /// The trusted CAs and this node's certificates (DER), the newest last.
     pub fn certificates(&self) -> Option<(TrustedCas, Vec<Vec<u8>>)> {
-        self.shown().ok().map(|current| (current.trusted_cas.clone(), current.certificates()))
+        self.current().ok().map(|current| (current.trusted_cas.clone(), current.certificates()))
     }
 
     /// Returns short fingerprints of three CAs for the node's report: the newest trusted CA, the
     /// newest CA that has signed a certificate of this node, and the CA of its server's
     /// certificate. They show how far this node has come in a replacement of the CA.
     pub fn certificate_status(&self) -> CertificateStatus {
-        let Ok(current) = self.shown() else { return CertificateStatus::default() };
+        let Ok(current) = self.current() else { return CertificateStatus::default() };
         let fingerprint = |ca_index: usize| {
             let digest = ca_digest(&current.anchors[ca_index]);
             digest.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
@@ -281,12 +281,13 @@ impl TlsTrust {
         };
         *self.signers.write().unwrap_or_else(PoisonError::into_inner) = signers;
 
-        // The server's certificate changes when this node becomes a manager or stops being one, so
-        // install the current certificates and trusted CAs again, if there are any yet.
-        match self.shown() {
+        // With the CA keys, `install_all` creates a server certificate that marks this node as a
+        // manager. So run it again, to add or remove that certificate.
+        match self.current() {
             Ok(current) => {
                 self.install_all(&current.certificates(), &current.key, current.trusted_cas.clone())
             }
+            // The node has no certificates yet.
             Err(_) => Ok(()),
         }
     }
@@ -297,10 +298,10 @@ impl TlsTrust {
     /// The keyring and the list of trusted CAs are stored in two files. During a replacement,
     /// either file can be one step ahead of the other, so this tolerates both cases.
     fn open_signers(&self, keyring: &Keyring) -> Result<Vec<Arc<Authority>>, PkiError> {
-        let trusted_cas = self.shown()?.trusted_cas.clone();
+        let trusted_cas = self.current()?.trusted_cas.clone();
 
-        // The keyring is ahead if the process stopped between writing the two files. So try its
-        // main key with each trusted CA.
+        // Find the trusted CA that matches the main key. The keyring may be ahead of the list after
+        // a crash, so any of the CAs may be the right one.
         let mut main_signer = Err(PkiError::NoCluster);
         for ca in &trusted_cas.trusted {
             main_signer = main_signer.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
@@ -349,7 +350,7 @@ impl TlsTrust {
     /// # Errors
     /// This process does not belong to a cluster.
     pub fn new_keys(&self) -> Result<NextCaKeys, PkiError> {
-        let authority = Authority::create(self.shown()?.cluster, wall_ms());
+        let authority = Authority::create(self.current()?.cluster, wall_ms());
         let join_key = super::random_bytes::<32>().to_vec();
         Ok(NextCaKeys {
             ca: authority.certificate().to_vec(),
@@ -362,12 +363,14 @@ impl TlsTrust {
     /// The certificate (DER) of the active CA (see `PresentedCertificate::in_force`); empty if
     /// there is none yet.
     pub fn ca(&self) -> Vec<u8> {
-        self.shown().map(|current| current.anchors[current.in_force()].to_vec()).unwrap_or_default()
+        self.current()
+            .map(|current| current.anchors[current.in_force()].to_vec())
+            .unwrap_or_default()
     }
 
     /// The content of this node's newest certificate.
     pub fn identity(&self) -> Option<Identity> {
-        self.shown().ok().map(|current| current.identity.clone())
+        self.current().ok().map(|current| current.identity.clone())
     }
 
     /// Returns a certificate request (DER) to renew this node's certificate, or `None` if no
@@ -381,7 +384,7 @@ impl TlsTrust {
             current.identity.is_due(wall_ms())
                 || current.trusted_cas.certify && !has_newest_ca(current)
         };
-        let current = self.shown().ok().filter(is_due)?;
+        let current = self.current().ok().filter(is_due)?;
         super::new_csr(&current.key).ok()
     }
 
@@ -445,17 +448,20 @@ impl TlsTrust {
         self.signer(true)?.sign_reader(public_key, stamp_ms)
     }
 
-    /// Checks an administrator's certificate again: a connection may outlive the CA that signed its
-    /// certificate. The last accepted certificate is cached until the CAs change.
+    /// Checks that a currently trusted CA has signed an administrator's certificate. TLS checked
+    /// this at the handshake, but a connection may outlive the CA.
+    ///
+    /// The last accepted certificate is cached until the CAs change, and is not checked again. So
+    /// the caller must check for expiry itself.
     ///
     /// # Errors
-    /// The certificate has expired, or no trusted CA signed it.
+    /// No trusted CA signed the certificate, or it is not cached and has expired.
     pub(super) fn check_admin_again(
         &self,
         certificate: &Arc<[u8]>,
         now_ms: u64,
     ) -> Result<(), PkiError> {
-        let current = self.shown()?;
+        let current = self.current()?;
         let mut checked_admin =
             current.checked_admin.lock().unwrap_or_else(PoisonError::into_inner);
         if checked_admin.as_ref().is_none_or(|cached| cached != certificate) {
@@ -471,13 +477,17 @@ impl TlsTrust {
     pub(super) fn authorities_to_check(
         &self,
     ) -> Result<(Vec<CertificateDer<'static>>, ClusterId), PkiError> {
-        let current = self.shown()?;
+        let current = self.current()?;
         Ok((current.anchors.clone(), current.cluster))
     }
 
     /// Returns the current certificates, or `NoCluster` before the first `install`.
-    fn shown(&self) -> Result<Arc<PresentedCertificate>, PkiError> {
-        self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
+    fn current(&self) -> Result<Arc<PresentedCertificate>, PkiError> {
+        self.current
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+            .ok_or(PkiError::NoCluster)
     }
 
     /// Chooses the CA to sign with. Normally this is the active CA. If `prefer_new_ca` is set and
@@ -487,7 +497,7 @@ impl TlsTrust {
     /// If this node lacks that CA's key, returns another CA whose key it has, or else `NoKeyring`.
     fn signer(&self, prefer_new_ca: bool) -> Result<Arc<Authority>, PkiError> {
         let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner).clone();
-        let current = self.shown()?;
+        let current = self.current()?;
         let ca_index = if prefer_new_ca && current.trusted_cas.certify {
             current.anchors.len() - 1
         } else {
@@ -526,16 +536,16 @@ pub(super) struct CurrentCertificate(pub Arc<TlsTrust>);
 
 impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.shown().ok().map(|current| Arc::clone(&current.as_server))
+        self.0.current().ok().map(|current| Arc::clone(&current.as_server))
     }
 }
 
 impl ResolvesClientCert for CurrentCertificate {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.0.shown().ok().map(|current| Arc::clone(&current.as_client))
+        self.0.current().ok().map(|current| Arc::clone(&current.as_client))
     }
 
     fn has_certs(&self) -> bool {
-        self.0.shown().is_ok()
+        self.0.current().is_ok()
     }
 }

@@ -125,7 +125,8 @@ impl Servers {
 struct ByDigest(CaDigest);
 
 impl ByDigest {
-    /// Finds the CA with the token's digest in `chain`, and checks that this CA signed
+    /// Verifies a server for a joining node, which knows only the digest of the cluster's CA, from
+    /// its join token. Finds that CA in the server's `chain`, and checks that it signed
     /// `certificate` for a manager.
     fn check(
         &self,
@@ -133,10 +134,13 @@ impl ByDigest {
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), PkiError> {
+        let ByDigest(expected_digest) = self;
         let ca = chain
             .iter()
-            .find(|candidate| ca_digest(candidate) == self.0)
+            .find(|candidate| ca_digest(candidate) == *expected_digest)
             .ok_or(PkiError::OtherCa)?;
+
+        // Verify the certificate's signature, and read the identity in it.
         let server = check(
             certificate,
             std::slice::from_ref(ca),
@@ -144,6 +148,7 @@ impl ByDigest {
             KeyUsage::server_auth(),
             now,
         )?;
+        // Accept any manager. A joining node has no node list to compare the server with.
         ExpectedServer::Manager(None).check(&server, &AllowedCallers::default())
     }
 }
