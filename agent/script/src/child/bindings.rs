@@ -205,7 +205,8 @@ impl BindingState {
         answer: Value,
     ) -> Result<Option<Value>, String> {
         match step {
-            // In these two steps, the answer has the values of the request's secrets.
+            // Each step is named after what happens next. For `Sign` and `Fetch`, the answer has
+            // the values of the secrets that the request uses.
             Step::Sign(signing) => signing.sign(&answer).map(Some),
             Step::Fetch(request) => {
                 let request = request.prepare(answer)?;
@@ -344,12 +345,14 @@ fn binding_state(context: &Context) -> Rc<BindingState> {
 /// the user's script.
 pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     let native_functions: [(&str, Native); _] = [
+        // Sends a request to the parent process.
         ("host", host),
         ("fetch", fetch_url),
         ("cancel", cancel),
         ("sign", sign),
         ("run", run_program),
         ("set_timer", set_timer),
+        // Sets whether a call waits for a timer before it ends.
         ("set_timer_kind", set_timer_kind),
         ("clear_timer", clear_timer),
         ("now", now),
@@ -359,9 +362,11 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("mode", mode),
         ("load", load),
         ("web", web::web),
+        // A mark is the placeholder that stands for a secret inside a string.
         ("expect_marks", expect_marks),
         ("has_mark", has_mark),
         ("is_called_by_prelude", is_called_by_prelude),
+        // Searches the script's files for a text.
         ("is_in_source", is_in_source),
         ("check_service", check_service),
         ("check_key", check_key),

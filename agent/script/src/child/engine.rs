@@ -88,13 +88,14 @@ impl Engine {
         // Run the prelude, and make the built-in modules that it defines importable.
         let native = bindings::native(&mut context)?;
         let prelude_exports = prelude::run(native, &mut context)?;
-        let modules = expect_object(&prelude_exports.get(js_string!("modules"), &mut context)?)?;
-        for key in modules.own_property_keys(&mut context)? {
-            let exports = expect_object(&modules.get(key.clone(), &mut context)?)?;
+        let built_ins = expect_object(&prelude_exports.get(js_string!("modules"), &mut context)?)?;
+        for key in built_ins.own_property_keys(&mut context)? {
+            let exports = expect_object(&built_ins.get(key.clone(), &mut context)?)?;
             loader.register(&key.to_string(), &exports, &mut context)?;
         }
 
-        // Keep the functions of the prelude that are called later.
+        // Keep the functions of the prelude that are called later. The strings are their names in
+        // JavaScript.
         let mut prelude_function =
             |name: &str| function(&prelude_exports.get(js_string!(name), &mut context)?);
         loader.node_module.replace(Some(prelude_function("node_module")?));
@@ -393,7 +394,9 @@ impl Engine {
         // Choose the function of the prelude that produces the result as a string.
         let serializer = match target {
             CallTarget::Hook(_) if is_init => &self.prelude.cluster_options_json,
+            // A hook of client.js, the script that the command-line client runs.
             CallTarget::Hook(_) if mode == ScriptMode::Client => &self.prelude.to_json,
+            // The result of `configure()` is what it has declared, not what it returns.
             CallTarget::Configure => &self.prelude.declarations_json,
             CallTarget::Expression { .. } => &self.prelude.print,
             // Nothing uses the results of the other hooks and callbacks of cluster.js.
@@ -412,6 +415,7 @@ impl Engine {
 
         // `init()` must return a cluster object, which is kept as the argument for later calls.
         if is_init {
+            // `cluster_options_json` returns a string only for a cluster object.
             let is_cluster = text.is_some();
             if !is_cluster {
                 return Err(ScriptException::new(format!(

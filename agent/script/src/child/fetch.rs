@@ -199,20 +199,20 @@ impl Prepared {
         Err(format!("there are more than {REDIRECTS_MAX} redirects"))
     }
 
-    /// Sends one HTTP request, which must finish by `deadline`, and does not follow a redirect. A
-    /// request to one of the cluster's services goes through that service's proxy. A script without
-    /// the permission `run` otherwise gets a resolver that refuses forbidden addresses.
+    /// Sends one HTTP request, which must finish by `deadline`. Does not follow a redirect.
     fn send(&self, deadline: Instant) -> Result<Response<Body>, ureq::Error> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let config =
             disco_http::config().timeout_global(Some(timeout)).allow_non_standard_methods(true);
         let agent = match (&self.proxy, &self.confinement) {
+            // A request to one of the cluster's services goes through that service's proxy.
             (Some(proxy), _) => disco_http::agent(config.proxy(Some(ureq::Proxy::new(proxy)?))),
-            // Use no proxy: a proxy would resolve the name itself, and so bypass the confinement.
-            (None, Some(confinement)) => ureq::Agent::with_parts(
+            // A confined script gets a DNS resolver that refuses forbidden addresses. Use no proxy,
+            // because a proxy would resolve the name itself.
+            (None, Some(resolver)) => ureq::Agent::with_parts(
                 config.proxy(None).build(),
                 disco_http::HttpConnector::new(None),
-                confinement.clone(),
+                resolver.clone(),
             ),
             (None, None) => disco_http::agent(config),
         };
@@ -273,7 +273,7 @@ impl Prepared {
 
         let headers = head.headers.iter().map(|(name, value)| {
             let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
-            // The target of a redirect may repeat a secret from the request.
+            // The target of a redirect may repeat a secret from the request. Hide even short ones.
             if name == "location" && self.has_secrets {
                 value = redact_sent_values(value, ANY_LENGTH);
             }
@@ -292,7 +292,8 @@ impl Prepared {
         match String::from_utf8(bytes) {
             Ok(_) if has_no_body => {}
             // An error page may repeat the request's secrets, and scripts often store or forward
-            // it.
+            // it. Short secrets stay: they occur by chance, and hiding those matches would reveal
+            // them.
             Ok(text) if self.has_secrets && !head.status.is_success() => {
                 json["body"] = redact_sent_values(text, REDACTED_BYTES_MIN).into();
             }

@@ -1,10 +1,6 @@
-//! The main loop of the child process that runs a user's script (the executor). Its parent process
-//! (the host) asks it to load the script or to call one of its functions, one such task at a time.
-//! The child exits when it is idle.
-//!
-//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread
-//! reads the socket, and ends the process when the parent exits, even if the script is in an
-//! endless loop. The child limits its memory and lowers its priority before it runs a script.
+//! The main loop of the child process that runs a user's script. This process is called the
+//! *executor*, and its parent process the *host*. The host asks it to load the script or to call
+//! one of its functions, one such task at a time. The executor exits when it is idle.
 
 mod bindings;
 mod channel;
@@ -73,6 +69,10 @@ const LATE_TIMER_ERROR: &str = "a timer would fire only after the time limit of 
 /// The main function of the child process. Both the command-line client and the node daemon start
 /// that process by running their own executable with the argument `__script`.
 ///
+/// The main thread runs the script, and otherwise sleeps on a queue of events. A second thread
+/// reads the socket, and ends the process when the host exits, even during an endless loop. The
+/// process limits its memory and lowers its priority before it runs a script.
+///
 /// It never returns. The process exits with 0 when it is idle or its host has ended, with 1 if the
 /// executor cannot start, and with 2 if no host started it. Otherwise it ends only by a signal,
 /// which the host turns into an error message.
@@ -93,6 +93,7 @@ pub fn child_main() -> ! {
         eprintln!("panic: {info}");
         process::abort();
     }));
+    // Close stray descriptors, disable core dumps, and become the OOM killer's first choice.
     isolate_from_machine();
 
     let socket = UnixStream::from(descriptor);
@@ -205,6 +206,7 @@ impl Executor {
             rehearsal,
             confined,
         );
+        // `disco --local` marks its runs by adding an empty module with this name.
         api_state.is_local_run = modules.has(crate::LOCAL_RUN);
         api_state.legacy_value_conversion = converts_values;
         let api_state = Rc::new(api_state);
@@ -220,6 +222,7 @@ impl Executor {
             current_task: None,
             idle_timeout: Duration::from_millis(idle_ms),
             last_page_release: Instant::now(),
+            // No garbage collection is due yet.
             next_collection_cpu_time: Duration::MAX,
             is_configuring: false,
         })
@@ -323,12 +326,15 @@ impl Executor {
     /// Decides from the `progress` of its `promise` whether `task` is over. If so, reports its
     /// result to the parent process. Otherwise makes it the current task again.
     fn advance(&mut self, task: Task, promise: JsPromise, progress: Progress) {
+        // As in Node.js, only some timers (`Awaited`) keep a task alive after its function has
+        // returned. But any timer may resolve a promise that the function still waits for.
         let has_pending_work = self.api_state.has_open_requests()
             || self.api_state.jobs.next_timer(TimerKind::Awaited).is_some();
         let has_any_timer = self.api_state.jobs.poll_deadline().is_some();
 
         match progress {
             Progress::Failed(exception) => self.finish(Err(exception)),
+            // Only timers are left, and the next is due after the time limit. So fail at once.
             Progress::Returned(_) if self.would_time_out_on_timer() => {
                 self.finish(Err(ScriptException::new(LATE_TIMER_ERROR)))
             }
@@ -363,15 +369,16 @@ impl Executor {
     fn build_answer(&mut self, task: &Task, value: JsValue) -> Result<ToHost, ScriptException> {
         match task {
             Task::Load => {
+                // Refuse a script that says it belongs to another project.
                 self.engine.check_project()?;
-                let (hooks, values) = self.engine.exported_names();
+                let (hooks, non_functions) = self.engine.exported_names();
 
-                // A `configure` that has lost its `export` would make the script remove all
-                // services, so look for one.
+                // A script that exports no `configure` removes all services. So check whether the
+                // user has only forgotten the keyword `export`.
                 let has_configure = hooks.iter().any(|hook| hook == "configure");
                 let unexported =
                     if has_configure { None } else { self.engine.find_unexported_configure() };
-                Ok(ToHost::Loaded { hooks, values, unexported })
+                Ok(ToHost::Loaded { hooks, values: non_functions, unexported })
             }
             Task::Call { target, mode } => {
                 Ok(ToHost::Done { value: self.engine.result_to_json(target, value, *mode)? })
@@ -463,8 +470,8 @@ impl Executor {
     /// timer is due, the idle timeout has expired, or the rate-limited console must report how many
     /// lines it has dropped.
     fn wait(&mut self) -> Option<Event> {
-        // During a call, tell the parent process that the script is waiting, so that the time does
-        // not count against its limits on running time.
+        // The host limits how long the script computes. `set_busy` sends the host a message that
+        // stops or restarts its clock, so that waiting does not count.
         let deadline = match self.current_task {
             None => Some(Instant::now() + self.idle_timeout),
             Some(_) => {
@@ -481,8 +488,8 @@ impl Executor {
             let lines = self.api_state.console.borrow_mut().handle_tick(Instant::now());
             self.api_state.send_console_lines(lines);
         } else {
-            // An event now means a new load or call. The host started measuring the run time when
-            // it sent that request, so it needs no `Busy` frame.
+            // An event now means a new task. The host started its clock when it sent that task, so
+            // only record the state, and send no message.
             self.api_state.host_channel.set_busy_silently(event.is_ok());
         }
         match event {

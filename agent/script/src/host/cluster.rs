@@ -90,6 +90,8 @@ impl ScriptHost {
             // The exports are known from the last load, so we need not start a process.
             return Ok(());
         }
+        // `Arg::Handle` stands for the cluster object. `call_live` first runs `configure()` if that
+        // has not happened yet. The hook's calls to the cluster then take effect at once.
         let args = vec![Arg::Handle, Arg::Json(argument)];
         self.call_live(CallTarget::Hook(name.to_owned()), args, State::Configured, ops)
             .await

@@ -47,6 +47,7 @@ impl Declarations {
     /// # Errors
     /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declarations, String> {
+        // `declaration` is the part of the result that the cluster stores.
         let mut declaration =
             Declaration { settings: settings(options)?, ..Declaration::default() };
         let builds_by_image = add_services(&value["services"], &mut declaration)?;
@@ -57,6 +58,7 @@ impl Declarations {
         check_volume_patterns(&declaration)?;
 
         if let Some(build_options) = value.get("builds") {
+            // These are the options of `cluster.builds()`, which apply to all builds.
             declaration.builds = Some(Box::new(disco_spec::builds::read(build_options)?));
         }
         add_deploy_services(&value["deploys"], &mut declaration)?;
@@ -66,6 +68,7 @@ impl Declarations {
         Ok(Declarations {
             declaration,
             builds: builds_by_image,
+            // For each callback: when it runs, and the name of its function.
             registrations: read_callbacks(callbacks)?,
             functions: callbacks.iter().map(function_name).collect(),
             warnings: warnings.map(String::from).collect(),

@@ -54,7 +54,8 @@ impl Exports {
     }
 
     /// Fails if a script that exports no function `configure` seems to lack it by mistake. Applying
-    /// such a script would remove all services.
+    /// such a script would remove all services. `has_services` says whether the script has declared
+    /// a service anyway.
     fn check_configure_is_omitted_on_purpose(&self, has_services: bool) -> Result<(), String> {
         if self.non_functions.iter().any(|name| name == CONFIGURE) {
             return Err(
@@ -62,6 +63,7 @@ impl Exports {
             );
         }
 
+        // Look for `configure` under a wrong name, among the exports that Disco does not know.
         for name in self.unused_names() {
             let is_function = self.has(name);
             let is_misspelt = is_function && intended_name(name).as_deref() == Some(CONFIGURE);
@@ -73,7 +75,8 @@ impl Exports {
             }
         }
 
-        // A `configure` without `export` is fine only if the script calls it itself.
+        // A `configure` without `export` is fine only if the script calls that function itself, and
+        // so declares services.
         let Some(UnexportedConfigure { file, is_used }) = &self.unexported else { return Ok(()) };
         if *is_used && has_services {
             return Ok(());

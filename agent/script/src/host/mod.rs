@@ -81,8 +81,8 @@ impl ScriptHost {
         self.load_main_module(ScriptMode::Client, ops).await
     }
 
-    /// Calls the script's exported function `hook`, and returns its result as JSON. For `init`,
-    /// that is the options of the cluster object that it returned.
+    /// Calls the script's exported function `hook`, and returns its result as JSON. The hook `init`
+    /// returns a cluster object, whose JSON consists of the cluster's options.
     ///
     /// If the child process has ended since the last call, a new one evaluates the module again. So
     /// scripts must keep their state in the cluster, not in variables.
@@ -100,7 +100,7 @@ impl ScriptHost {
         ops: &dyn HostOps,
     ) -> Result<Value, ScriptError> {
         assert!(self.file.is_some(), "load() must be called before call()");
-        // The cluster object comes from the script's `init()`, which must then have run first.
+        // `Arg::Handle` stands for the cluster object, so `init()` must have run to create it.
         let needs_cluster_object = args.contains(&Arg::Handle);
         let required_state = if needs_cluster_object { State::Initialized } else { State::Loaded };
         let mut attempt = 0;

@@ -13,8 +13,9 @@ use disco_model::base::limits::{
 /// The functions that the caller provides for the script.
 pub trait HostOps {
     /// Carries out an operation for the script. `op` is its name, like `cluster.scale`, `key.get`
-    /// or `ask`. `args` is an object like `{ cluster: options, … }`. The text of an error becomes
-    /// the message of the script's exception.
+    /// or `ask`. `args` is an object with the operation's arguments, in which the field `cluster`
+    /// has the cluster's options. The text of an error becomes the message of the script's
+    /// exception.
     fn call<'a>(
         &'a self,
         op: &'a str,
@@ -44,9 +45,9 @@ pub struct ScriptOptions {
     /// Isolate the script from the machine that runs it: refuse `run`, and refuse `fetch` for the
     /// addresses that only this machine can reach.
     pub confined: bool,
-    /// Convert values as earlier releases did, for the modules that they have stored: a secret
-    /// inside a string becomes `[object Object]`, and a declaration loses what JSON cannot
-    /// represent.
+    /// Set for a script that an earlier release has stored, so that it behaves as it did then. A
+    /// secret inside a string becomes `[object Object]`, and values that JSON cannot represent are
+    /// dropped silently.
     pub legacy_value_conversion: bool,
 }
 

@@ -65,15 +65,18 @@ impl Responses {
 }
 
 impl ScriptHost {
-    /// Restores the recording from `evaluation`, which the cluster has stored about the first run
-    /// of this script. `is_fresh` says that its `fetch` and `run` calls have just been made, so
-    /// that they need not be repeated soon.
+    /// Restores the recording from `evaluation`, the stored result of this script's first run. That
+    /// result has the recorded responses, and a hash (`fingerprint`) of what the script declared.
+    ///
+    /// `is_fresh` says that the `fetch` and `run` calls have just been made, so that they need not
+    /// be repeated soon.
     pub fn restore_recording(&mut self, evaluation: &Evaluation, is_fresh: bool) {
         let responses = evaluation.responses.as_ref().map(|recorded| recorded.as_bytes().to_vec());
         self.recording = Recording {
             fingerprint: Some(evaluation.fingerprint),
             responses: Responses(responses.unwrap_or_default()),
             last_real_run: is_fresh.then(Instant::now),
+            // No later run has declared anything different yet.
             has_drifted: false,
         };
 
@@ -131,11 +134,11 @@ impl ScriptHost {
         let executor = self.executor.as_mut().expect("it has just answered");
         let new_responses = mem::take(&mut executor.responses);
 
-        // Accept the new run if all its declarations equal those of the recorded run. Also accept
-        // it if its callbacks equal `self.registrations`, the ones that are in use now.
-        let has_changed = self.recording.compare_declarations(declared);
+        // Accept the new run if it has declared the same as the recorded run, or at least has
+        // registered the callbacks that are in use now.
+        let has_same_declarations = !self.recording.compare_declarations(declared);
         let has_same_callbacks = self.registrations.as_ref() == Some(&declared.registrations);
-        if !has_changed || has_same_callbacks {
+        if has_same_declarations || has_same_callbacks {
             // A script that has no functions to call later needs no recording.
             if self.has_hooks(declared) {
                 self.recording.responses = new_responses;
@@ -146,9 +149,8 @@ impl ScriptHost {
             return outcome;
         }
 
-        // The recording has only a hash of its declarations, so replay it to see its callbacks. If
-        // the new run's callbacks differ from these too, discard the new run and use the replayed
-        // one.
+        // The recording has only a hash of its declarations, so replay it to see its callbacks.
+        // Discard the new run if it has registered different ones.
         let (cluster_name, replayed) = self.replay(ops).await?;
         if replayed.registrations != declared.registrations {
             return Ok((cluster_name, replayed));
