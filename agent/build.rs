@@ -1,10 +1,8 @@
-//! Adds the git commit and the target platform to the version string of `discod`, and of `disco`,
-//! which has this build script too.
+//! Adds the git commit and the target platform to the version string. The daemon (`discod`) and the
+//! command-line client (`disco`) share this build script.
 //!
-//! The version string does not depend on when or in which folder the program is built, so a commit
-//! always builds to the same bytes. The commit comes from `DISCO_COMMIT` (the scripts set it),
-//! otherwise from git, otherwise from commit.txt, which `git archive` writes. A debug build does
-//! not include the commit, because Cargo would otherwise rebuild the program after every commit.
+//! The version string depends on neither the time nor the folder of the build, so a commit always
+//! builds to the same bytes.
 
 use std::{
     env, fs,
@@ -15,9 +13,15 @@ use std::{
 /// How many hexadecimal digits of the commit are shown. This is enough to tell all commits apart.
 const DIGITS: usize = 12;
 
+/// Sets `DISCO_VERSION` for the compiler. The commit comes from the variable `DISCO_COMMIT`,
+/// otherwise from git, otherwise from commit.txt, which `git archive` writes.
+///
+/// A debug build does not look for the commit, because Cargo would then rebuild the program after
+/// every commit.
 fn main() {
     println!("cargo::rerun-if-changed=../agent/build.rs");
-    // A release is linked in the order of these files.
+    // The linker script for releases reads these two inputs: the order of the functions in the
+    // binary, and whether to also write a binary with symbols.
     println!("cargo::rerun-if-changed=../scripts/order");
     println!("cargo::rerun-if-env-changed=DISCO_SYMBOLS");
     println!("cargo::rerun-if-env-changed=DISCO_COMMIT");
@@ -38,8 +42,9 @@ fn main() {
 fn from_git() -> Option<String> {
     // A source archive of Disco may have been unpacked inside another project's git repository. Do
     // not use that project's commit.
-    let top = fs::canonicalize("..").ok()?;
-    if Path::new(&git(&["rev-parse", "--show-toplevel"])?) != top {
+    // Cargo runs this script in the crate's folder, which lies directly in the workspace's root.
+    let workspace_root = fs::canonicalize("..").ok()?;
+    if Path::new(&git(&["rev-parse", "--show-toplevel"])?) != workspace_root {
         return None;
     }
     // Watch `logs/HEAD`, because git adds a line to it for each commit. Watching `HEAD` is not

@@ -1,9 +1,9 @@
 //! The node's data dir: its identity, its keys and its store. Only one process may use it at a
 //! time.
 //!
-//! When a node joins or originates a cluster, it writes `identity.toml` last. If this file exists,
-//! the node's key, its certificates and the store must exist too. If it is missing, the node joins
-//! or originates a cluster, and reuses its old key if it has one.
+//! When a node joins or creates a cluster, it writes `identity.toml` last. If this file exists, the
+//! node's key, its certificates and the store must exist too. If it is missing, the node joins or
+//! creates a cluster, and reuses its old key if it has one.
 
 #![allow(clippy::disallowed_methods, reason = "runs before the node serves, or in the disk queue")]
 
@@ -219,17 +219,18 @@ impl DataDir {
             path: path.clone(),
             what: error.to_string(),
         };
-        let Assignment { index, tasks, sealed, links, ingress } =
+        // `Assignment` is the form in which the orders are stored.
+        let Assignment { index, tasks, sealed: secrets, links, ingress } =
             codec::decode(&bytes).map_err(damaged)?;
 
         // The ingress table and the secrets are stored encrypted.
-        let ingress = ingress.and_then(|sealed| cipher.open(INGRESS, &sealed));
+        let ingress = ingress.and_then(|encrypted| cipher.open(INGRESS, &encrypted));
         let ingress = ingress
             .map(|ingress| codec::decode(&ingress))
             .transpose()
             .map_err(damaged)?
             .unwrap_or_default();
-        let secrets = sealed.and_then(|sealed| cipher.open(ASSIGNMENT.as_bytes(), &sealed));
+        let secrets = secrets.and_then(|encrypted| cipher.open(ASSIGNMENT.as_bytes(), &encrypted));
         let secrets =
             secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
 

@@ -1,8 +1,6 @@
 //! Frees disk space on this node, and begins with what can be made again: unused images, and then
 //! build caches. Only after that does it ask the leader to delete old versions and backups.
 //!
-//! The build caches of removed projects are deleted on any disk, because they may hold secrets.
-//!
 //! The *runner* is the separate process that runs this node's containers and owns their files. The
 //! *replica* is the node's decision logic, which knows the cluster's state.
 
@@ -84,20 +82,22 @@ impl DiskCleaner {
             low_devices.push(data_dir_disk.device);
         }
 
-        let needs_general_cleanup = match self.clean_build_cache(low_devices).await {
+        let is_disk_short = match self.clean_build_cache(low_devices).await {
             CacheCleanupResult::Progress => return NextStep::MeasureAgain,
-            // A build is using the cache, and a nearly full disk can wait until it ends. A waiting
-            // transfer is still considered below, because it may be the upload of that build's
-            // image.
+            // A build is using the cache. Do not delete versions or backups merely because the disk
+            // is nearly full: cleaning the cache after the build may be enough.
             CacheCleanupResult::InUse => false,
             CacheCleanupResult::Done => is_short(data_dir_disk),
         };
-        self.decide_on_asking_leader(needs_general_cleanup).await
+        self.decide_on_asking_leader(is_disk_short).await
     }
 
     /// Asks the runner to delete the build caches of removed projects, and to free cache space on
     /// `short_devices`, the disks that are nearly full. A runner that does not answer in time is
     /// assumed to be still deleting.
+    ///
+    /// The caches of removed projects are deleted even if no disk is low, because they may hold
+    /// secrets.
     async fn clean_build_cache(&mut self, short_devices: Vec<u64>) -> CacheCleanupResult {
         if !self.runner.may_have_build_cache().await {
             return CacheCleanupResult::Done;
@@ -131,25 +131,29 @@ impl DiskCleaner {
         result
     }
 
-    /// Decides whether to ask the leader to delete old versions and backups. Space is needed if a
-    /// transfer is waiting for it, or if `is_short` says that the data dir's disk is nearly full.
+    /// Decides whether to ask the leader to delete old versions and backups. Space is needed if an
+    /// image push, a pull or a backup is waiting for it, or if `is_short` says that the data dir's
+    /// disk is nearly full.
+    ///
     /// The leader is not asked if deleting all of this node's images and backups would not be
     /// enough.
     async fn decide_on_asking_leader(&self, is_short: bool) -> NextStep {
         let awaited_bytes = self.bytes_needed_by_transfers();
-        let excess = if is_short { self.excess() } else { None };
-        if awaited_bytes.is_none() && excess.is_none() {
+        let bytes_over_limit = if is_short { self.bytes_over_limit() } else { None };
+        if awaited_bytes.is_none() && bytes_over_limit.is_none() {
             return NextStep::Nothing;
         }
 
         let folder = self.data_dir.clone();
         let deletable_bytes = helpers::unblock(move || {
+            // `copies` contains the backups.
             disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"))
         })
         .await;
 
         let is_possible = |bytes: Option<u64>| bytes.is_some_and(|bytes| bytes <= deletable_bytes);
-        if is_possible(awaited_bytes) || is_possible(excess) {
+        if is_possible(awaited_bytes) || is_possible(bytes_over_limit) {
+            // `is_awaited` tells the leader that a push, pull or backup is waiting for the space.
             NextStep::AskLeader { is_awaited: is_possible(awaited_bytes) }
         } else {
             NextStep::Nothing
@@ -158,7 +162,7 @@ impl DiskCleaner {
 
     /// Returns how many bytes must be deleted until the data dir's disk is no longer nearly full,
     /// or `None` if it has enough space or cannot be measured.
-    fn excess(&self) -> Option<u64> {
+    fn bytes_over_limit(&self) -> Option<u64> {
         let (total, free) = free_space::size(&self.data_dir).ok()?;
         let desired_free = total / 100 * u64::from(100 - DISK_SHORT_PERCENT);
         if free < DISK_AMPLE_BYTES { desired_free.checked_sub(free) } else { None }

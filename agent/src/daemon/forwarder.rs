@@ -59,15 +59,18 @@ fn detach_and_run(
     Arguments { program, folder, runner }: Arguments,
 ) -> io::Result<()> {
     // Take over the inherited file descriptors: the socket to which the daemon connects, and a file
-    // whose deletion tells this process to exit.
+    // whose deletion tells this process to exit. `program`, the hash of this binary, is stored with
+    // them.
     let inherited = ProcessLifeline::take(program)?;
     if role == ResidentProcess::Ingress {
         ingress::process::drop_privileges()?;
     }
+    // Fork. Only the child continues.
     if detach_helper()? != Detached::Background {
         return Ok(());
     }
     telemetry::start(telemetry::LogFilter::from_environment());
+    // This process runs for a long time, so release the memory that only its startup needed.
     syscall::give_back_memory();
     if role == ResidentProcess::Ingress {
         ingress::process::run(inherited)

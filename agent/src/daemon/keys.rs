@@ -89,6 +89,7 @@ impl Keys {
         replica: &ReplicaHandle,
     ) {
         match self.trust.learn(authorities) {
+            // The list of CAs has not changed.
             Ok(false) => {}
             Ok(true) => {
                 let (trusted_cas, certificates) =
@@ -99,6 +100,7 @@ impl Keys {
                     files.save_own(&certificates)?;
                     Ok(Input::CertificateStatus(status))
                 });
+                // If a certificate must be renewed now, wake the background job that does so.
                 if self.trust.renewal().is_some() {
                     let _ = self.due.try_send(());
                 }
@@ -151,7 +153,7 @@ impl Keys {
     }
 
     /// Gets a new certificate for the signing request `csr`, uses it for TLS from now on, and saves
-    /// it. The replica is told the new status once the certificate is on disk.
+    /// it. Once it is on disk, reports the new status to the node's decision logic (`replica`).
     #[allow(clippy::disallowed_methods, reason = "writes in the disk queue")]
     async fn renew(&self, api: &Api, disk: &DiskQueue, csr: &[u8]) -> Result<(), KeysError> {
         let identity = self.trust.identity().ok_or(KeysError::NoCertificate)?;
@@ -174,8 +176,9 @@ impl Keys {
         let saved = disk.run(move || {
             files.save_own(&certificates).map(|()| replica.report(Input::CertificateStatus(status)))
         });
-        // Without a result, the daemon is stopping.
-        Ok(saved.await.unwrap_or(Ok(()))?)
+        // The disk queue gives no result if the daemon is stopping, which is not an error.
+        let write_result = saved.await.unwrap_or(Ok(()));
+        Ok(write_result?)
     }
 }
 

@@ -155,18 +155,17 @@ impl MainLoop {
     fn take_in(&mut self, input: Input) {
         self.saved.note(&input);
         match &input {
-            // The leader has answered this node's status report with its orders, the list of tasks
-            // to run. Record the time: a node outside the Raft group counts as healthy only while
-            // it keeps getting orders. (An answer without managers is only a redirect.)
+            // The leader has sent this node its orders. (A mere redirect lists no managers.) Record
+            // the time, because a worker counts as healthy only while it keeps getting orders.
             Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty() => {
                 self.api.last_orders.note();
             }
             // These tasks were started by the previous daemon. Reopen the Unix sockets through
             // which they use the key-value store and other APIs of the daemon.
             Input::TasksFound { orders: tasks } => self.key_sockets.adopt(&self.api, tasks),
-            // The tasks keep running, so disconnect from (`leave`) the process that supervises
-            // them. The whole machine may be shutting down and about to kill them. Once
-            // disconnected, this daemon cannot see such an exit and mistake the task for finished.
+            // Disconnect from the process that supervises the tasks. If the whole machine is
+            // shutting down, they will be killed, and this daemon must not mistake them for
+            // finished.
             Input::Shutdown if self.keeps_tasks => self.runtime.leave(),
             // Parsing the cloud provider's response has used memory. Noting activity wakes the
             // background job that returns freed memory to the kernel.
@@ -176,6 +175,28 @@ impl MainLoop {
         self.replica.handle(input, self.clock.now());
     }
 
+    /// Tells the runner (the process that runs tasks) when this node's lease began. Converts
+    /// `since_ms` from the daemon's clock to the time since boot, which the runner uses.
+    fn pass_lease_to_runner(&mut self, since_ms: u64) {
+        // Read the clocks in this order, so that a delay between the two readings can only make the
+        // lease shorter.
+        let boot_ms = lease::boot_ms();
+        let age_ms = self.clock.now().mono.saturating_sub(since_ms);
+        self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
+    }
+
+    /// Passes a call, such as starting or stopping a task, to the runner. `key_sockets` sees the
+    /// call first, because it manages the sockets through which tasks use the daemon's API.
+    fn call_runner(&mut self, call: TaskCall) {
+        crate::drivers::moved_folder::exit_if_moved();
+        self.api.activity.note(ActivityKind::ClientRequest);
+        if matches!(call, TaskCall::Start { .. }) {
+            let _ = self.task_started.try_send(());
+        }
+        if let Some(call) = self.key_sockets.intercept_call(&self.api, call) {
+            self.runtime.carry_out(call);
+        }
+    }
     /// Passes one effect of the replica to the driver that performs it. Returns `Some` if the main
     /// loop must exit.
     fn carry_out(&mut self, effect: Effect) -> Option<LoopExit> {
@@ -279,24 +300,8 @@ impl MainLoop {
             }
             Effect::SaveOrders(orders) => self.saved.assign(orders),
             Effect::TestDisk => self.saved.test_disk(),
-            Effect::Task(TaskCall::Lease { since_ms }) => {
-                // Read the clocks in this order, so that a delay between the two readings can only
-                // make the lease shorter.
-                let boot_ms = lease::boot_ms();
-                let age_ms = self.clock.now().mono.saturating_sub(since_ms);
-                self.runtime
-                    .carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
-            }
-            Effect::Task(call) => {
-                crate::drivers::moved_folder::exit_if_moved();
-                self.api.activity.note(ActivityKind::ClientRequest);
-                if matches!(call, TaskCall::Start { .. }) {
-                    let _ = self.task_started.try_send(());
-                }
-                if let Some(call) = self.key_sockets.intercept_call(&self.api, call) {
-                    self.runtime.carry_out(call);
-                }
-            }
+            Effect::Task(TaskCall::Lease { since_ms }) => self.pass_lease_to_runner(since_ms),
+            Effect::Task(call) => self.call_runner(call),
             Effect::Links(table) => {
                 self.runtime.set_has_network(table.network.is_some());
                 match &self.api.docker {

@@ -59,9 +59,11 @@ impl MemoryMeter {
         let answer = with_timeout(ANSWERS_WITHIN, self.ask_runner()).await;
         let machine = machine::memory_state();
         match answer {
+            // Keep the recent out-of-memory kills, which the runner forgets when it restarts.
             Some(Some(report)) => {
                 self.last = with_earlier_kills(report, &self.last.kills, wall_clock::wall_ms())
             }
+            // The request failed, so the last report stays.
             Some(None) => {}
 
             // The runner timed out. If no memory is left, assume that the machine is stalling.

@@ -37,14 +37,15 @@ fn run(runner: &mut Option<UnixStream>) -> io::Result<()> {
     if detach_helper()? != Detached::Background {
         return Ok(());
     }
+    // `config.kernel` is the local address of the connection between DRBD and this process.
     let drbd_address: SocketAddr = config.kernel.parse().map_err(io::Error::other)?;
 
     // On the node that writes, the kernel connects to this process. On the other, this process
     // connects to the kernel.
     let listener = if config.is_writer { Some(TcpListener::bind(drbd_address)?) } else { None };
 
-    // Drop root. Disk writes wait for this process, so its memory allocations must not wait for
-    // disk writes.
+    // Mark this process as an I/O flusher, and then drop root. Writes to the volume wait for this
+    // process, so it could deadlock if its memory allocations waited for those writes.
     let (uid, gid) = config.user;
     syscall::become_io_flusher(uid, gid)?;
     let kernel_end = match listener {

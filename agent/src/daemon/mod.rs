@@ -1,4 +1,5 @@
-//! The top layer of the program: connects the logic to the drivers, and runs them.
+//! The top layer of `discod`. It connects the node's decision logic, which does no I/O, to the
+//! drivers, which do the I/O.
 
 mod address;
 mod clock;
@@ -50,10 +51,12 @@ pub fn main(build: BuildFeatures) -> ExitCode {
     match process {
         Some(argument) if argument == "__script" => disco_script::child_main(),
         Some(argument) if argument == "__container" => container::main(arguments.next()),
+        // Writes the tasks' logs.
         Some(argument) if argument == "__mover" => writer::main(),
         Some(argument) if argument == "__fetch" => drivers::images::fetch::main(),
         Some(argument) if argument == "__unpack" => unpack::main(arguments),
         Some(argument) if argument == "__fill" => fill::main(arguments),
+        // Backs up or restores a volume.
         Some(argument) if argument == "__copy" => child::main(arguments),
         Some(argument) if argument == "__mirror" => mirror_tunnel::main(),
         Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),

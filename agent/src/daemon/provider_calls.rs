@@ -24,7 +24,7 @@ pub(super) struct Provider {
     machines: Arc<Machines>,
     spawner: Spawner,
     replica: ReplicaHandle,
-    turns: Arc<Semaphore>,
+    call_permits: Arc<Semaphore>,
 }
 
 enum Machines {
@@ -37,14 +37,14 @@ enum Machines {
 }
 
 impl Machines {
-    /// Makes one blocking `call` to the provider of machines. `script` is the secret with the
-    /// user's provider script; a built-in provider does not need it.
-    fn carry_out(&self, call: &ProviderCall, script: Option<&SecretValue>) -> ProviderResult {
+    /// Makes one blocking `call` to the provider of machines. A user can write a provider in
+    /// JavaScript; `source` is then its code, which the cluster stores as a secret.
+    fn carry_out(&self, call: &ProviderCall, source: Option<&SecretValue>) -> ProviderResult {
         let (cluster, own_address) = match self {
             Machines::BuiltIn(provider) => return disco_provider::carry_out(&**provider, call),
             Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
         };
-        let outcome = provider_script::with(script, cluster, |script| {
+        let outcome = provider_script::with(source, cluster, |script| {
             let provider = ScriptProvider::new(
                 Box::new(move |function, args| Ok(script.call(function, args)?)),
                 cluster,
@@ -52,6 +52,7 @@ impl Machines {
             );
             disco_provider::carry_out(&provider, call)
         });
+        // The script could not be run. The failure is not final, so the call may be retried.
         outcome.unwrap_or_else(|reason| ProviderResult::Failed { reason, final_: false })
     }
 }
@@ -70,6 +71,8 @@ impl Provider {
         replica: ReplicaHandle,
     ) -> Result<Provider, ProviderError> {
         let machines = match config.clone() {
+            // Nodes are processes on this machine. `in_daemon` makes the provider use the running
+            // binary for its own commands.
             ProviderConfig::Local { root, binary } => Machines::BuiltIn(Box::new(
                 LocalProvider::new(root, cluster, cluster_name, binary).in_daemon(),
             )),
@@ -80,6 +83,7 @@ impl Provider {
                     cluster,
                     cluster_name,
                 )?;
+                // Have the provider also report how much memory each instance has.
                 Machines::BuiltIn(Box::new(aws.with_memory_sizes()))
             }
         };
@@ -87,7 +91,7 @@ impl Provider {
             machines: Arc::new(machines),
             spawner,
             replica,
-            turns: Arc::new(Semaphore::new(CALLS_MAX)),
+            call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
         })
     }
 
@@ -96,7 +100,7 @@ impl Provider {
     pub(super) fn carry_out(&self, id: u64, call: ProviderCall, script: Option<SecretValue>) {
         let machines = self.machines.clone();
         let replica = self.replica.clone();
-        let permits = self.turns.clone();
+        let permits = self.call_permits.clone();
         let work = async move {
             let _permit = permits.acquire().await;
             let outcome =

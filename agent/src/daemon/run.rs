@@ -300,8 +300,9 @@ async fn node(
     spawner: Spawner,
     program: Program,
 ) -> Result<LoopExit, RunError> {
-    // Opening a damaged store can crash the process, and joining a cluster opens it. So a node that
-    // has yet to join must fail now. For any other node, `start_node` deals with the damage.
+    // The store is the database file with the Raft log, and opening a damaged one can crash the
+    // process. Joining a cluster opens the store, so a node that has yet to join must fail now. A
+    // node that has joined may be able to run without its store.
     let has_identity = data_dir.identity()?.is_some();
     let store_check = match store_check {
         Err(damage) if !has_identity => return Err(damage.into()),
@@ -381,9 +382,9 @@ async fn identity_or_new(
 
 /// A node that belongs to a cluster. It runs until the process ends.
 ///
-/// To save stack memory, the parts are boxed and are created in a separate function (`start_node`). Each
-/// poll of a future reserves stack space for all its locals, even for those that it needs only at
-/// its start, and touches every page of that space. This used to cost 0.3 MB that was never
+/// To save stack memory, the parts are boxed and are created in a separate function (`start_node`).
+/// Each poll of a future reserves stack space for all its locals, even for those that it needs only
+/// at its start, and touches every page of that space. This used to cost 0.3 MB that was never
 /// returned to the kernel.
 struct RunningNode {
     ended: BoxedLocal<LoopExit>,
@@ -431,21 +432,11 @@ fn start_node(
     // damaged, the store stays untouched.
     let store_path = data_dir.file(STORE);
     let has_tasks = || {
-        data_dir
-            .assignment(&SecretCipher::new(&key))
-            .is_ok_and(|orders| orders.is_some_and(|orders| !orders.tasks.is_empty()))
+        let saved_orders = data_dir.assignment(&SecretCipher::new(&key));
+        matches!(saved_orders, Ok(Some(orders)) if !orders.tasks.is_empty())
     };
-    let (mut store, damage) =
-        match store_check.and_then(|()| Store::open(&store_path, OpenMode::Existing)) {
-            Ok(store) => (Some(store), None),
-            // Its tasks need no store, so the node goes on like a worker.
-            Err(error) if error.is_damage() && !identity.originating && has_tasks() => {
-                let damage = NodeCondition::StoreDamaged(error.to_string());
-                print_error(&error.into());
-                (None, Some(damage))
-            }
-            Err(error) => return Err(error.into()),
-        };
+    let opened = store_check.and_then(|()| Store::open(&store_path, OpenMode::Existing));
+    let (mut store, damage) = store_or_damage(opened, || !identity.originating && has_tasks())?;
     let restored = store.as_mut().map(Store::load).unwrap_or_default();
     if identity.originating && restored.member.is_some() {
         identity.originating = false;
@@ -471,17 +462,7 @@ fn start_node(
     );
     let callers =
         CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
-    let mirrors = config.registry_mirrors.clone();
-    let setting = images::ImageSettings {
-        folder: data_dir.file("images"),
-        program: "/proc/self/exe".into(),
-        authorities: None,
-        patience: None,
-        mirrors,
-    };
-    let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
-    let images = Images::open_with_peers(setting, Some(neighbours))
-        .map_err(|error| RunError::System("make the folder for images", error))?;
+    let images = open_images(&config, &data_dir, &handle, &peers)?;
     let runtime =
         runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
     let process_setup = links::ProcessSetup {
@@ -522,25 +503,8 @@ fn start_node(
         },
     );
 
-    let setting = script::NodeFacts {
-        api: api.clone(),
-        node: identity.node,
-        cluster: identity.cluster_name.clone(),
-        commands_max: config.external_commands_max as usize,
-        has_provider: config.provider.is_some(),
-        aws: match config.provider.clone() {
-            Some(ProviderConfig::Aws { region, endpoint }) => {
-                Some((AwsConfig { region, endpoint, credentials_profile: None }, identity.cluster))
-            }
-            _ => None,
-        },
-        images: images.clone(),
-        local_cluster_tasks_dir: match (&config.provider, &config.runner) {
-            (Some(ProviderConfig::Local { .. }), None) => Some(data_dir.file("tasks")),
-            _ => None,
-        },
-    };
-    let (script, scripted) = script::open(handle.clone(), setting);
+    let node_facts = facts_for_scripts(&config, &data_dir, &identity, &api, &images);
+    let (script, scripted) = script::open(handle.clone(), node_facts);
     let server = Server::listen(
         &config,
         &data_dir,
@@ -613,22 +577,7 @@ fn start_node(
         .0
         .spawn(api.renewals.clone().run(runtime.runner.clone(), program.store.clone(), report))
         .detach();
-    let replica_handle = handle.clone();
-    spawner
-        .0
-        .spawn(
-            links
-                .clone()
-                .watch_limits(move |limits| replica_handle.report(Input::NetworkLimits(limits))),
-        )
-        .detach();
-    let replica_handle = handle.clone();
-    let sites_handle = handle.clone();
-    let troubles = ingress.clone().watch_troubles(
-        move |list| replica_handle.report(Input::VisitorTroubles(list)),
-        move |list| sites_handle.report(Input::FailingSites(list)),
-    );
-    spawner.0.spawn(troubles).detach();
+    spawn_proxy_watchers(&links, &ingress, &handle, &spawner);
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
     let background = [
         spawner.0.spawn(address::follow(
@@ -713,6 +662,96 @@ fn start_node(
     Ok(RunningNode { ended, background, history })
 }
 
+/// Returns the store if it could be `opened`. If it is damaged and the node `can_run_without` it,
+/// prints the error and returns the damage instead.
+fn store_or_damage(
+    opened: Result<Store, StoreError>,
+    can_run_without: impl FnOnce() -> bool,
+) -> Result<(Option<Store>, Option<NodeCondition>), RunError> {
+    match opened {
+        Ok(store) => Ok((Some(store), None)),
+        // Its tasks need no store, so the node goes on like a worker.
+        Err(error) if error.is_damage() && can_run_without() => {
+            let damage = NodeCondition::StoreDamaged(error.to_string());
+            print_error(&error.into());
+            Ok((None, Some(damage)))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Opens the node's store of images, which can fetch images from registries and from other nodes.
+fn open_images(
+    config: &Config,
+    data_dir: &DataDir,
+    handle: &ReplicaHandle,
+    peers: &Peers,
+) -> Result<Arc<Images>, RunError> {
+    let mirrors = config.registry_mirrors.clone();
+    let setting = images::ImageSettings {
+        folder: data_dir.file("images"),
+        program: "/proc/self/exe".into(),
+        authorities: None,
+        patience: None,
+        mirrors,
+    };
+    let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
+    Images::open_with_peers(setting, Some(neighbours))
+        .map_err(|error| RunError::System("make the folder for images", error))
+}
+
+/// Collects what the projects' scripts (cluster.js) need to know about this node and its cluster.
+fn facts_for_scripts(
+    config: &Config,
+    data_dir: &DataDir,
+    identity: &Identity,
+    api: &Arc<Api>,
+    images: &Arc<Images>,
+) -> script::NodeFacts {
+    script::NodeFacts {
+        api: api.clone(),
+        node: identity.node,
+        cluster: identity.cluster_name.clone(),
+        commands_max: config.external_commands_max as usize,
+        has_provider: config.provider.is_some(),
+        aws: match config.provider.clone() {
+            Some(ProviderConfig::Aws { region, endpoint }) => {
+                Some((AwsConfig { region, endpoint, credentials_profile: None }, identity.cluster))
+            }
+            _ => None,
+        },
+        images: images.clone(),
+        local_cluster_tasks_dir: match (&config.provider, &config.runner) {
+            (Some(ProviderConfig::Local { .. }), None) => Some(data_dir.file("tasks")),
+            _ => None,
+        },
+    }
+}
+
+/// Starts the background jobs that report the problems of the two proxy processes to the replica.
+fn spawn_proxy_watchers(
+    links: &Links,
+    ingress: &Ingress,
+    handle: &ReplicaHandle,
+    spawner: &Spawner,
+) {
+    let replica_handle = handle.clone();
+    spawner
+        .0
+        .spawn(
+            links
+                .clone()
+                .watch_limits(move |limits| replica_handle.report(Input::NetworkLimits(limits))),
+        )
+        .detach();
+    let replica_handle = handle.clone();
+    let sites_handle = handle.clone();
+    let troubles = ingress.clone().watch_troubles(
+        move |list| replica_handle.report(Input::VisitorTroubles(list)),
+        move |list| sites_handle.report(Input::FailingSites(list)),
+    );
+    spawner.0.spawn(troubles).detach();
+}
 /// Starts the connection to the runner. The returned runtime reports the tasks that this node
 /// already has, and accepts new ones.
 fn runtime(
@@ -819,12 +858,13 @@ async fn handle_signals(
     let mut is_stopping = false;
     loop {
         match signals.next().await {
+            // A second stop signal skips the graceful shutdown.
             Ok(Signal::Stop) if is_stopping => std::process::exit(i32::from(FAILED)),
             Ok(Signal::Stop) => {
                 is_stopping = true;
                 // An upgrade may have arranged for the daemon to execute another binary instead of
-                // exiting. Cancel that. While the upgrade's `trial` of a new binary is recorded,
-                // cancelling writes to disk, and so needs a helper thread.
+                // exiting, so cancel that. If a new binary is on trial, this writes to disk, and
+                // needs a helper thread.
                 let is_upgrading = programs.record().trial.is_some();
                 if is_upgrading {
                     let programs = programs.clone();

@@ -1,16 +1,8 @@
 //! `discod runner`: the process that runs a node's tasks. It is started by the service manager or
-//! the daemon, not by users.
-//!
-//! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER, and `--kill` does so
-//! without waiting for them. `discod runner --release FOLDER` empties and unmounts the device of
-//! the volumes at FOLDER.
-//!
-//! `discod runner --renew SOCKET` makes the runner that listens at SOCKET switch to this
-//! executable, while its tasks keep running. Only a user who has the same privileges as the runner
-//! may request this switch.
+//! the daemon, not by users. Its options also offer a few maintenance commands.
 
 use super::process::{
-    detach::{Detached, detach},
+    detach::{Detached, detach_helper},
     telemetry,
 };
 use crate::drivers::runtime::renew::{RenewOutcome, renew};
@@ -38,17 +30,20 @@ pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let arguments: Vec<OsString> = arguments.collect();
     let done = match &arguments[..] {
+        // Stop all tasks that are recorded in the folder. `--kill` does not wait for them.
         [end, folder] if end == "--end" => end_recorded(Path::new(folder), END_PATIENCE),
         [kill, folder] if kill == "--kill" => end_recorded(Path::new(folder), Duration::ZERO),
+        // Empty and unmount the device that holds the volumes at the folder.
         [release, folder] if release == "--release" => {
             disco_runner::storage::device::release(Path::new(folder))
         }
-        [renew, socket] if renew == "--renew" => return replace(Path::new(socket)),
+        [renew, socket] if renew == "--renew" => return upgrade_runner(Path::new(socket)),
+        // Print which version of the upgrade protocol this executable speaks.
         [check] if check == "--check" => {
             print!("{}", renewal::PROTOCOL_VERSION);
             Ok(())
         }
-        _ => parse(arguments.into_iter()).map_err(io::Error::other).and_then(live),
+        _ => parse(arguments.into_iter()).map_err(io::Error::other).and_then(run_runner),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -61,7 +56,9 @@ pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Implements `discod runner --renew`: makes the runner at `socket` switch to this executable while
 /// its tasks keep running, and prints the outcome.
-fn replace(socket: &Path) -> ExitCode {
+///
+/// Only a user who has the same privileges as the runner may request this.
+fn upgrade_runner(socket: &Path) -> ExitCode {
     match futures_lite::future::block_on(renew(socket, || {
         Digest::of_file(Path::new("/proc/self/exe"))
     })) {
@@ -139,15 +136,19 @@ fn parse(
 
 /// Runs the runner until it is not needed any more. If the runner forks into the background, the
 /// foreground process returns at once.
-fn live((setting, inherited): (RunnerSettings, Option<InheritedDescriptors>)) -> io::Result<()> {
+fn run_runner(
+    (setting, inherited): (RunnerSettings, Option<InheritedDescriptors>),
+) -> io::Result<()> {
     match inherited {
         Some(inherited) => run(PreparedRunner::after_upgrade(setting, inherited)?),
         None => begin(setting)?.map_or(Ok(()), run),
     }
 }
 
-/// Creates the socket and, if the daemon started this process, forks into the background. `None`:
-/// this process must exit, because another process does the work.
+/// Creates the runner's socket and, if the daemon started this process, forks into the background.
+///
+/// Returns `None` if this process must exit: another runner is already running, or this is the
+/// parent of the fork.
 fn begin(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
     // The runner runs for a long time, so it must close the file descriptors that it inherited from
     // its parent.
@@ -157,11 +158,12 @@ fn begin(setting: RunnerSettings) -> io::Result<Option<PreparedRunner>> {
     // Create the socket before the fork. That way, the daemon can connect as soon as the foreground
     // process exits.
     let Some(prepared) = PreparedRunner::new(setting)? else { return Ok(None) };
-    if !is_service && detach(false, None)? != Detached::Background {
+    if !is_service && detach_helper()? != Detached::Background {
         return Ok(None);
     }
-    if !is_service && let Some(this) = ProcessRecord::of(id())? {
-        this.write(&record)?;
+    // Write the pid file.
+    if !is_service && let Some(this_process) = ProcessRecord::of(id())? {
+        this_process.write(&record)?;
     }
     Ok(Some(prepared))
 }

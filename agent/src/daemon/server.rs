@@ -54,7 +54,8 @@ impl Server {
             peers,
             identify_caller,
             take_link,
-            // Lets a node that accepts no connections, as behind NAT, be asked to connect to us.
+            // A node behind NAT accepts no connections, so this node asks it to "call back". The
+            // server must recognize the resulting connections.
             callbacks: api.peers.callbacks(),
             ..server_limits()
         };

@@ -482,33 +482,9 @@ impl Sources {
     #[allow(clippy::disallowed_methods, reason = "runs at startup, or on a helper thread")]
     fn checked(&self) -> Result<Config, ConfigError> {
         let originate = self.take("originate", RawValue::switch)?.unwrap_or(false);
-        self.conflict("token", "token_file", "a node has one token")?;
-        self.conflict("image", "token", "an image holds a token")?;
-        self.conflict("image", "token_file", "an image holds a token")?;
-        self.conflict("advertise", "bind_interface", "both set the address that other nodes use")?;
-        if originate {
-            // With `originate`, a node tries to join an existing cluster only if it has seeds.
-            // Without seeds, it would never use the token.
-            let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));
-            if let Some(setting) = tokens
-                && !self.settings.contains_key("seeds")
-            {
-                return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
-            }
-        }
-
+        self.check_conflicts(originate)?;
         let advertise = self.take("advertise", RawValue::advertised)?;
-        let by_default = || {
-            listens_by_default(
-                advertise.as_deref(),
-                &syscall::interface_addresses().unwrap_or_default(),
-            )
-        };
-        let listen = self.take("listen", RawValue::socket)?.unwrap_or_else(by_default);
-        if let Some(why) = advertise.as_deref().and_then(|advertised| unserved(listen, advertised))
-        {
-            self.conflict("advertise", "listen", why)?;
-        }
+        let listen = self.listen_address(advertise.as_deref())?;
 
         let mut config = Config {
             data_dir: self.take_path("data_dir")?.ok_or(ConfigError::NoDataDir)?,
@@ -586,22 +562,51 @@ impl Sources {
             return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
         }
 
-        // Two heartbeats must fit into the shortest election timeout, and the minimum timeout must
-        // be below the maximum.
-        let timings = [
-            config.heartbeat_interval_ms * 2,
-            config.election_timeout_min_ms,
-            config.election_timeout_max_ms - 1,
-        ];
-        if !timings.is_sorted() {
-            return Err(ConfigError::Timings {
-                heartbeat_ms: config.heartbeat_interval_ms,
-                min_ms: config.election_timeout_min_ms,
-                max_ms: config.election_timeout_max_ms,
-            });
-        }
-
+        Self::check_timings(&config)?;
         Ok(config)
+    }
+
+    /// Rejects the settings that exclude each other, and a token that would never be used.
+    fn check_conflicts(&self, originate: bool) -> Result<(), ConfigError> {
+        self.conflict("token", "token_file", "a node has one token")?;
+        self.conflict("image", "token", "an image holds a token")?;
+        self.conflict("image", "token_file", "an image holds a token")?;
+        self.conflict("advertise", "bind_interface", "both set the address that other nodes use")?;
+        if originate {
+            // With `originate`, a node tries to join an existing cluster only if it has seeds.
+            // Without seeds, it would never use the token.
+            let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));
+            if let Some(setting) = tokens
+                && !self.settings.contains_key("seeds")
+            {
+                return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the configured or default address to listen at. Checks that connections to the
+    /// `advertised` address would arrive there.
+    fn listen_address(&self, advertised: Option<&str>) -> Result<SocketAddr, ConfigError> {
+        let by_default =
+            || listens_by_default(advertised, &syscall::interface_addresses().unwrap_or_default());
+        let listen = self.take("listen", RawValue::socket)?.unwrap_or_else(by_default);
+        if let Some(reason) = advertised.and_then(|advertised| unserved(listen, advertised)) {
+            self.conflict("advertise", "listen", reason)?;
+        }
+        Ok(listen)
+    }
+
+    /// Checks that two heartbeats fit into the shortest election timeout, and that the minimum
+    /// timeout is below the maximum.
+    fn check_timings(config: &Config) -> Result<(), ConfigError> {
+        let heartbeat_ms = config.heartbeat_interval_ms;
+        let min_ms = config.election_timeout_min_ms;
+        let max_ms = config.election_timeout_max_ms;
+        if heartbeat_ms * 2 > min_ms || min_ms >= max_ms {
+            return Err(ConfigError::Timings { heartbeat_ms, min_ms, max_ms });
+        }
+        Ok(())
     }
 
     /// Builds the settings of `[provider]`, or returns `None` if there are none. Fails if a

@@ -43,11 +43,14 @@ fn start_in_boot(data_dir: &Path, id: u64) -> MachineBoot {
     let path = data_dir.join(RUNNING);
     let was_stopped = fs::rename(data_dir.join(STOPPED), &path).is_ok();
 
-    // After a restart of the daemon, the cluster may not have heard of this boot yet.
     let (boot, written) = match read(&path) {
+        // Only the daemon has restarted. Return the same record again, because the cluster may not
+        // have received it yet.
         Some(recorded) if recorded.id == id => (recorded, Ok(())),
         earlier => {
-            let boot = MachineBoot { id, follows_shutdown: earlier.map(|_| was_stopped) };
+            // The machine has booted. Without a record, nothing is known about the previous boot.
+            let follows_shutdown = if earlier.is_some() { Some(was_stopped) } else { None };
+            let boot = MachineBoot { id, follows_shutdown };
             (boot, process::replace(&path, &codec::encode(&boot), 0o600))
         }
     };

@@ -21,18 +21,15 @@ const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 pub(crate) async fn give_back(activity: Activity) {
     let mut activity_kind = ActivityKind::ClientRequest;
     loop {
-        // After a request, more are likely, so wait for `TRIM_AFTER` before trimming the allocator.
-        // Split that wait into short rounds and unmap code after each, because further requests
-        // keep mapping code in again. After routine work, a single round is enough.
+        // Wait in rounds, unmap the code after each round, and then trim the allocator. After a
+        // client's request, more requests are likely, so the rounds go on for `TRIM_AFTER`.
         let (rounds, pause) = match activity_kind {
             ActivityKind::ClientRequest => {
                 let rounds_until_trim = TRIM_AFTER.as_millis() / UNMAP_INTERVAL.as_millis();
                 (rounds_until_trim, UNMAP_INTERVAL)
             }
-            ActivityKind::Routine => {
-                let default_unmap_interval = syscall::CODE_KEPT;
-                (1, default_unmap_interval)
-            }
+            // One round, as long as code normally stays mapped.
+            ActivityKind::Routine => (1, syscall::CODE_KEPT),
         };
         for _ in 0..rounds {
             async_io::Timer::after(pause).await;

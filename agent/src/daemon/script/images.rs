@@ -1,12 +1,10 @@
-//! Resolves the image names that a project's cluster.js declares to digests, so that all nodes run
-//! exactly the same images. The replicated state has the digests of images that users have pushed
-//! to the cluster. For all other images, this module asks a registry.
+//! Resolves the image names in a project's cluster.js to digests, so that all nodes run exactly the
+//! same images. The cluster knows the digests of pushed images; for the others, this asks a
+//! registry.
 //!
 //! A tag like `nginx:1` can move at any time, so earlier results are passed in as `KnownImages`.
-//! Only `disco plan` (the preview of a deployment) and `disco apply` look for newer images.
-//!
-//! The digests that a preview showed are *pinned*: the deployment uses exactly those. When a
-//! deployed script runs again, as on a new leader, it reuses its previous digests.
+//! The digests that a *plan* (the preview of a deployment) showed are *pinned*: the deployment uses
+//! exactly those. When a deployed script runs again, it reuses its previous digests.
 
 use crate::drivers::{
     images::{Images, RegistryLogin, ResolveError, TagQuery},
@@ -60,9 +58,9 @@ impl Registries<'_> {
     async fn takes_published(&self, image: &Image, known: &KnownImages) -> Result<bool, String> {
         let name = &image.name;
 
-        // One deployment runs the script several times, and only its first run, a preview, decides.
-        // Later runs are given the digests that it pinned, so no pins means that nothing has been
-        // decided. They use the published image exactly if it is pinned.
+        // A deployment runs the script several times. Its first plan, which has no pins yet, makes
+        // the choice. Later runs repeat that choice: the published image was chosen if it is
+        // pinned.
         let is_first_preview = self.is_plan && known.pinned.is_empty();
         if !is_first_preview {
             return Ok(known.pinned.contains_key(name));
@@ -174,11 +172,11 @@ impl Registries<'_> {
         }
     }
 
-    /// Returns the port that a service's image exposes, if any. `previous` is the result of the
-    /// last lookup, if there was one. It is reused if this lookup fails.
+    /// Returns the port that a service's image exposes, if any. `previous` is `Some` if the port
+    /// was looked up before, and `Some(None)` if the image had no port then.
     ///
-    /// An image that is made from a local file is stored under its project's name, so `image` must
-    /// have that prefix, as in `blog/./app.tar`.
+    /// The name of `image` must be the one under which the cluster stores it, which may include the
+    /// project's name.
     async fn port(
         &self,
         previous: Option<Option<u16>>,
@@ -197,6 +195,7 @@ impl Registries<'_> {
         let is_cache_sufficient = |config: &ImageConfig| config.port.is_some();
         match self.describe(image, known, is_cache_sufficient).await {
             Ok(config) => Ok(config.port),
+            // Fall back to the previous result, if there is one.
             Err(reason) => previous.ok_or(reason),
         }
     }
@@ -222,9 +221,7 @@ impl Registries<'_> {
 /// digests of their images and of their mounted local files (from the folder of cluster.js), the
 /// port of a public service that declares none, and the volumes that the images need.
 ///
-/// `known` is what the cluster already knows about images. If a registry does not answer, an image
-/// that was resolved before keeps its digest. Returns the warnings, and the stateful services whose
-/// tag now points to another image.
+/// Returns the warnings, and the stateful services whose tag now points to another image.
 ///
 /// # Errors
 /// The cluster does not have a file or an image, or a registry does not know the image. The error
@@ -239,187 +236,21 @@ pub(super) async fn resolve<'a>(
     let mut services: Vec<_> = services.collect();
     let containers = services.iter().filter_map(|(_, spec)| spec.container.as_ref());
     let answers = registries.look_up(containers.map(|it| &it.image), known).await;
-
-    let mut warnings = Vec::new();
-    let mut moved_names = Vec::new();
-    let mut digests_by_name: BTreeMap<String, Digest> = BTreeMap::new();
-    let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
+    let mut resolver = Resolver {
+        registries,
+        known,
+        answers,
+        warnings: Vec::new(),
+        moved_names: Vec::new(),
+        digests_by_name: BTreeMap::new(),
+        volume_paths: BTreeMap::new(),
+    };
     for (service, spec) in &mut services {
-        let lacks_port = spec.lacks_public_port();
-
-        // With this flag, the service is public only if its image exposes a port.
-        let if_exposed =
-            spec.public.as_mut().is_some_and(|public| mem::take(&mut public.if_exposed));
-        let Some(container) = &mut spec.container else { continue };
-        let image = &mut container.image;
-
-        // Use the published image instead of a build, where that is possible.
-        if let (Some(name), Some(_)) =
-            (registries.scope.registry_images.get(*service), owner(&image.name))
-        {
-            let published = Image { name: name.clone(), digest: None };
-            match registries.takes_published(&published, known).await {
-                Ok(true) => {
-                    let built = registries.project.image_name(&image.name);
-                    if known.by_name.contains_key(&built) && known.last(name).is_none() {
-                        moved_names.push(name.clone());
-                    }
-                    *image = published;
-                }
-                Ok(false) => {}
-                Err(reason) => warnings.push(format!(
-                    "service `{service}` is built, because {name} cannot be pulled: {reason}"
-                )),
-            }
-        }
-
-        let name = registries.project.image_name(&image.name);
-        let previous = known.by_name.get(&name).copied();
-        let pushed = || known.pushed.get(&full_name(&name)).copied();
-
-        // These images come from the client, not from a registry. A plan does not upload them.
-        let is_uploaded = owner(&name).is_some() || name == BUILDER;
-        let policy = registries.scope.pull_policy(&name);
-        let previous = if policy == Some(PullPolicy::Always) { None } else { previous };
-
-        // Find the image's digest. The registry's answer is needed only if no digest is settled
-        // yet.
-        let new_digest = match digests_by_name.get(&name).copied().or(registries.decided_digest(&name, known)) {
-            Some(digest) => digest,
-            None if is_uploaded && registries.is_plan => continue,
-            None if is_uploaded => {
-                return Err(format!(
-                    "service `{service}`: the cluster does not have the image {name} yet; run \
-                     `disco apply` to build and push it"
-                ));
-            }
-            None if known.missing.contains(&full_name(&name)) => previous.ok_or_else(|| {
-                format!(
-                    "service `{service}`: the pushed image {name} is missing since the restore: run \
-                     `disco image push {name}`, or `disco image rm {name}` to use a registry's"
-                )
-            })?,
-            None if policy == Some(PullPolicy::Never) => {
-                return Err(format!(
-                    "service `{service}`: the cluster does not have the image {name}, and must \
-                     never pull it; send yours with `docker save {name} | disco image push \
-                     {name}`, or use `disco up --pull missing`"
-                ));
-            }
-            None => match (registries.answer(&answers, image).await, previous) {
-                (Ok(digest), _) if known.by_name.get(&name) == Some(&digest) => digest,
-                (Ok(digest), _) => {
-                    let checked = registries
-                        .images
-                        .check_processor(&name, digest, registries.login(image).await)
-                        .await;
-                    checked.map(|()| digest).map_err(|reason| format!("service `{service}`: {reason}"))?
-                }
-                // The tag may have moved, so keeping the image would claim an update that has not
-                // happened.
-                (Err(ResolveError::LoginRefused(reason)), _) => {
-                    return Err(format!(
-                        "service `{service}`: {reason}; store a new login with `disco secret set \
-                         registry/{}`",
-                        image.registry()
-                    ));
-                }
-                (Err(ResolveError::Other(reason)), Some(previous)) => {
-                    log::warn!("service {service} keeps its image {name}: {reason}");
-                    warnings.push(format!(
-                        "service `{service}` keeps its image, because {name} cannot be looked up \
-                         in its registry: {reason}"
-                    ));
-                    previous
-                }
-                (Err(ResolveError::Other(reason)), None) => {
-                    if registries.login(image).await.is_none() {
-                        let _ = registries.without_login.set(image.registry().to_owned());
-                    }
-                    // A name without a registry may refer to an image that exists only on the
-                    // user's machine. Tell the user how to push it.
-                    let push_hint = format!(
-                        "; if the image is only on your machine: docker save {name} | disco image \
-                         push {name}"
-                    );
-                    return Err(format!(
-                        "service `{service}`: {reason}{}",
-                        if image.registry() == HUB { &push_hint } else { "" }
-                    ));
-                }
-            },
-        };
-
-        // Note a registry's tag that now points to another image than before.
-        if pushed().is_none()
-            && previous != Some(new_digest)
-            && known.last(&name).is_some_and(|last| last != new_digest)
-        {
-            moved_names.push(name.clone());
-        }
-        digests_by_name.insert(name.clone(), new_digest);
-        image.digest = Some(new_digest);
-        let image = Image { name, digest: Some(new_digest) };
-
-        // A public service that declares no port gets the port that its image exposes.
-        if lacks_port {
-            // After a rollback, a service may run without the port that its image has.
-            let previous = known.ports.get(*service).filter(|port| port.is_some() || if_exposed);
-            let port = registries.port(previous.copied(), &image, known).await;
-            match port.map_err(|reason| {
-                format!(
-                    "service `{service}`: cannot find out the port of the image {}: {reason}",
-                    image.name
-                )
-            })? {
-                Some(port) => spec.ports.insert(
-                    0,
-                    PortSpec {
-                        port,
-                        public: None,
-                        udp: false,
-                        at: None,
-                        scope: Some(PortScope::Closed),
-                    },
-                ),
-                None if if_exposed => {
-                    warnings.push(format!(
-                        "service `{service}` is not public: its image has no `EXPOSE`; list its \
-                         port in `expose`"
-                    ));
-                    spec.public = None;
-                }
-                // This may be the image of the last build, and the next one may have a port.
-                None if is_uploaded && registries.is_plan => {}
-                None => {
-                    return Err(format!(
-                        "service `{service}` is public, but has no port: add a line like `EXPOSE \
-                         8080` to its Dockerfile, or `expose: [8080]` to its Compose file"
-                    ));
-                }
-            }
-        }
-
-        // Record the folders that the image declares as volumes.
-        if known.local_volumes.is_some() && container.image_volumes.is_none() {
-            let paths = match volumes.get(&new_digest) {
-                Some(paths) => paths.clone(),
-                None => registries.volumes(&image, known).await.map_err(|reason| {
-                    format!(
-                        "service `{service}`: cannot find out which folders of the image {} hold \
-                         data: {reason}",
-                        image.name
-                    )
-                })?,
-            };
-            volumes.insert(new_digest, paths.clone());
-            container.image_volumes = Some(ImageVolumes::At(image_volumes::plain(&paths)));
-        }
+        resolver.resolve_service(service, spec).await?;
     }
 
-    let specs = services.iter().map(|(name, spec)| (*name, &**spec));
-
     // Add the volumes for the images' `VOLUME` paths, and then resolve the mounted local files.
+    let specs = services.iter().map(|(name, spec)| (*name, &**spec));
     let roaming = backups
         .map(|backups| image_volumes::services_without_anonymous_volumes(specs, backups))
         .unwrap_or_default();
@@ -432,29 +263,292 @@ pub(super) async fn resolve<'a>(
         known.local_volumes.as_ref(),
         &roaming,
     )?;
+    if !registries.is_plan {
+        check_files_uploaded(&services)?;
+    }
 
-    // Except in a plan, the cluster must already have all local files.
-    for (service, spec) in &services {
-        if !registries.is_plan
-            && let Some(path) =
-                spec.container.iter().flat_map(|container| container.missing_files()).next()
-        {
+    let moved_tags = stateful_services_using(&services, &resolver.moved_names);
+    Ok(Findings { warnings: resolver.warnings, moved_tags })
+}
+
+/// Checks that the cluster has all local files that the services mount.
+fn check_files_uploaded(services: &[(&String, &mut ServiceSpec)]) -> Result<(), String> {
+    for (service, spec) in services {
+        let mut missing = spec.container.iter().flat_map(|container| container.missing_files());
+        if let Some(path) = missing.next() {
             return Err(format!(
                 "service `{service}`: the cluster does not have the files of {path} yet; run \
                  `disco apply` to upload them"
             ));
         }
     }
+    Ok(())
+}
 
-    // Report the stateful services whose image tag now points to another digest.
-    let mut moved_tags = BTreeMap::new();
-    for (service, spec) in &services {
+/// Returns the stateful services whose image is among `image_names`, each with its image's name.
+fn stateful_services_using(
+    services: &[(&String, &mut ServiceSpec)],
+    image_names: &[String],
+) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for (service, spec) in services {
         let Some(container) = &spec.container else { continue };
         let is_stateful =
             container.mounts.iter().any(|mount| !mount.read_only && mount.tmpfs.is_none());
-        if is_stateful && moved_names.contains(&container.image.name) {
-            moved_tags.insert((*service).clone(), container.image.name.clone());
+        if is_stateful && image_names.contains(&container.image.name) {
+            found.insert((*service).clone(), container.image.name.clone());
         }
     }
-    Ok(Findings { warnings, moved_tags })
+    found
+}
+
+/// Returns whether the client builds or uploads this image, so that no registry has it.
+fn is_uploaded(name: &str) -> bool {
+    owner(name).is_some() || name == BUILDER
+}
+
+/// Resolves the images of one project's services, and collects what it finds.
+struct Resolver<'a> {
+    registries: &'a Registries<'a>,
+    known: &'a KnownImages,
+    /// The registries' answers, which were fetched in advance.
+    answers: Answers,
+    warnings: Vec<String>,
+    /// The image names that now stand for another image than before.
+    moved_names: Vec<String>,
+    /// The digests chosen so far, so that services with the same image name get the same image.
+    digests_by_name: BTreeMap<String, Digest>,
+    /// The `VOLUME` paths of the images seen so far.
+    volume_paths: BTreeMap<Digest, Vec<String>>,
+}
+
+impl Resolver<'_> {
+    /// Fills in what a service needs from its image: the digest, the public port and the volumes.
+    async fn resolve_service(
+        &mut self,
+        service: &str,
+        spec: &mut ServiceSpec,
+    ) -> Result<(), String> {
+        let lacks_port = spec.lacks_public_port();
+        // With this flag, the service is public only if its image exposes a port.
+        let if_exposed =
+            spec.public.as_mut().is_some_and(|public| mem::take(&mut public.if_exposed));
+        let Some(container) = &mut spec.container else { return Ok(()) };
+
+        self.prefer_published(service, &mut container.image).await;
+        let name = self.registries.project.image_name(&container.image.name);
+        let Some(digest) = self.choose_digest(service, &name, &container.image).await? else {
+            return Ok(());
+        };
+        container.image.digest = Some(digest);
+        let image = Image { name, digest: Some(digest) };
+
+        if lacks_port {
+            self.add_exposed_port(service, spec, &image, if_exposed).await?;
+        }
+        if self.known.local_volumes.is_some()
+            && let Some(container) = &mut spec.container
+            && container.image_volumes.is_none()
+        {
+            container.image_volumes = Some(self.declared_volumes(service, &image, digest).await?);
+        }
+        Ok(())
+    }
+
+    /// Replaces a built `image` by the service's published image, if it has one that can be used.
+    async fn prefer_published(&mut self, service: &str, image: &mut Image) {
+        let (registries, known) = (self.registries, self.known);
+        let Some(name) = registries.scope.registry_images.get(service) else { return };
+        let is_built = owner(&image.name).is_some();
+        if !is_built {
+            return;
+        }
+
+        let published = Image { name: name.clone(), digest: None };
+        match registries.takes_published(&published, known).await {
+            Ok(true) => {
+                // Switching from a build to the published image counts as a change of the image.
+                let built = registries.project.image_name(&image.name);
+                if known.by_name.contains_key(&built) && known.last(name).is_none() {
+                    self.moved_names.push(name.clone());
+                }
+                *image = published;
+            }
+            Ok(false) => {}
+            Err(reason) => self.warnings.push(format!(
+                "service `{service}` is built, because {name} cannot be pulled: {reason}"
+            )),
+        }
+    }
+
+    /// Chooses and records the digest for `image`, which the cluster stores as `name`. Asks the
+    /// registry only if no digest is settled yet. Returns `None` if this is a plan, and the client
+    /// has yet to upload the image.
+    async fn choose_digest(
+        &mut self,
+        service: &str,
+        name: &str,
+        image: &Image,
+    ) -> Result<Option<Digest>, String> {
+        let (registries, known) = (self.registries, self.known);
+        let policy = registries.scope.pull_policy(name);
+        let previous = if policy == Some(PullPolicy::Always) {
+            None
+        } else {
+            known.by_name.get(name).copied()
+        };
+
+        let settled =
+            self.digests_by_name.get(name).copied().or(registries.decided_digest(name, known));
+        let digest = match settled {
+            Some(digest) => digest,
+            None if is_uploaded(name) && registries.is_plan => return Ok(None),
+            None if is_uploaded(name) => {
+                return Err(format!(
+                    "service `{service}`: the cluster does not have the image {name} yet; run \
+                     `disco apply` to build and push it"
+                ));
+            }
+            None if known.missing.contains(&full_name(name)) => previous.ok_or_else(|| {
+                format!(
+                    "service `{service}`: the pushed image {name} is missing since the restore: \
+                     run `disco image push {name}`, or `disco image rm {name}` to use a registry's"
+                )
+            })?,
+            None if policy == Some(PullPolicy::Never) => {
+                return Err(format!(
+                    "service `{service}`: the cluster does not have the image {name}, and must \
+                     never pull it; send yours with `docker save {name} | disco image push \
+                     {name}`, or use `disco up --pull missing`"
+                ));
+            }
+            None => self.digest_from_registry(service, name, image, previous).await?,
+        };
+
+        // Note a registry's tag that now points to another image than before.
+        let is_pushed = known.pushed.contains_key(&full_name(name));
+        if !is_pushed
+            && previous != Some(digest)
+            && known.last(name).is_some_and(|last| last != digest)
+        {
+            self.moved_names.push(name.to_owned());
+        }
+        self.digests_by_name.insert(name.to_owned(), digest);
+        Ok(Some(digest))
+    }
+
+    /// Returns the digest that the registry has for `image`, which the cluster stores as `name`. If
+    /// the registry does not answer, keeps the `previous` digest and adds a warning.
+    async fn digest_from_registry(
+        &mut self,
+        service: &str,
+        name: &str,
+        image: &Image,
+        previous: Option<Digest>,
+    ) -> Result<Digest, String> {
+        let registries = self.registries;
+        match (registries.answer(&self.answers, image).await, previous) {
+            (Ok(digest), _) if self.known.by_name.get(name) == Some(&digest) => Ok(digest),
+            // The image is new, so check that it is built for a suitable processor.
+            (Ok(digest), _) => {
+                let login = registries.login(image).await;
+                let checked = registries.images.check_processor(name, digest, login).await;
+                checked.map(|()| digest).map_err(|reason| format!("service `{service}`: {reason}"))
+            }
+            // The tag may have moved, so keeping the image would claim an update that has not
+            // happened.
+            (Err(ResolveError::LoginRefused(reason)), _) => Err(format!(
+                "service `{service}`: {reason}; store a new login with `disco secret set \
+                 registry/{}`",
+                image.registry()
+            )),
+            (Err(ResolveError::Other(reason)), Some(previous)) => {
+                log::warn!("service {service} keeps its image {name}: {reason}");
+                self.warnings.push(format!(
+                    "service `{service}` keeps its image, because {name} cannot be looked up in \
+                     its registry: {reason}"
+                ));
+                Ok(previous)
+            }
+            (Err(ResolveError::Other(reason)), None) => {
+                if registries.login(image).await.is_none() {
+                    let _ = registries.without_login.set(image.registry().to_owned());
+                }
+                // A name without a registry may refer to an image that exists only on the user's
+                // machine. Tell the user how to push it.
+                let push_hint = format!(
+                    "; if the image is only on your machine: docker save {name} | disco image \
+                     push {name}"
+                );
+                Err(format!(
+                    "service `{service}`: {reason}{}",
+                    if image.registry() == HUB { &push_hint } else { "" }
+                ))
+            }
+        }
+    }
+
+    /// Gives a public service that declares no port the port that its image exposes. If the image
+    /// exposes none, a service that is public only `if_exposed` becomes private.
+    async fn add_exposed_port(
+        &mut self,
+        service: &str,
+        spec: &mut ServiceSpec,
+        image: &Image,
+        if_exposed: bool,
+    ) -> Result<(), String> {
+        // After a rollback, a service may run without the port that its image has.
+        let previous = self.known.ports.get(service).filter(|port| port.is_some() || if_exposed);
+        let port = self.registries.port(previous.copied(), image, self.known).await;
+        let port = port.map_err(|reason| {
+            format!(
+                "service `{service}`: cannot find out the port of the image {}: {reason}",
+                image.name
+            )
+        })?;
+
+        match port {
+            Some(port) => {
+                let scope = Some(PortScope::Closed);
+                spec.ports.insert(0, PortSpec { port, public: None, udp: false, at: None, scope });
+            }
+            None if if_exposed => {
+                self.warnings.push(format!(
+                    "service `{service}` is not public: its image has no `EXPOSE`; list its port \
+                     in `expose`"
+                ));
+                spec.public = None;
+            }
+            // This may be the image of the last build, and the next one may have a port.
+            None if is_uploaded(&image.name) && self.registries.is_plan => {}
+            None => {
+                return Err(format!(
+                    "service `{service}` is public, but has no port: add a line like `EXPOSE \
+                     8080` to its Dockerfile, or `expose: [8080]` to its Compose file"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the folders that `image` declares with `VOLUME`. The result is cached by `digest`.
+    async fn declared_volumes(
+        &mut self,
+        service: &str,
+        image: &Image,
+        digest: Digest,
+    ) -> Result<ImageVolumes, String> {
+        let paths = match self.volume_paths.get(&digest) {
+            Some(paths) => paths.clone(),
+            None => self.registries.volumes(image, self.known).await.map_err(|reason| {
+                format!(
+                    "service `{service}`: cannot find out which folders of the image {} hold \
+                     data: {reason}",
+                    image.name
+                )
+            })?,
+        };
+        self.volume_paths.insert(digest, paths.clone());
+        Ok(ImageVolumes::At(image_volumes::plain(&paths)))
+    }
 }

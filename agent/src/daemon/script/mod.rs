@@ -1,18 +1,9 @@
 //! Runs the projects' scripts (cluster.js). A script declares services and volumes, and may
-//! register *hooks*, which are callbacks for timers and events.
+//! register callbacks (hooks) for timers and events.
 //!
-//! Each call to a script runs in a child process, the *executor*, which a `ScriptHost` controls.
-//! The executor exits after a few idle seconds.
-//!
-//! A *lane* is a queue that runs one call at a time. Each project has one for its hooks, and one
-//! for calls that a user waits for (`disco plan`, `disco eval`), because a hook may take minutes.
-//!
-//! The node's decision logic (the *replica*) requests the calls, and decides when they may overlap.
-//!
-//! When a lane starts a call, the idle executors of all other lanes exit, so only one exists unless
-//! calls overlap. The main loop (`main_loop.rs`) sends calls and does not wait for their results.
-//! If this node stops leading or the project's modules change, we cancel the running call and kill
-//! its executor, because the replica no longer needs the result.
+//! A script runs in a child process, the *executor*, which exits after a few idle seconds. Calls
+//! wait in a *lane*, a queue that runs one call at a time. Each project has one lane for its hooks,
+//! which may take minutes, and one for calls that a user waits for, such as `disco plan`.
 
 mod images;
 mod ops;
@@ -185,8 +176,12 @@ pub(super) fn open<T>(
     })
 }
 
-/// Passes each message to the lane that it names, or to all lanes if it names none. A lane is
-/// created at its first call, as an async task on `async_tasks`. Never returns.
+/// Distributes the main loop's messages to the lanes. A lane is created at its first call, as an
+/// async task on `async_tasks`. Never returns.
+///
+/// The node's decision logic (`replica`) requests the calls, decides when they may overlap, and
+/// gets their results later. If this node stops leading or a project's script changes, the result
+/// is no longer needed, so the running call is cancelled and its executor is killed.
 async fn dispatch<T>(
     async_tasks: &LocalExecutor<'_>,
     messages: &Receiver<(Option<LaneId>, LaneMessage)>,
@@ -196,6 +191,7 @@ async fn dispatch<T>(
     let mut lanes: BTreeMap<LaneId, Sender<LaneMessage>> = BTreeMap::new();
     loop {
         match messages.recv().await {
+            // A call for the lane `key`.
             Ok((Some(key), call @ LaneMessage::Call { .. })) => {
                 // Stop the idle script processes of the other lanes, to save memory.
                 for (_, other) in lanes.iter().filter(|(other, _)| **other != key) {
@@ -213,6 +209,7 @@ async fn dispatch<T>(
             // Any other message for a single lane means that the project's script has changed or is
             // gone. Dropping the sender shuts the lane down.
             Ok((Some(key), _)) => drop(lanes.remove(&key)),
+            // A message for all lanes.
             Ok((None, message)) => {
                 for lane in lanes.values() {
                     // Make a copy for each lane. A `Call` always names its lane, so only the three
@@ -230,8 +227,18 @@ async fn dispatch<T>(
     }
 }
 
+/// Why a script's declaration cannot be completed. The texts are messages for the user.
+enum CompletionError {
+    Invalid(String),
+    /// A plan failed at a registry for which the project has no login.
+    NeedsLogin {
+        registry: String,
+        reason: String,
+    },
+}
 impl LaneWorker {
-    /// Creates the task that runs the calls of one lane, which arrive as `messages`.
+    /// Creates the worker that runs the calls of one lane, which arrive as `messages`. Results go
+    /// to `replica`, the node's decision logic. `node_facts` describes this node and its cluster.
     fn new(
         messages: Receiver<LaneMessage>,
         replica: ReplicaHandle,
@@ -372,7 +379,7 @@ impl LaneWorker {
             self.stop();
             let mut host = self.host_of(call);
             return self
-                .once(&mut host, call, functions)
+                .try_call(&mut host, call, functions)
                 .await
                 .map_err(|error| error.user_message())
                 .and_then(|outcome| outcome);
@@ -388,7 +395,7 @@ impl LaneWorker {
             _ => LoadedScript { version, host: self.host_of(call) },
         };
 
-        let mut outcome = self.once(&mut loaded.host, call, functions).await;
+        let mut outcome = self.try_call(&mut loaded.host, call, functions).await;
 
         // Never repeat a function that the script registered with `every` or `on`: that may not be
         // safe.
@@ -401,19 +408,20 @@ impl LaneWorker {
             log::warn!(
                 "another process or the kernel killed the script executor; retrying the call"
             );
-            outcome = self.once(&mut loaded.host, call, functions).await;
+            outcome = self.try_call(&mut loaded.host, call, functions).await;
         }
 
         self.loaded = Some(loaded);
+        // The outer error comes from the script. The cluster stores its message, so any task output
+        // must be left out. The inner error is already a message for the user.
         outcome.map_err(|error| functions.storable_error(&error))?
     }
 
-    /// Makes one attempt to run the hook of `call` in `host`. For `Configure`, this gets the
-    /// script's declaration of services, checks it against this cluster, and resolves its images.
+    /// Makes one attempt to run `call` in `host`.
     ///
-    /// The outer error comes from the script or its process. The inner error says why the
-    /// declaration cannot be used.
-    async fn once(
+    /// The outer error comes from the script or its process. The inner error says why the script's
+    /// declaration of services cannot be used.
+    async fn try_call(
         &self,
         host: &mut ScriptHost,
         call: &ScriptCall,
@@ -422,115 +430,24 @@ impl LaneWorker {
         let mut report = ScriptReport::default();
         match &call.hook {
             ScriptHook::Configure => {
-                // Use the declaration that was stored with the version, if any. Otherwise run the
-                // script.
-                let mut declaration = match &call.evaluation {
-                    Some(stored) => {
-                        load_hooks(host, call, stored, functions, &mut report).await;
-                        report.warnings = stored.warnings.clone();
-                        stored.declaration.clone()
-                    }
-                    None => {
-                        let (name, declared) = if is_plan(call) {
-                            host.plan(functions).await?
-                        } else {
-                            host.configure(functions).await?
-                        };
-                        if name != self.node_facts.cluster {
-                            let actual_name = &self.node_facts.cluster;
-                            return Ok(Err(format!(
-                                "cluster.js: init() returned the cluster `{name}`, but this one \
-                                 is `{actual_name}`"
-                            )));
-                        }
-                        if functions.has_hidden_secrets() {
-                            report.warnings.push(PLAN_LACKS_SECRETS.into());
-                        } else {
-                            report.evaluation = Some(Box::new(host.evaluation(&declared)));
-                        }
-                        report.registrations = declared.to_be_called();
-                        report.warnings.extend(declared.warnings);
-                        report.builds = declared.builds;
-                        declared.declaration
-                    }
+                let declaration = match self.declare(host, call, functions, &mut report).await? {
+                    Ok(declaration) => declaration,
+                    Err(reason) => return Ok(Err(reason)),
                 };
-
                 // Stop the script's process unless it has hooks to run, so that its memory does not
                 // add to that of the lookups, downloads and starts that follow.
                 if is_plan(call) || report.registrations.is_empty() && !host.has_role_hooks() {
                     host.stop();
                 }
-
-                // An apply may be limited to some of the services.
-                let scope = call.modules.scope();
-                report.left_out = scope.retain_selected(&mut declaration.services);
-                if let Some(name) = declaration
-                    .backups
-                    .iter()
-                    .flat_map(|backups| backups.disks.keys())
-                    .find(|_| self.node_facts.aws.is_none())
-                {
-                    return Ok(Err(format!(
-                        "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit \
-                         the volume with `size`"
-                    )));
-                }
-                if let Err(reason) = self.node_facts.complete_bucket(&mut declaration) {
-                    return Ok(Err(reason));
-                }
-
-                let is_plan = is_plan(call);
-                let files = FileList::from_modules(&call.modules.files);
-                if let Some(options) = &mut declaration.backups {
-                    files.resolve_options(options);
-                }
-                if (is_plan || !call.images.keeps_digests)
-                    && let Err(reason) = self.can_run_containers(&declaration).await
-                {
-                    return Ok(Err(reason));
-                }
-
-                let registries = Registries {
-                    images: &self.node_facts.images,
-                    replica: &self.replica,
-                    project: &call.project,
-                    is_plan,
-                    scope: &scope,
-                    without_login: Default::default(),
-                };
-                match images::resolve(
-                    &registries,
-                    &call.images,
-                    &files,
-                    declaration.backups.as_deref(),
-                    declaration.services.iter_mut(),
-                )
-                .await
-                {
-                    Ok(findings) => {
-                        report.warnings.extend(findings.warnings);
-                        report.moved_tags = findings.moved_tags;
-                    }
-                    Err(reason) => {
-                        // If a plan failed at a registry without a login, name that registry in the
-                        // report, so that the client can supply one.
-                        return Ok(match registries.without_login.into_inner() {
-                            Some(registry) if is_plan => Ok(ScriptReport {
-                                unresolved: Some((registry, reason)),
-                                ..ScriptReport::default()
-                            }),
-                            _ => Err(reason),
-                        });
+                match self.complete(call, declaration, &mut report).await {
+                    Ok(()) => {}
+                    Err(CompletionError::Invalid(reason)) => return Ok(Err(reason)),
+                    // Name the registry in the report, so that the client can supply a login.
+                    Err(CompletionError::NeedsLogin { registry, reason }) => {
+                        let unresolved = Some((registry, reason));
+                        return Ok(Ok(ScriptReport { unresolved, ..ScriptReport::default() }));
                     }
                 }
-
-                if is_plan {
-                    match self.rootless_warnings(&declaration).await {
-                        Ok(warnings) => report.warnings.extend(warnings),
-                        Err(reason) => return Ok(Err(reason)),
-                    }
-                }
-                report.declared = Some(declaration);
             }
             ScriptHook::Leader => {
                 host.hook("leader", functions.this_node().await, functions).await?
@@ -552,6 +469,118 @@ impl LaneWorker {
         report.stopped = functions.take_stopped_timers();
         report.refusal = functions.take_refusal();
         Ok(Ok(report))
+    }
+
+    /// Returns the script's declaration of services, and adds its hooks, builds and warnings to
+    /// `report`. Uses the declaration that was stored with the version, if any, and otherwise runs
+    /// the script.
+    ///
+    /// The outer error comes from the script or its process. The inner error says that the script
+    /// is for another cluster.
+    async fn declare(
+        &self,
+        host: &mut ScriptHost,
+        call: &ScriptCall,
+        functions: &ScriptFunctions,
+        report: &mut ScriptReport,
+    ) -> Result<Result<Declaration, String>, ScriptError> {
+        if let Some(stored) = &call.evaluation {
+            load_hooks(host, call, stored, functions, report).await;
+            report.warnings = stored.warnings.clone();
+            return Ok(Ok(stored.declaration.clone()));
+        }
+
+        let (name, declared) = if is_plan(call) {
+            host.plan(functions).await?
+        } else {
+            host.configure(functions).await?
+        };
+        if name != self.node_facts.cluster {
+            let actual_name = &self.node_facts.cluster;
+            return Ok(Err(format!(
+                "cluster.js: init() returned the cluster `{name}`, but this one is `{actual_name}`"
+            )));
+        }
+        if functions.has_hidden_secrets() {
+            report.warnings.push(PLAN_LACKS_SECRETS.into());
+        } else {
+            report.evaluation = Some(Box::new(host.evaluation(&declared)));
+        }
+        report.registrations = declared.to_be_called();
+        report.warnings.extend(declared.warnings);
+        report.builds = declared.builds;
+        Ok(Ok(declared.declaration))
+    }
+
+    /// Checks a script's `declaration` against this cluster, resolves its images and local files,
+    /// and puts the completed declaration in `report`.
+    async fn complete(
+        &self,
+        call: &ScriptCall,
+        mut declaration: Declaration,
+        report: &mut ScriptReport,
+    ) -> Result<(), CompletionError> {
+        use CompletionError::{Invalid, NeedsLogin};
+
+        // An apply may be limited to some of the services.
+        let scope = call.modules.scope();
+        report.left_out = scope.retain_selected(&mut declaration.services);
+        self.check_cloud_disks(&declaration).map_err(Invalid)?;
+        self.node_facts.complete_bucket(&mut declaration).map_err(Invalid)?;
+
+        let is_plan = is_plan(call);
+        let files = FileList::from_modules(&call.modules.files);
+        if let Some(options) = &mut declaration.backups {
+            files.resolve_options(options);
+        }
+        // `keeps_digests` is set when a version that is already deployed runs again.
+        if is_plan || !call.images.keeps_digests {
+            self.can_run_containers(&declaration).await.map_err(Invalid)?;
+        }
+
+        let registries = Registries {
+            images: &self.node_facts.images,
+            replica: &self.replica,
+            project: &call.project,
+            is_plan,
+            scope: &scope,
+            without_login: Default::default(),
+        };
+        let findings = images::resolve(
+            &registries,
+            &call.images,
+            &files,
+            declaration.backups.as_deref(),
+            declaration.services.iter_mut(),
+        )
+        .await
+        .map_err(|reason| match registries.without_login.into_inner() {
+            Some(registry) if is_plan => NeedsLogin { registry, reason },
+            _ => Invalid(reason),
+        })?;
+        report.warnings.extend(findings.warnings);
+        report.moved_tags = findings.moved_tags;
+
+        if is_plan {
+            let warnings = self.rootless_warnings(&declaration).await.map_err(Invalid)?;
+            report.warnings.extend(warnings);
+        }
+        report.declared = Some(declaration);
+        Ok(())
+    }
+
+    /// Refuses a volume with the option `disk`, unless the cluster is on AWS.
+    fn check_cloud_disks(&self, declaration: &Declaration) -> Result<(), String> {
+        if self.node_facts.aws.is_some() {
+            return Ok(());
+        }
+        match declaration.backups.iter().flat_map(|backups| backups.disks.keys()).next() {
+            Some(name) => Err(format!(
+                "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit the volume \
+                 with `size`"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Fails if the declaration has containers but this machine cannot run containers. This gives
@@ -636,8 +665,8 @@ impl LaneWorker {
 /// Runs a script again to get its hooks back, for example on a new leader. Puts the hooks or the
 /// error in `report`.
 ///
-/// The cluster has `stored` the result of the script's first run, but hooks are JavaScript
-/// functions, which cannot be stored. The stored services stay valid even if this run fails.
+/// `stored` is the result of the script's first run. It lacks the hooks, because JavaScript
+/// functions cannot be stored. The stored services stay valid even if this run fails.
 async fn load_hooks(
     host: &mut ScriptHost,
     call: &ScriptCall,
@@ -645,15 +674,14 @@ async fn load_hooks(
     functions: &ScriptFunctions,
     report: &mut ScriptReport,
 ) {
-    // The first run has recorded the results of its `fetch()` and `run()` calls, and this run
-    // reuses them. `host` repeats such calls later to refresh the results. That is not urgent if
-    // this version is being deployed for the first time, because they were only just made.
+    // This run reuses the results of `fetch()` and `run()` that the first run recorded, and `host`
+    // refreshes them later. If this version has never been deployed, they are still fresh.
     let is_recording_fresh = call.modules.was_deployed.is_none();
     host.restore_recording(stored, is_recording_fresh);
 
-    // The running version is run even if it has no hooks, so that `host` can detect whether it now
-    // declares something else. There is no flag for "running version", but `keeps_digests` is set
-    // in exactly that case.
+    // Run the script if it has hooks. Also run the currently deployed version without hooks, so
+    // that `host` can detect whether it now declares something else. `keeps_digests` is set exactly
+    // for that version.
     let is_current_version = call.images.keeps_digests;
     let must_run = stored.has_hooks || is_current_version;
     if is_plan(call) || !must_run {
@@ -661,9 +689,8 @@ async fn load_hooks(
     }
     match host.configure(functions).await {
         Ok((_, declared)) if stored.has_hooks => {
-            // Leave out the hooks that the script has stopped again.
-            let active_hooks = declared.to_be_called();
-            report.registrations = active_hooks;
+            // This omits the timers that the script has registered but then cancelled.
+            report.registrations = declared.to_be_called();
         }
         Ok(_) => {}
         Err(error) => report.hooks_error = Some(error.user_message()),

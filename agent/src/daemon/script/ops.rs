@@ -108,9 +108,8 @@ impl ScriptFunctions {
     ) -> ScriptFunctions {
         // A person has typed the code, in `disco eval` or `disco repl`.
         let is_by_hand = matches!(call.hook, ScriptHook::Eval { .. });
-        // `disco plan` runs a script that may not have been reviewed, and leaves no trace. Such a
-        // script could leak secrets with `fetch()`. Forbid that, unless the client has the
-        // permission to run arbitrary code anyway.
+        // `disco plan` runs a script that may not have been reviewed, and the run is not logged.
+        // Hide the secrets from such a script, unless the client may run arbitrary code anyway.
         let hides_secrets = is_plan(call) && lacks_run_permission(call);
         let is_logged = !is_by_hand && !is_plan(call);
         ScriptFunctions {
@@ -129,7 +128,7 @@ impl ScriptFunctions {
             has_hidden_secrets: Cell::new(false),
             // Set when the script does something for which it lacks a permission.
             refusal: RefCell::default(),
-            // How the script last got a task's output, like "it read the log of `web`".
+            // Set when the script reads a task's output, which must not end up in a stored error.
             output_source: RefCell::default(),
             images: node_facts.images.clone(),
             // Image names keep the digests that they have, and are not looked up at a registry
@@ -244,23 +243,7 @@ impl ScriptFunctions {
                     .find(|service| service["name"] == name)
                     .ok_or_else(|| format!("there is no service `{name}`"))
             }
-            "key.get" => match self
-                .read(Query::ProjectKey {
-                    project: self.project.clone(),
-                    key: text_argument("key"),
-                })
-                .await?
-            {
-                QueryResult::Kv { value: Some(bytes), .. } => {
-                    String::from_utf8(bytes).map(Value::from).map_err(|_| {
-                        format!(
-                            "the value of key `{}` is not valid UTF-8 text",
-                            text_argument("key")
-                        )
-                    })
-                }
-                _ => Ok(Value::Null),
-            },
+            "key.get" => self.read_key(args["key"].as_str().unwrap_or_default()).await,
             "every.stop" => {
                 self.stopped_timers.borrow_mut().push(number_argument("number"));
                 Ok(Value::Null)
@@ -299,35 +282,7 @@ impl ScriptFunctions {
                 .await
             }
             "key.delete" => self.change(ProjectChange::KvDelete(text_argument("key"))).await,
-            "service.set" => {
-                let name = text_argument("name");
-                let mut spec = Box::new(read_service(&text_argument("name"), &args["spec"])?);
-
-                let registries = Registries {
-                    images: &self.images,
-                    replica: &self.replica,
-                    project: &self.project,
-                    is_plan: false,
-                    scope: &Default::default(),
-                    without_login: Default::default(),
-                };
-                images::resolve(
-                    &registries,
-                    &self.known_images,
-                    &self.files,
-                    None,
-                    [(&name, &mut *spec)].into_iter(),
-                )
-                .await?;
-                self.project.use_full_names(&mut spec);
-
-                if let Some(permissions) = self.permissions {
-                    permissions
-                        .check_service(&service(), &spec, spec.external.as_deref())
-                        .map_err(|error| self.refuse(error.into()))?;
-                }
-                self.change(ProjectChange::ServiceSet { name: service(), spec }).await
-            }
+            "service.set" => self.set_service(text_argument("name"), &args["spec"]).await,
             "service.scale" => {
                 self.write(Command::ServiceScale {
                     name: service(),
@@ -410,9 +365,47 @@ impl ScriptFunctions {
         reason
     }
 
-    /// Returns, as JSON, the non-public `ports` of other projects' tasks and the nodes' `hosts`, so
-    /// that the `fetch` of a confined script can refuse to connect to those ports. The list of
-    /// ports is empty if the script has the permission `projects`.
+    /// Returns the text that the project's key-value store has for `key`, or null.
+    async fn read_key(&self, key: &str) -> Result<Value, String> {
+        let query = Query::ProjectKey { project: self.project.clone(), key: key.to_owned() };
+        match self.read(query).await? {
+            QueryResult::Kv { value: Some(bytes), .. } => String::from_utf8(bytes)
+                .map(Value::from)
+                .map_err(|_| format!("the value of key `{key}` is not valid UTF-8 text")),
+            _ => Ok(Value::Null),
+        }
+    }
+
+    /// Creates or updates the project's service `name` from its JSON `declaration`. Resolves the
+    /// service's image, and checks that the script has the permissions that the service needs.
+    async fn set_service(&self, name: String, declaration: &Value) -> Result<Value, String> {
+        let mut spec = Box::new(read_service(&name, declaration)?);
+        let registries = Registries {
+            images: &self.images,
+            replica: &self.replica,
+            project: &self.project,
+            is_plan: false,
+            scope: &Default::default(),
+            without_login: Default::default(),
+        };
+        let services = [(&name, &mut *spec)].into_iter();
+        images::resolve(&registries, &self.known_images, &self.files, None, services).await?;
+
+        self.project.use_full_names(&mut spec);
+        let full_name = self.project.full_name(&name);
+        if let Some(permissions) = self.permissions {
+            permissions
+                .check_service(&full_name, &spec, spec.external.as_deref())
+                .map_err(|error| self.refuse(error.into()))?;
+        }
+        self.change(ProjectChange::ServiceSet { name: full_name, spec }).await
+    }
+    /// Tells the script's `fetch()` which addresses to refuse, so that it cannot reach other
+    /// projects' private services. Returns a JSON object with two lists:
+    ///
+    /// - `ports`: the non-public ports of other projects' tasks. Empty if the script has the
+    ///   permission `projects`.
+    /// - `hosts`: the addresses of all nodes.
     async fn private_ports(&self) -> Result<Value, String> {
         let status = self.cluster_status().await?;
         let public = open_ports(status.services.iter().map(|service| service.record.spec()));
