@@ -66,12 +66,13 @@ fn add_volumes(volumes: &Map<String, Value>, backups: &mut BackupOptions) -> Res
         }
     }
 
-    // Waiting is the default. An explicit "wait" matters only if there are patterns, from which the
-    // volume could otherwise inherit failover.
+    // Waiting is the default. The list only keeps a volume from inheriting failover from a pattern,
+    // so store it only if there are patterns.
     if backups.volumes.keys().any(|name| is_pattern(name)) {
         backups.without_failover = Some(without_failover);
     }
-    // A named volume gets a nightly backup by default, so it needs no entry for that.
+    // Drop the entries of named volumes that only repeat the default, a nightly backup. Entries of
+    // paths and patterns always stay.
     backups
         .volumes
         .retain(|name, options| is_path(name) || is_pattern(name) || *options != NIGHTLY);
@@ -100,7 +101,9 @@ fn add_volume(
     backups: &mut BackupOptions,
 ) -> Result<(), String> {
     let fields = Fields::parse(options, "", allowed_fields)?;
-    backups.volumes.insert(name.trim_end_matches('/').to_owned(), read_volume_protection(&fields)?);
+    let backup_and_failover = read_volume_protection(&fields)?;
+    // `name` may be the path of a folder, and `./data/` means the same as `./data`.
+    backups.volumes.insert(name.trim_end_matches('/').to_owned(), backup_and_failover);
     if let Some(bytes) = fields.read("size", size)? {
         backups.sizes.insert(name.to_owned(), bytes);
     }

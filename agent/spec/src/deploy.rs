@@ -229,10 +229,13 @@ fn read_deploy_source(project: ProjectName, fields: &Fields) -> Result<DeploySou
         every_ms,
         allow: parse_permissions(permission_names)?.to_string(),
         tag: fields.read("tag", pattern)?,
+        // The domain name under which the project is served.
         public: fields.read("public", public_name)?,
         previews: None,
+        // Only the cluster sets this, for a project that is itself the preview of a branch.
         preview: None,
         build_args: fields.read("build_args", string_list)?,
+        // What the project may share with its other environments, like staging.
         share: fields.read("share", string_list)?,
     })
 }

@@ -44,8 +44,10 @@ pub(crate) fn text_or_secret_list(at: &str, value: &Value) -> Result<Vec<TextOrS
 }
 
 /// Reads a string, a secret, or a string with secrets inside it. The last arrives as a list like
-/// `["postgres://app:", { secret: "password" }, "@db"]`. It is encoded as one template, which is
-/// stored in place of a secret's name, and from which the text is assembled later.
+/// `["postgres://app:", { secret: "password" }, "@db"]`.
+///
+/// Such a list is joined into a template, which a node later fills in. The template is returned as
+/// `TextOrSecret::Secret`, because the filled-in text is as confidential as a secret.
 pub(crate) fn text_with_secrets(at: &str, value: &Value) -> Result<TextOrSecret, String> {
     let parts = match value {
         Value::Array(parts) if parts.iter().any(Value::is_object) => parts,
@@ -55,8 +57,7 @@ pub(crate) fn text_with_secrets(at: &str, value: &Value) -> Result<TextOrSecret,
     for part in parts {
         let mut part = part.clone();
 
-        // A secret's field `json` says in how many JSON strings it is nested, so that its value can
-        // be escaped as often.
+        // A secret inside a JSON string must be escaped. Its field `json` says how many times.
         let json_field = part.as_object_mut().and_then(|secret| secret.remove("json"));
         let json_depth = match json_field {
             Some(depth) => integer(at, &depth, 0_u8, 4)?.into(),

@@ -43,11 +43,10 @@ fn read_strategy(update: &Fields, defaults: &UpdateSpec) -> Result<UpdateSpec, S
         deadline_ms: deadline_ms.unwrap_or(defaults.deadline_ms),
         // Also record what the user wrote explicitly, to tell it from the defaults later.
         written_rollback: rollback,
-        // An explicit `start-first` is stored in `written_start_first` for a stateless service. For
-        // one with volumes it is stored in `shares_data`, because it also lets the old and the new
-        // task write to the same data. Not all volumes are known yet, so set both. The cluster
-        // later clears the one that does not apply.
         written_start_first: explicit_start_first,
+        // If the service has volumes, an explicit `start-first` also lets the old and the new task
+        // write to the same data. Whether it has any is known only later, when the image's
+        // `VOLUME`s are added. The cluster then keeps either this field or `written_start_first`.
         shares_data: explicit_start_first,
     })
 }

@@ -41,7 +41,7 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// Returns `options` with those fields added that need no check against other fields.
+/// Reads the fields that can each be validated on their own, and returns `options` with them set.
 fn with_simple_fields(
     fields: &Fields,
     options: ContainerOptions,
@@ -56,6 +56,7 @@ fn with_simple_fields(
         None => None,
     };
     Ok(ContainerOptions {
+        // Use Compose's defaults instead of Disco's.
         compose: fields.read_flag("compose")?,
         tty: fields.read_flag("tty")?,
         keys: key_access,
@@ -66,7 +67,9 @@ fn with_simple_fields(
         post_start: fields.read("post_start", hooks)?.filter(|hooks| !hooks.is_empty()),
         docker_api: optional_flag("docker_api")?,
         unset_env: fields.read("unset_env", string_list)?.filter(|names| !names.is_empty()),
+        // Let containers reach the ports that are published on a loopback address.
         hairpin: optional_flag("hairpin")?,
+        // Let the same service outside the cluster write to the bind mounts too.
         other_writers: optional_flag("other_writers")?,
         swap: fields.read("swap", resources::swap)?,
         oom_score_adj: fields.read("oom_score_adj", resources::oom_score)?,

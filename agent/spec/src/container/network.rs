@@ -147,6 +147,12 @@ fn check_fields_fit_mode(
     options: &NetworkOptions,
     is_on_host: bool,
 ) -> Result<(), String> {
+    // `mode` is set only for `"none"` and `"service:NAME"`.
+    let has_own_network = options.mode.is_none() && !is_on_host;
+    if has_own_network {
+        return Ok(());
+    }
+
     let need_own_network = [
         ("networks", spec.networks.is_some()),
         ("mtu", options.mtu.is_some()),
@@ -164,7 +170,6 @@ fn check_fields_fit_mode(
         fields.extend(need_own_or_host_network);
     }
     let Some((field, _)) = fields.into_iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
-    // That field is an error, unless the container has a network of its own (the last case).
     Err(match &options.mode {
         Some(NetworkMode::Service(owner)) => {
             format!(
@@ -172,11 +177,10 @@ fn check_fields_fit_mode(
             )
         }
         Some(NetworkMode::Off) => format!("`network` is \"none\", so leave out `{field}`"),
-        None if is_on_host && spec.networks.is_some() => {
+        None if spec.networks.is_some() => {
             "`network` is \"host\", so use `links` in place of `networks`".into()
         }
-        None if is_on_host => format!("`network` is \"host\", so leave out `{field}`"),
-        None => return Ok(()),
+        None => format!("`network` is \"host\", so leave out `{field}`"),
     })
 }
 

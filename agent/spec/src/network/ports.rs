@@ -18,8 +18,8 @@ use disco_model::{
 /// been read.
 pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let has_image = fields.has_image();
-    // This `at` is the field's path for error messages. Below, `port.at` is an IP address.
-    spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
+    spec.ports =
+        fields.read("ports", |path, value| ports(path, value, has_image))?.unwrap_or_default();
 
     // In the host's network, Disco cannot restrict who reaches the program.
     let uses_host_network =
@@ -29,8 +29,8 @@ pub(crate) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
                     program listen at that address"
             .into());
     }
-    // By default, other machines in the private network can reach a port at its node. `private:
-    // false` turns that access off, which is stored as `Closed`.
+    // `private: false` means "do not open this port to the nodes' private network". It is stored
+    // as `Closed`.
     if uses_host_network && spec.ports.iter().any(|port| port.scope == Some(PortScope::Closed)) {
         return Err("`private: false` in `ports` needs a container with a network of its own: \
                     close the port in the node's firewall"
@@ -103,7 +103,7 @@ fn may_share_port(first: &PortSpec, second: &PortSpec, has_image: bool) -> bool 
 /// Checks that two entries with the same public port do not conflict. A node chooses the
 /// container's port by the number of the public port alone, whichever address the client has
 /// called.
-fn check_addresses(at: &str, earlier: &PortSpec, later: &PortSpec) -> Result<(), String> {
+fn check_addresses(field_path: &str, earlier: &PortSpec, later: &PortSpec) -> Result<(), String> {
     if (earlier.public, earlier.udp) != (later.public, later.udp) {
         return Ok(());
     }
@@ -111,19 +111,21 @@ fn check_addresses(at: &str, earlier: &PortSpec, later: &PortSpec) -> Result<(),
         return Ok(());
     };
     match (&earlier.at, &later.at) {
-        // Neither entry names an address. An earlier release (f15b0fb3) accepted such duplicates,
+        // Neither entry names an address. An earlier release accepted such duplicates,
         // and the scripts that it stored must still load.
         (None, None) => Ok(()),
         _ if earlier.port != later.port => Err(format!(
-            "`{at}` maps public port {public} to both {} and {}: choose another public port for \
-             one of them",
+            "`{field_path}` maps public port {public} to both {} and {}: choose another public \
+             port for one of them",
             earlier.port, later.port
         )),
-        // Two addresses are fine, unless one is a wildcard like `0.0.0.0` that covers the other.
-        (Some(first), Some(second)) if first == second || !earlier.collides_with(later) => Ok(()),
+        // A repeated entry is harmless.
+        (Some(first), Some(second)) if first == second => Ok(()),
+        // Different addresses are fine, unless a wildcard like `0.0.0.0` covers the other one.
+        (Some(_), Some(_)) if !earlier.collides_with(later) => Ok(()),
         _ => Err(format!(
-            "`{at}` opens port {public} at one address and at all addresses: leave out one of the \
-             two"
+            "`{field_path}` opens port {public} at one address and at all addresses: leave out one \
+             of the two"
         )),
     }
 }
