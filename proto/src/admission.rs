@@ -21,7 +21,7 @@ use crate::{
 
 /// While memory is short, the number of slots at each stage except `ConnectionStage::Known` is
 /// divided by this constant.
-const SHORT_SHARE: usize = 4;
+const LOW_MEMORY_DIVISOR: usize = 4;
 
 pub(crate) struct Admission {
     limits: ServerLimits,
@@ -45,21 +45,22 @@ impl Admission {
         let limits = &self.limits;
         // `free_memory` and `peers` wrap callbacks, which return the current state of the memory
         // and the number of other nodes.
-        let is_short = (limits.free_memory.0)() != FreeMemory::Enough;
+        let is_memory_low = (limits.free_memory.0)() != FreeMemory::Enough;
         // While memory is short, the stages before authentication get only a quarter of their
         // slots.
-        let divisor = if is_short { SHORT_SHARE } else { 1 };
+        let divisor = if is_memory_low { LOW_MEMORY_DIVISOR } else { 1 };
 
-        let known_slots = if is_short {
+        let known_slots = if is_memory_low {
             limits.connections_max_on_low_memory.min(limits.connections_max)
         } else {
             limits.connections_max
         };
-        // Add slots for the other nodes. A node that cannot report counts as lost, so each node
-        // keeps one slot even while memory is short.
-        let known_slots = known_slots
-            + (limits.peers.0)()
-                * if is_short { 1 } else { disco_model::base::limits::CONNECTIONS_PER_NODE };
+        // Add slots for the other nodes. Each keeps one slot even while memory is short, because
+        // the cluster would take a node for dead if its heartbeats could not get through.
+        let other_nodes = (limits.peers.0)();
+        let slots_per_node =
+            if is_memory_low { 1 } else { disco_model::base::limits::CONNECTIONS_PER_NODE };
+        let known_slots = known_slots + other_nodes * slots_per_node;
 
         let reduced = |slots: usize| slots.div_ceil(divisor);
         let capacity = Capacity {
@@ -68,7 +69,7 @@ impl Admission {
             unknown_callers: reduced(limits.unknown_callers_max),
             known: known_slots,
         };
-        (capacity, is_short)
+        (capacity, is_memory_low)
     }
 
     /// Admits a new connection, and returns its slot, or `None` if it must be refused. If all slots
@@ -82,13 +83,12 @@ impl Admission {
         source: Option<SourceNetwork>,
         group: ConnectionGroup,
     ) -> Option<ConnectionSlot> {
-        let (capacity, is_short) = self.capacity();
+        let (capacity, is_memory_low) = self.capacity();
         let mut table = self.table();
 
-        // If all slots for authenticated callers are taken, there is no free slot for this
-        // connection after its TLS handshake. While memory is short, do not spend any on that
-        // handshake.
-        if is_short && table.count(ConnectionStage::Known) >= capacity.known {
+        // A TLS handshake costs memory. While memory is short, start one only if there is a free
+        // slot for the caller afterwards.
+        if is_memory_low && table.count(ConnectionStage::Known) >= capacity.known {
             return None;
         }
 

@@ -1,10 +1,8 @@
-//! The client side: one connection to one address. The first call opens the connection. If the
-//! connection breaks, the next call opens a new one.
+//! The client side: one connection to one address, through which tonic's generated clients call.
 //!
-//! tonic's generated clients send their calls through a [`Channel`]. If there is no open
-//! connection, the first call starts a connection attempt, and later calls wait for it. If the
-//! attempt fails, all waiting calls fail. An error names the address and the cause.
-//! A call with bulk data gets a further connection (`transfer`).
+//! A call opens the connection if there is none, and concurrent calls share the outcome of that
+//! attempt. A call with bulk data (a *transfer*) gets a separate connection. If the other node
+//! cannot be reached, it can be asked to open the TCP connection from its side (a *callback*).
 
 use std::{
     future::Future,
@@ -309,7 +307,7 @@ impl tower_service::Service<http::Request<Body>> for Channel {
 
 impl ChannelState {
     /// Sends a request, and returns the response once its headers have arrived. Connects first if
-    /// necessary. A request that a closing connection did not send is retried once.
+    /// necessary. An error names the address and the cause.
     async fn send(
         &self,
         mut request: http::Request<Body>,
@@ -340,19 +338,7 @@ impl ChannelState {
             return Ok(call.await?.map(|body| self.response_body(body)));
         }
 
-        // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires
-        // one (RFC 9113, 8.3.1).
-        let path = request
-            .uri()
-            .path_and_query()
-            .cloned()
-            .unwrap_or(http::uri::PathAndQuery::from_static("/"));
-        *request.uri_mut() = http::Uri::builder()
-            .scheme(if matches!(self.target, Target::Unix(_)) { "http" } else { "https" })
-            .authority(SERVER_NAME)
-            .path_and_query(path)
-            .build()
-            .map_err(|error| Status::internal(error.to_string()))?;
+        *request.uri_mut() = self.absolute_uri(request.uri())?;
 
         let mut may_retry = true;
         let body_error = Arc::new(OnceLock::new());
@@ -377,7 +363,7 @@ impl ChannelState {
 
             match error.take_message() {
                 // The connection ended before the request was sent. The peer has not received it,
-                // so send the request again on a new connection.
+                // so send the request once more on a new connection.
                 Some(unsent) if may_retry => {
                     may_retry = false;
                     request = unsent;
@@ -395,14 +381,28 @@ impl ChannelState {
         }
     }
 
+    /// Adds a scheme and the node's TLS name to `uri`. Tonic's clients leave these empty, but
+    /// HTTP/2 requires them (RFC 9113, 8.3.1).
+    fn absolute_uri(&self, uri: &http::Uri) -> Result<http::Uri, Status> {
+        let path =
+            uri.path_and_query().cloned().unwrap_or(http::uri::PathAndQuery::from_static("/"));
+        http::Uri::builder()
+            .scheme(if matches!(self.target, Target::Unix(_)) { "http" } else { "https" })
+            .authority(SERVER_NAME)
+            .path_and_query(path)
+            .build()
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+
     fn response_body(&self, body: Body) -> ResponseBody {
         ResponseBody { body, address: Arc::clone(&self.address), deadline: None }
     }
 
-    /// Opens a separate TLS connection for a call with bulk data (a transfer), which avoids
-    /// HTTP/2's flow control. Returns `None` if the call must use HTTP/2 instead: a Unix domain
-    /// socket has no latency to make up for, and 88f832cc and earlier releases do not support
-    /// transfers.
+    /// Opens a separate TLS connection for a transfer. This avoids HTTP/2's flow control, which
+    /// slows down bulk data on links with a high latency.
+    ///
+    /// Returns `None` if the call must use HTTP/2 instead: the target is a local Unix socket, or
+    /// the server's release (88f832cc or earlier) does not support transfers.
     async fn connect_for_transfer(
         &self,
     ) -> Result<Option<Box<TlsStream<Async<TcpStream>>>>, Status> {
@@ -418,8 +418,9 @@ impl ChannelState {
             .unwrap_or_else(|| Err(self.no_answer()))
             .map_err(|cause| self.unreachable(cause))?;
 
-        let is_agreed = stream.get_ref().1.alpn_protocol() == Some(transfer::PROTOCOL);
-        Ok(is_agreed.then(|| Box::new(stream)))
+        let (_, tls_connection) = stream.get_ref();
+        let supports_transfers = tls_connection.alpn_protocol() == Some(transfer::PROTOCOL);
+        Ok(supports_transfers.then(|| Box::new(stream)))
     }
 
     fn no_answer(&self) -> ConnectionFailure {
@@ -489,8 +490,10 @@ impl ChannelState {
         match &self.target {
             Target::Tcp(tls, _) | Target::Callback(tls, ..) => {
                 let stream = self.connect_tls(Arc::clone(tls)).await?;
-                let session = session_of(stream.get_ref().1);
-                let peer = stream.get_ref().0.get_ref().peer_addr().ok();
+                let (session, peer) = {
+                    let (socket, tls_connection) = stream.get_ref();
+                    (session_of(tls_connection), socket.get_ref().peer_addr().ok())
+                };
                 Ok(Connection { peer, ..self.start_http2(stream, Some(session)).await? })
             }
             Target::Unix(path) => {
@@ -503,12 +506,14 @@ impl ChannelState {
         }
     }
 
-    /// Opens a socket, or asks the other node to call back, and then performs the TLS handshake.
+    /// Gets a TCP connection to the other node, and performs the TLS handshake on it as the client.
     async fn connect_tls(
         &self,
         tls: Arc<ClientConfig>,
     ) -> Result<TlsStream<Async<TcpStream>>, ConnectionFailure> {
         let socket = if let Target::Callback(_, callbacks, requests) = &self.target {
+            // Send the node a random id through `requests`, and wait until the node connects to
+            // this one and presents that id.
             let mut id = CallbackId::default();
             tls.crypto_provider()
                 .secure_random
@@ -548,10 +553,14 @@ impl ChannelState {
     {
         let (end_signal, end_receiver) = smol::channel::bounded(1);
         let ended = Arc::new(ConnectionEnd { cause: OnceLock::new(), end_receiver });
-        let rejected = Arc::clone(&ended);
+        // The server may reject our certificate after the TLS handshake. Record that as the cause,
+        // because the HTTP/2 library would pass on only its text.
         let io = RejectionWatch {
             stream: io,
-            report: move |cause: ConnectionFailure| drop(rejected.cause.set(cause)),
+            report: {
+                let ended = Arc::clone(&ended);
+                move |cause: ConnectionFailure| drop(ended.cause.set(cause))
+            },
         };
 
         let (sender, connection) = hyper::client::conn::http2::Builder::new(self.spawner.clone())

@@ -1,8 +1,8 @@
-//! One connection of the server, for HTTP/2 or for a transfer: passes requests to the service,
-//! passes the replies back, and counts the open requests.
+//! One connection of the server: passes requests to the service, and the replies back. It carries
+//! either HTTP/2, or a *transfer*, which is a single call with bulk data.
 //!
-//! A request is open until the last byte of its reply is sent or the caller is gone, so a
-//! connection with an open stream is never idle.
+//! A request counts as open until the last byte of its reply is sent or the caller is gone. A
+//! connection with an open request is never closed as idle.
 
 use std::{
     convert::Infallible,
@@ -149,8 +149,7 @@ pub(crate) async fn serve_transfer<S>(
             };
 
             // Limit the rate only if there are other nodes, whose heartbeats the transfer could
-            // delay. There are some if the callback `limits.peers` counts any, or if the request is
-            // for a method that only nodes call.
+            // delay. A request for a method that only nodes call also proves that there are some.
             let count_other_nodes = &limits.peers.0;
             let has_peers = count_other_nodes() > 0;
             let socket_to_pace =
@@ -208,6 +207,7 @@ impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
     /// Starts to answer a request: refuses it, or passes it to the service with the caller's
     /// identity. Non-streaming requests get a timeout.
     fn answer(&self, mut request: http::Request<Body>) -> Answering<S::Future> {
+        // This guard counts the request as open until it is dropped.
         let open = self.slot.request();
         if let Some(refusal) = self.refusal(request.uri().path()) {
             return Answering { reply: Reply::Refused(refusal), timer: None, open: Some(open) };
@@ -215,6 +215,7 @@ impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
 
         let timer = match is_streaming(request.uri().path()) {
             true => None,
+            // Some methods may take minutes, for example because they run a script.
             false if takes_long(request.uri().path()) => {
                 Some(async_io::Timer::after(self.script_timeout))
             }
@@ -222,6 +223,7 @@ impl<S: Service<http::Request<Body>> + Clone> Answerer<S> {
         };
 
         request.extensions_mut().insert(self.caller.clone());
+        // Through this handle, the service reports whether it knows the caller.
         request.extensions_mut().insert(self.slot.caller_status());
         Answering {
             reply: Reply::Coming(self.service.clone().call(request)),

@@ -1,12 +1,9 @@
-//! Decides which connections of a port are closed when there are too many. This module does no I/O:
-//! the current time is an argument, and `admission` closes the connections.
+//! Decides which connections of a port are closed (evicted) when there are too many. Does no I/O.
 //!
-//! Each [`ConnectionStage`], such as the TLS handshake, has a limited number of slots. Connections
-//! are counted by *group* (also called party): one identified caller, or else one source network. A
-//! group's *load* is its number of connections at one stage. When a stage is full, the group with
-//! the highest load loses a connection first, so that one flooding source cannot push out the
-//! others. Very new connections, and those that a known caller is using, are harder to evict
-//! (*protected*).
+//! A connection passes through *stages*, from its first byte to `Known`, where its caller is
+//! authenticated. Each stage has limited slots. A *group* is the connections of one caller, or else
+//! of one source network. The largest group loses first, so that a flood cannot push out the
+//! others.
 
 use std::{
     cmp::Reverse,
@@ -145,9 +142,12 @@ impl<T> Table<T> {
         Table { next: 0, open: BTreeMap::new(), remembered_sources: VecDeque::new() }
     }
 
-    /// Adds a new connection, counted under `group`, and evicts others if its stage is full. A Unix
-    /// domain socket has no `source` and needs no TLS handshake, so it starts as a known caller.
-    /// Returns the connection's id and the close signals of the evicted connections.
+    /// Adds a new connection, counted under `group`, and evicts others if its stage is full.
+    /// `source` is the client's IP network, or `None` for a Unix socket, which needs no TLS
+    /// handshake.
+    ///
+    /// Returns the connection's id, and the `close_signal` of each evicted connection. The caller
+    /// (`admission`) closes the connections with these.
     ///
     /// # Errors
     /// The stage is full, and no connection may be evicted.
@@ -205,7 +205,7 @@ impl<T> Table<T> {
         (connection.stage, connection.group, connection.since) = (stage, group, now);
 
         // Remember the networks that known callers connect from, up to a limit. Connections from
-        // those are evicted later than others, so that members can reconnect during a flood.
+        // those are evicted later than others, so that these callers can reconnect during a flood.
         if let (ConnectionStage::Known, Some(source)) = (stage, connection.source) {
             self.remembered_sources.retain(|remembered| *remembered != source);
             self.remembered_sources.push_back(source);
@@ -286,6 +286,10 @@ impl<T> Table<T> {
 
     /// Evicts connections at `stage` until one more connection fits. `newcomer` is the group of
     /// that connection. Returns the close signals of the evicted connections.
+    ///
+    /// A group (also called a party) loses connections by its *load*, which is its number of
+    /// connections at this stage. Very new connections, and those that a known caller is using, are
+    /// *protected*: they are harder to evict.
     fn make_room(
         &mut self,
         stage: ConnectionStage,
@@ -295,8 +299,8 @@ impl<T> Table<T> {
     ) -> Result<Vec<T>, Full> {
         let too_many = (self.count(stage) + 1).saturating_sub(capacity.of(stage));
 
-        // If the limit has shrunk, as when memory is short, refuse the newcomer instead of evicting
-        // several known callers.
+        // Normally at most one connection must go. More must go only if the limit has shrunk, as
+        // when memory is short. Then refuse the newcomer instead of evicting several known callers.
         if stage == ConnectionStage::Known && too_many > 1 {
             return Err(Full);
         }

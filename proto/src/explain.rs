@@ -131,6 +131,8 @@ fn explain_io(error: &io::Error) -> String {
 
 /// Describes a TLS error, and notes whose certificate was rejected, if any.
 fn explain_tls(error: &TlsError) -> ConnectionFailure {
+    // `is_refused` means a refused TCP connection, so it is false for all TLS errors. `verdict` is
+    // the error of Disco's own certificate check, if that check has rejected the certificate.
     let theirs = |reason: &dyn fmt::Display, verdict| ConnectionFailure {
         words: format!("its certificate is refused: {reason}"),
         rejected: Some(RejectedSide::Theirs(verdict)),

@@ -1,10 +1,9 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must be the start of a TLS record, or else one of the greetings.
-//! If a client sends plain HTTP or random bytes, the server closes the connection before it
-//! allocates anything for TLS. The expensive part of the handshake begins only when the whole
-//! ClientHello has arrived, and only if the connection gets one of the limited slots for
-//! handshakes.
+//! If a connection's first byte fits none of Disco's protocols, as with plain HTTP, the server
+//! closes it before allocating anything for TLS. The expensive part of the handshake begins only
+//! when the whole ClientHello has arrived, and the connection has got one of a limited number of
+//! slots.
 
 use std::{
     io,
@@ -35,6 +34,9 @@ pub const MIRROR_GREETING: u8 = b'M';
 const HANDSHAKE_BYTES_MAX: usize = 6 * 1024;
 /// How much is read and discarded after a failed handshake.
 const DRAIN_BYTES_MAX: usize = 64 * 1024;
+
+/// The value of `Bounded::left` that turns the limit off.
+const UNLIMITED: usize = usize::MAX;
 
 /// A socket from which at most `left` bytes can be read.
 pub(crate) struct Bounded<S> {
@@ -101,10 +103,13 @@ pub(crate) async fn finish_handshake(
 
     match client_hello.into_stream(tls).into_fallible().await {
         Ok(mut stream) => {
-            stream.get_mut().0.left = usize::MAX;
+            let (socket, _) = stream.get_mut();
+            socket.left = UNLIMITED;
             Ok(stream)
         }
         Err((error, socket)) => {
+            // Closing with unread data would reset the connection, and the client could miss the
+            // TLS alert that says why it was refused.
             drain(socket.inner).await;
             Err(error)
         }
@@ -141,7 +146,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
 
         let read_limit = buf.len().min(self.left);
         let count = ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buf[..read_limit]))?;
-        if self.left != usize::MAX {
+        if self.left != UNLIMITED {
             self.left -= count;
         }
         Poll::Ready(Ok(count))

@@ -176,9 +176,7 @@ where
     S::Future: Send + Unpin + 'static,
 {
     /// Gives a new TCP connection one of the server's limited slots, or closes it if there is none.
-    /// Spawns a task that handles the connection according to its first byte: as requests over TLS,
-    /// as a link between services, which another process takes over, or as a callback, which a node
-    /// opens because this one cannot connect to it.
+    /// Spawns a task that handles the connection according to its first byte.
     fn admit_tcp(&self, socket: Async<TcpStream>, address: SocketAddr, tls: Arc<ServerConfig>) {
         let source = SourceNetwork::of(address.ip());
         let Some(slot) = self.admission.accept(Some(source), ConnectionGroup::Source(source))
@@ -197,14 +195,17 @@ where
             // A future takes as much memory as its largest state. During an attack, most
             // connections never get past this first step. So the later steps are boxed, and take
             // memory only when they begin.
+            // `until_evicted` fails if the deadline passes, or another connection takes the slot.
             match until_evicted(&slot, deadline, purpose_of(&socket)).await {
                 Ok(ConnectionPurpose::Requests) => {}
+                // Traffic between two services. Hand the socket to the process that proxies it.
                 Ok(ConnectionPurpose::Link) => {
                     if let Ok(socket) = socket.into_inner() {
                         (limits.take_link.0)(socket);
                     }
                     return;
                 }
+                // This node cannot reach the other node, and has asked it to connect instead.
                 Ok(ConnectionPurpose::Callback) => {
                     let accepted =
                         Box::pin(until_evicted(&slot, deadline, limits.callbacks.accept(socket)))

@@ -1,14 +1,8 @@
-//! A call with bulk data, on a TLS connection of its own (docs/decisions/0035).
+//! A *transfer*: one gRPC call with bulk data, on a TLS connection of its own.
 //!
-//! An HTTP/2 window is memory that the receiver must be ready to fill, and a small window allows
-//! only that much data in each round trip. Here TCP alone controls the flow: data that the receiver
-//! cannot take yet stays in the kernel.
-//!
-//! Each direction carries a head, gRPC's bytes, and the trailers. They are sent in frames, each
-//! with a kind, a length and content. A ping would wait behind unread data, so both sides send
-//! heartbeats unasked. A side that is reading notices a lost peer when the peer's heartbeats stop.
-//! A side that is not reading notices it when sending its own heartbeats fails. A request can say
-//! how long a silence it tolerates.
+//! It uses simple frames instead of HTTP/2. Each direction carries a frame with the headers, frames
+//! with the body, and one with the trailers. Both sides also send heartbeat frames, so that a lost
+//! peer is noticed.
 
 use std::{
     convert::Infallible,
@@ -85,15 +79,18 @@ fn silence_in(headers: &HeaderMap) -> Option<Duration> {
 /// Sends a request over a connection that carries only this call (a transfer), and returns the
 /// response once its headers have arrived. Dropping the response cancels the call.
 ///
+/// HTTP/2 is avoided because its flow control needs a large buffer to be fast. Here, data that the
+/// receiver cannot take yet stays in the kernel (docs/decisions/0035).
+///
 /// The call fails if the server is silent for `silence_max`, unless the request names its own
 /// limit. `lost` builds the error for a broken connection.
 ///
-/// `paced` is the TCP socket below `io`, or `None` for full speed. Its rate is limited (paced), so
-/// that the transfer does not delay the heartbeats between the cluster's nodes.
+/// `socket_to_pace` is the TCP socket below `io`, or `None` for full speed. Its rate is limited
+/// (paced), so that the transfer does not delay the heartbeats between the cluster's nodes.
 pub(crate) async fn call(
     spawner: &Spawner,
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    paced: Option<TcpStream>,
+    socket_to_pace: Option<TcpStream>,
     request: http::Request<Body>,
     silence_max: Duration,
     lost: impl Fn(io::Error) -> Status + Send + Sync + 'static,
@@ -112,10 +109,10 @@ pub(crate) async fn call(
         let (from, to) = split(io);
         let send = async {
             match Writer::new(to).send(async { (parts.headers, body) }).await {
-                // `send` goes on with heartbeats for ever. It returns a status only if the
-                // request's body has failed.
-                Ok(status) => Err(status),
-                // The reply, or a TLS alert, may still be there to read.
+                // `send` never succeeds. `Ok` has the error of the request's body.
+                Ok(body_error) => Err(body_error),
+                // Writing has failed. Let `receive` decide the result, because the reply or a TLS
+                // alert may still be there to read.
                 Err(_) => pending().await,
             }
         };
@@ -124,7 +121,9 @@ pub(crate) async fn call(
             let _ = head_sender.try_send(reader.head().await.map_err(&lost)?);
             reader.body(&sender).await.map_err(&lost)
         };
-        if let Err(status) = or(or(send, receive), pace_if_set(paced, is_peer_a_node)).await {
+        if let Err(status) =
+            or(or(send, receive), pace_if_set(socket_to_pace, is_peer_a_node)).await
+        {
             head_sender.close();
             let _ = sender.send(Err(status)).await;
         }
@@ -162,11 +161,11 @@ async fn pace_if_set<T>(socket: Option<TcpStream>, is_peer_a_node: bool) -> T {
 /// ended.
 ///
 /// A transfer can be slowed down (paced), so that it does not delay the heartbeats between the
-/// cluster's nodes. `paced` gets the request's path, and returns the TCP socket to slow down, or
-/// `None` for full speed.
+/// cluster's nodes. `socket_to_pace` gets the request's path, and returns the TCP socket to slow
+/// down, or `None` for full speed.
 pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
     io: impl AsyncRead + AsyncWrite + Unpin,
-    paced: impl FnOnce(&str) -> Option<TcpStream>,
+    socket_to_pace: impl FnOnce(&str) -> Option<TcpStream>,
     silence_max: Duration,
     answer: impl FnOnce(http::Request<Body>) -> F,
 ) -> io::Result<Infallible> {
@@ -180,7 +179,7 @@ pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
     let request = http::Request::post(path.as_bytes()).body(body_of(frames, None));
     let mut request = request.map_err(|_| malformed())?;
     *request.headers_mut() = headers;
-    let paced = paced(request.uri().path());
+    let socket_to_pace = socket_to_pace(request.uri().path());
     // A node limits its own sending rate. With any other peer, this side limits both directions.
     let is_peer_a_node = is_between_nodes(request.uri().path());
 
@@ -189,16 +188,18 @@ pub(crate) async fn serve<F: Future<Output = http::Response<Body>>>(
         let (parts, body) = answer(request).await.into_parts();
         (parts.headers, body)
     };
-    // After the reply, the writer sends heartbeats for ever. It returns only if the connection
-    // fails (`Err`) or the reply's body does (`Ok` with that error).
-    let send = async { Err(io::Error::other(Writer::new(to).send(reply).await?)) };
+    let send = async {
+        // After the reply, the writer sends heartbeats for ever, so it returns only on a failure.
+        let body_error = Writer::new(to).send(reply).await?;
+        Err(io::Error::other(body_error))
+    };
     let receive = async {
         reader.body(&sender).await?;
         // Only heartbeats may follow.
         reader.next().await?;
         Err(malformed())
     };
-    or(or(send, receive), pace_if_set(paced, is_peer_a_node)).await
+    or(or(send, receive), pace_if_set(socket_to_pace, is_peer_a_node)).await
 }
 
 /// Answers with `status` without reading the request. Then discards what the client sends, until
@@ -241,8 +242,12 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Writer { to, heartbeat: Timer::after(HEARTBEAT_EVERY), buffer: Vec::new() }
     }
 
-    /// Sends a request or a reply, and then heartbeats. Returns only if the connection fails, or
-    /// with the error of the body.
+    /// Sends a request or a reply, and then heartbeats for ever. Returns `Err` if the connection
+    /// fails, and `Ok` with the body's error if the message's body fails.
+    ///
+    /// Heartbeats are sent unasked, because a ping would wait behind unread data. A side that is
+    /// reading notices a lost peer when the peer's heartbeats stop. A side that is not reading
+    /// notices it when sending its own heartbeats fails.
     async fn send(
         mut self,
         message: impl Future<Output = (HeaderMap, Body)>,
@@ -266,6 +271,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 
         drop(body);
         self.frame(END, &encode(&trailers)).await?;
+        // `wait_for` sends heartbeats while it waits, and `pending()` never completes.
         self.wait_for(pending()).await
     }
 

@@ -10,13 +10,12 @@ use disco_model::{
 };
 use tonic::Status;
 
-/// Converts a request to add an administrator, which another node has forwarded, into a write for
-/// the cluster's state machine. (`Ask` is any request to the state machine, read or write.) The
+/// Converts a forwarded request to add an administrator into a write to the cluster's state. The
 /// forwarding node has already checked the certificate request.
 ///
-/// `issue.by` says which client has asked for the certificate, and `issue.scope` what the
-/// certificate allows. `sender` is the public key of that client's own certificate, unless the
-/// client is a node.
+/// `issue` is the request to issue the certificate. Its field `by` identifies the requesting
+/// client, and `scope` says what the new certificate allows. `sender` is the public key with which
+/// that client has authenticated. It is `None` if the client is a node.
 ///
 /// # Errors
 /// `invalid`: `by` or `scope` cannot be decoded.

@@ -1,4 +1,5 @@
-//! Converts codes with fields (`disco_model::base::codes`) to and from protobuf, and to JSON.
+//! Converts the machine-readable form of an error or a warning to and from protobuf (`v1::Coded`),
+//! and to JSON. That form is a stable code with named values (`disco_model::base::codes`).
 
 use crate::v1::{self, coded_field::Value as Wire};
 use disco_model::base::codes::{CodeWithFields, FieldValue, OTHER};

@@ -12,12 +12,13 @@ use tonic::Status;
 /// Parses one step of a Git deploy: a user's request (retry, pin, unpin), or a report of the deploy
 /// task.
 pub(super) fn change(change: v1::DeployChange) -> Result<ProjectChange, Status> {
-    let change_for = ProjectChange::DeployWish;
+    let user_request = ProjectChange::DeployWish;
     let report = ProjectChange::DeployReport;
     Ok(match change.step.ok_or_else(|| invalid("step", "missing"))? {
-        Step::Retry(_) => change_for(DeployRequest::Retry),
-        Step::Pin(commit) => change_for(DeployRequest::Pin(commit)),
-        Step::Unpin(_) => change_for(DeployRequest::Unpin),
+        Step::Retry(_) => user_request(DeployRequest::Retry),
+        Step::Pin(commit) => user_request(DeployRequest::Pin(commit)),
+        Step::Unpin(_) => user_request(DeployRequest::Unpin),
+        // The task has polled the repository, and found this newest commit.
         Step::Head(commit) => report(DeployReport::Head(commit)),
         Step::Branches(listed) => report(branches(listed.branches)),
         Step::GitError(why) => report(DeployReport::GitError(why)),
@@ -52,7 +53,8 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
     let DeployView { git, branch, record, is_watched, tag, preview_of, mut previews } = view;
     let wanted = record.desired_commit().cloned();
     let next = record.next().cloned();
-    let (failed, fault) = record.failed.unzip();
+    let (failed_commit, fault) = record.failed.unzip();
+    // `previews` maps a branch to the project that is its preview deployment.
     let branches = record.branches.into_iter().flatten().map(|(name, branch)| v1::DeployBranch {
         project: previews.remove(&name),
         name,
@@ -69,7 +71,7 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
         is_watched,
         wanted,
         next,
-        failed,
+        failed: failed_commit,
         fault: fault.map(|DeployFailure { reason: why, log, was_interrupted: is_cut_short }| {
             v1::DeployFault { why, log, is_cut_short }
         }),
@@ -82,6 +84,7 @@ pub(super) fn view(view: DeployView) -> v1::Deploy {
         } else {
             None
         },
+        // `attempt` identifies the running attempt, and `tries` counts the attempts at its commit.
         attempt: record.current_attempt.as_ref().map_or(0, |attempt| attempt.index),
         tries: record.current_attempt.as_ref().map_or(0, |attempt| attempt.tries),
         building: record.current_attempt.map(|attempt| attempt.commit),

@@ -244,10 +244,13 @@ pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
         }
         Wire::Tokens(v1::TokenList {}) => Query::Tokens,
         Wire::Events(events) => Query::Events { after: events.after, limit: events.limit },
+        // The answering node's own Raft state.
         Wire::Member(v1::MemberQuery {}) => Query::Member,
         Wire::Project(read) => projects::query(read)?,
         Wire::Admins(v1::AdminList {}) => Query::Admins,
+        // `Done` is the protocol's empty message.
         Wire::Containers(v1::Done {}) => Query::Containers,
+        // A forecast of what the loss of one node would mean. An empty id asks for each node.
         Wire::Losses(node) if node.is_empty() => Query::Losses(None),
         Wire::Losses(node) => Query::Losses(Some(node_id(&node)?)),
     })
@@ -357,8 +360,9 @@ fn condition(bytes: &[u8]) -> Option<disco_model::cluster::condition::NodeCondit
 fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
     Some(match codec::decode(bytes).ok()? {
         NetworkLimit::PortInUse(mut conflict) => {
-            (conflict.holder, conflict.port.target, conflict.port.at) =
-                (cut(conflict.holder), cut(conflict.port.target), conflict.port.at.map(cut));
+            conflict.holder = cut(conflict.holder);
+            conflict.port.target = cut(conflict.port.target);
+            conflict.port.at = conflict.port.at.map(cut);
             NetworkLimit::PortInUse(conflict)
         }
         NetworkLimit::PortClosed(why) => NetworkLimit::PortClosed(cut(why)),
@@ -383,6 +387,7 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
                 VisitorLimit::Memory | VisitorLimit::Files => limit,
             }))
         }
+        // These problems have no texts.
         limit @ (NetworkLimit::Visitors(VisitorProblem::Restart)
         | NetworkLimit::Table { .. }
         | NetworkLimit::Proxy { .. }) => limit,

@@ -27,7 +27,7 @@ pub fn status(status: &v1::Status) -> Value {
         "volumes": status.volumes.iter().map(volume).collect::<Vec<_>>(),
         "certificates": status.certificates.iter().map(certificate).collect::<Vec<_>>(),
         "images": status.images.iter().map(image).collect::<Vec<_>>(),
-        "script": { "version": status.script_version, "applied": status.script_applied, "error": some(&status.script_error) },
+        "script": { "version": status.script_version, "applied": status.script_applied, "error": non_empty(&status.script_error) },
         "events": status.events.iter().map(event).collect::<Vec<_>>(),
         "problems": status.problems,
         "problem_details": problem_details(status),
@@ -90,16 +90,19 @@ pub fn node(node: &v1::Node) -> Value {
         "instance": node.instance,
         "joined_ms": node.joined_ms,
         "since_ms": node.since_ms,
-        "reason": some(&node.reason),
-        "preference": some(&node.preference),
+        "reason": non_empty(&node.reason),
+        // The role that an administrator has chosen for the node.
+        "preference": non_empty(&node.preference),
         "clock_ahead_ms": node.clock_ahead_ms,
-        "task_users": some(&node.task_users),
+        // Whether each service runs as a Unix user of its own.
+        "task_users": non_empty(&node.task_users),
+        // Disco's helper processes that still run the executable from before an upgrade.
         "old_processes": node.old_processes.iter().map(old_process).collect::<Vec<_>>(),
     })
 }
 
 fn old_process(old: &v1::OldProcess) -> Value {
-    json!({ "role": old.role, "pid": (old.pid != 0).then_some(old.pid), "code": old.code, "why": some(&old.why) })
+    json!({ "role": old.role, "pid": (old.pid != 0).then_some(old.pid), "code": old.code, "why": non_empty(&old.why) })
 }
 
 pub fn instance(instance: &v1::Instance) -> Value {
@@ -108,9 +111,9 @@ pub fn instance(instance: &v1::Instance) -> Value {
         "address": instance.address,
         "private_address": instance.private_address,
         "state": instance.state,
-        "desired": some(&instance.desired),
-        "node": some(&instance.node),
-        "problem": some(&instance.problem),
+        "desired": non_empty(&instance.desired),
+        "node": non_empty(&instance.node),
+        "problem": non_empty(&instance.problem),
     })
 }
 
@@ -119,7 +122,7 @@ pub fn project(project: &v1::Project) -> Value {
         "name": if project.name.is_empty() { "/" } else { &project.name },
         "version": project.version,
         "applied": project.applied,
-        "error": some(&project.error),
+        "error": non_empty(&project.error),
         "keys": project.keys,
         "preview": project.preview.as_ref().map(|it| json!({ "of": it.of, "branch": it.branch, "state": it.state })),
     })
@@ -145,15 +148,15 @@ pub fn volume(volume: &v1::Volume) -> Value {
     let standby = (!volume.standby.is_empty())
         .then(|| json!({ "node": volume.standby, "ready": volume.standby_ready }));
     let disk = volume.disk.as_ref().map(|disk| {
-        json!({ "id": some(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state })
+        json!({ "id": non_empty(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state })
     });
     let mirror = volume.mirror.as_ref().map(|mirror| {
-        json!({ "node": some(&mirror.node), "state": mirror.state, "percent": mirror.percent, "why": some(&mirror.why) })
+        json!({ "node": non_empty(&mirror.node), "state": mirror.state, "percent": mirror.percent, "why": non_empty(&mirror.why) })
     });
 
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number,
-        "deleted_ms": deleted_ms, "copies": repositories, "moves_to": some(&volume.moves_to),
+        "deleted_ms": deleted_ms, "copies": repositories, "moves_to": non_empty(&volume.moves_to),
         "size": volume.size, "disk": disk, "standby": standby, "mirror": mirror,
         "pause_ms": pause_ms, "cloned": cloned,
         "restored_ms": (volume.restored_ms > 0).then_some(volume.restored_ms),
@@ -164,22 +167,22 @@ pub fn volume(volume: &v1::Volume) -> Value {
 /// state. `proved_ms` is the time of the newest backup that was verified by reading it back.
 fn backup_repository(repository: &v1::VolumeCopies) -> Value {
     json!({
-        "node": some(&repository.node),
-        "bucket": some(&repository.bucket),
-        "folder": some(&repository.folder),
+        "node": non_empty(&repository.node),
+        "bucket": non_empty(&repository.bucket),
+        "folder": non_empty(&repository.folder),
         "at_ms": (repository.at_ms > 0).then_some(repository.at_ms),
         "bytes": repository.bytes,
-        "snapshot": some(&repository.snapshot),
+        "snapshot": non_empty(&repository.snapshot),
         "proved_ms": (repository.proved_ms > 0).then_some(repository.proved_ms),
         "due": repository.due,
-        "problem": some(&repository.problem),
+        "problem": non_empty(&repository.problem),
         "damaged": repository.damaged,
     })
 }
 
 pub fn certificate(certificate: &v1::Certificate) -> Value {
     let v1::Certificate { name, state, until_ms, problem } = certificate;
-    json!({ "name": name, "state": state, "until_ms": until_ms, "problem": some(problem) })
+    json!({ "name": name, "state": state, "until_ms": until_ms, "problem": non_empty(problem) })
 }
 
 pub fn image(image: &v1::PushedImage) -> Value {
@@ -199,20 +202,19 @@ pub fn service(service: &v1::Service) -> Value {
         "healthy": service.healthy,
         "version": service.version,
         "command": service.command,
-        // `some` turns an empty string into `null`.
-        "image": some(&service.image),
+        "image": non_empty(&service.image),
         "condition": service.condition.as_ref().map(condition),
         // The state of the rolling update (`going`, `done` or `stopped`), and what is wrong with
         // it.
         "roll": service.roll,
-        "roll_problem": some(&service.roll_problem),
+        "roll_problem": non_empty(&service.roll_problem),
         "unplaced": service.unplaced,
         // What restricts the service to certain nodes.
         "ties": service.ties.iter().map(tie).collect::<Vec<_>>(),
         "stopped": service.stopped,
         "scaled_by_hand": service.scaled_by_hand,
         "public": service.public,
-        "schedule": some(&service.schedule),
+        "schedule": non_empty(&service.schedule),
         "next_run_ms": Some(service.next_run_ms).filter(|at| *at != 0),
         "runs": service.runs.iter().map(run).collect::<Vec<_>>(),
         "tasks": service.tasks.iter().map(|t| task(&service.name, t)).collect::<Vec<_>>(),
@@ -220,12 +222,12 @@ pub fn service(service: &v1::Service) -> Value {
 }
 
 fn condition(v1::Condition { state, reason, service, message }: &v1::Condition) -> Value {
-    json!({ "state": state, "reason": some(reason), "service": some(service), "message": some(message) })
+    json!({ "state": state, "reason": non_empty(reason), "service": non_empty(service), "message": non_empty(message) })
 }
 
 fn run(run: &v1::Run) -> Value {
     let ended_ms = Some(run.ended_ms).filter(|at| *at != 0);
-    json!({ "task": run.task, "due_ms": run.due_ms, "ended_ms": ended_ms, "failure": some(&run.failure) })
+    json!({ "task": run.task, "due_ms": run.due_ms, "ended_ms": ended_ms, "failure": non_empty(&run.failure) })
 }
 
 fn task(service: &str, task: &v1::Task) -> Value {
@@ -234,32 +236,36 @@ fn task(service: &str, task: &v1::Task) -> Value {
         (code, signal) => json!({ "code": code, "signal": signal }),
     };
     let ports: BTreeMap<_, _> = task.ports.iter().collect();
+    // The note is the machine-readable form of `last_error`.
+    let note =
+        if task.last_error.is_empty() { Value::Null } else { coded::json(task.note.as_ref()) };
     json!({
         "id": task.id,
         "service": service,
         "node": task.node,
         "state": task.state,
         "exit": exit,
-        "last_error": some(&task.last_error),
-        "note": some(&task.last_error).map(|_| coded::json(task.note.as_ref())),
-        "address": some(&task.address),
-        "ip": some(&task.ip),
+        "last_error": non_empty(&task.last_error),
+        "note": note,
+        "address": non_empty(&task.address),
+        "ip": non_empty(&task.ip),
         "ports": ports,
         "ports_at": BTreeMap::from_iter(&task.ports_at),
         "version": task.version,
         "restarts": task.restarts,
         "pid": Some(task.pid).filter(|pid| *pid != 0),
         "wanted": task.wanted,
+        // How much of the task's image has been pulled, in percent.
         "fetched": task.fetched,
     })
 }
 
 pub fn event(event: &v1::Event) -> Value {
-    json!({ "id": event.id, "at_ms": event.at_ms, "name": event.name, "subject": event.subject, "text": event.text, "author": some(&event.author) })
+    json!({ "id": event.id, "at_ms": event.at_ms, "name": event.name, "subject": event.subject, "text": event.text, "author": non_empty(&event.author) })
 }
 
 /// Returns `None` for an empty text, which becomes `null` in JSON.
-fn some(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 

@@ -130,6 +130,8 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
         evaluation,
     } = apply;
 
+    // `evaluation` and `base` come from the plan that the user has confirmed. They say what the
+    // script declared then, and what state the project had.
     let evaluation = if evaluation.is_empty() {
         None
     } else {
@@ -137,6 +139,7 @@ fn draft(apply: v1::Apply) -> Result<VersionDraft, Status> {
     };
 
     let secret = |v1::StackSecret { name, stack, value, composition }| {
+        // `composition` says where the Compose file's variables are in the value.
         let composition =
             if composition.is_empty() { None } else { Some(composition_of(&composition)?) };
         Ok((name, StackSecret { stack, value: SecretValue::new(value), composition }))

@@ -93,6 +93,8 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
             Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() })
         }
         QueryResult::Admins(admins) => Wire::Admins(admins::listing(admins)),
+        // These results have no protobuf message, and are sent in the model's own encoding.
+        // `Losses` forecasts what the loss of a node would mean.
         QueryResult::Losses(all) => Wire::Losses(disco_model::base::codec::encode(&all)),
         QueryResult::Containers(all) => Wire::Containers(disco_model::base::codec::encode(&all)),
         QueryResult::VersionFiles(files) => Wire::VersionFiles(
@@ -112,17 +114,20 @@ pub fn read_reply(index: u64, view: QueryResult) -> v1::ReadReply {
         QueryResult::Events(events) => {
             Wire::Events(v1::Events { events: events.into_iter().map(event).collect() })
         }
-        QueryResult::Member(view) => Wire::Member(v1::Member {
-            member: view.member,
-            term: view.term,
-            commit: view.commit,
-            applied: view.applied,
-            digest: view.digest,
-            role: view.role.into(),
-            leader_member: view.leader_member,
-            checked_index: view.checked.unwrap_or_default().0,
-            checked_digest: view.checked.unwrap_or_default().1,
-        }),
+        QueryResult::Member(view) => {
+            let (checked_index, checked_digest) = view.checked.unwrap_or_default();
+            Wire::Member(v1::Member {
+                member: view.member,
+                term: view.term,
+                commit: view.commit,
+                applied: view.applied,
+                digest: view.digest,
+                role: view.role.into(),
+                leader_member: view.leader_member,
+                checked_index,
+                checked_digest,
+            })
+        }
     };
     v1::ReadReply { index, result: Some(result) }
 }
@@ -141,24 +146,27 @@ pub fn report_reply(
     leave_seat: Option<MemberId>,
 ) -> v1::ReportReply {
     v1::ReportReply {
-        // These five fields are optional parts of the protocol, which the caller sets if they
-        // apply.
-        log: Vec::new(),
-        calls_back: false,
-        edition: None,
-        is_unchanged: false,
-        lease: None,
         leader: leader.to_string(),
         leader_address: address,
         managers: peers(managers),
         removed: removed.into_iter().map(|node| node.to_string()).collect(),
         orders: codec::encode(orders),
         authorities: codec::encode(authorities),
-        leave_seat: leave_seat.map_or(0, |seat| seat.0),
+        leave_seat: leave_seat.map_or(0, |member_id| member_id.0),
+        // The caller sets the remaining fields if they apply.
+        log: Vec::new(),
+        lease: None,
+        // Whether the node must open connections for the managers, which cannot reach it.
+        calls_back: false,
+        // A fingerprint of this reply, and whether the node has the same reply already.
+        edition: None,
+        is_unchanged: false,
     }
 }
 
 /// Converts this node's report to the request that is sent to the leader.
+///
+/// The protocol's field names cannot change, so several differ from the clearer ones in the model.
 pub fn report(report: &NodeReport) -> v1::ReportRequest {
     v1::ReportRequest {
         node: report.node.to_string(),
@@ -196,6 +204,7 @@ pub fn report(report: &NodeReport) -> v1::ReportRequest {
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),
         unreached: report.unreachable_managers.clone(),
+        // The sender adds the fingerprint of the last reply that it has received.
         known_edition: None,
     }
 }
@@ -343,10 +352,14 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     // A volume moves to another node by switching to its mirror there, or in three steps: copy most
     // data while its services run (early), stop them and copy the rest (last), and write the new
     // volume (fill).
-    let to_mirror =
+    let moving_mirror_node =
         view.mirror.as_ref().filter(|entry| entry.is_moving).and_then(|entry| entry.node);
-    let moves_to =
-        view.moves.map(|(to, _)| to).or(to_mirror).map(|to| to.to_string()).unwrap_or_default();
+    let moves_to = view
+        .moves
+        .map(|(target, _step)| target)
+        .or(moving_mirror_node)
+        .map(|to| to.to_string())
+        .unwrap_or_default();
     let move_step = view.moves.map_or("", |(_, step)| match step {
         MoveStep::Early => "early",
         MoveStep::Last => "last",
@@ -362,9 +375,8 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         copies,
         moves_to,
         move_step: move_step.into(),
-        // Whether scheduled backups leave the volume out, and how long its backups would outlive
-        // it.
         left_out: view.has_no_backup_schedule,
+        // How long the backups are kept if the volume is removed.
         kept_ms: view.retention_ms,
         restored_ms: restored_ms.unwrap_or_default(),
         // The standby is a node that unpacks the newest backup in advance, to take over if the
@@ -416,6 +428,7 @@ fn backup_repository(
     cluster: ClusterId,
 ) -> v1::VolumeCopies {
     let node = repository.node().map(|node| node.to_string()).unwrap_or_default();
+    // The repository is in a bucket, or in a folder on a node. The other text stays empty.
     let bucket = repository
         .folder(cluster, number)
         .map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path))
@@ -447,9 +460,9 @@ fn backup_repository(
         problem: repository.problem,
         changed_ms: repository.changed_ms,
         damaged: repository.damaged_ms.is_some(),
-        // Backups are verified by reading them back. These are the times of the newest backup that
-        // was verified, and of the first one that could not be read back.
+        // The time of the newest backup that was verified by reading it back.
         proved_ms: repository.verified_ms.unwrap_or_default(),
+        // The time of the first backup that could not be read back.
         unverified_ms: repository.unverified_ms.map_or(0, |(first_ms, _)| first_ms),
         // The last backup from before the volume lost most of its data.
         held_ms: repository.last_before_data_loss.map_or(0, |backup| backup.at_ms),
@@ -464,6 +477,7 @@ fn backup_repository(
 /// Converts a volume that is not in use to protobuf. Either it was removed and waits in the trash,
 /// or it is new and its data is still arriving.
 fn trashed_volume(volume: TrashedVolume) -> v1::Volume {
+    // When the data will be deleted automatically, or 0 for never.
     let deleted_ms = volume.deleted_ms().unwrap_or_default();
     let VolumeRecord { node, created_ms: made_ms, number, .. } = volume.record;
     v1::Volume {
@@ -476,6 +490,7 @@ fn trashed_volume(volume: TrashedVolume) -> v1::Volume {
         // comes from a backup.
         import: volume.import,
         from_copy: volume.restore_source.is_some(),
+        // A move or an import has put another volume in its place.
         replaced: volume.is_replaced,
         // The volume's time in the trash is over, so its data is being deleted.
         ending: volume.is_expired,
@@ -504,10 +519,13 @@ fn image(view: ImageView) -> v1::PushedImage {
     }
 }
 
-/// Describes a service's links and networks, and the ports on which its running tasks listen.
+/// Describes a service's networks, its links (the names under which it reaches other services),
+/// and the ports on which its running tasks listen.
 fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwork {
     let running =
         tasks.iter().filter(|task| task.should_run && task.last_report.state == TaskState::Running);
+    // `listening` is `None` if the task has no network of its own, or its node has not checked yet.
+    // In that case, assume that the task listens on its declared ports.
     let ports = running.flat_map(|task| {
         task.last_report
             .listening
@@ -524,6 +542,7 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
             .map(|(network, names)| v1::Membership { network, names })
             .collect(),
         listening: ports.collect::<BTreeSet<_>>().into_iter().map(u32::from).collect(),
+        // The service whose network this one shares, if any.
         owner: spec.network_owner().unwrap_or_default().to_owned(),
     }
 }
@@ -551,12 +570,6 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
         nodes: tie.nodes.iter().map(NodeId::to_string).collect(),
         firm: tie.is_required,
     });
-
-    // A service needs the dependencies that must not fail, and the service whose network it shares.
-    let after = record.spec().after.iter().flatten();
-    let required =
-        after.filter(|(_, until)| !until.accepts_failure()).map(|(name, _)| name.as_str());
-    let needs = required.chain(record.spec().network_owner()).map(str::to_owned).collect();
 
     let network = Some(service_network(record.spec(), &tasks));
     let tasks: Vec<v1::Task> =
@@ -622,7 +635,7 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
         tasks,
         roll: roll.as_str().into(),
         condition: Some(condition.into()),
-        needs,
+        needs: required_services(record.spec()),
         has_worked: record.has_worked(),
         catching_up: record.is_catching_up(),
         ties: ties.collect(),
@@ -632,27 +645,14 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
             .manual_stop
             .is_some_and(|halt| halt != disco_model::services::halt::ManualStop::Starting),
         of_compose: record.spec().is_from_compose(),
-        own_data: match &record.spec().container {
-            Some(container) if container.image_volumes.is_none() => {
-                vec!["a VOLUME of its image".into()]
-            }
-            container => container
-                .iter()
-                .flat_map(|container| container.data_paths_without_volume())
-                .collect(),
-        },
+        own_data: data_without_volume(record.spec()),
         scaled_by_hand: record.manual_replicas.is_some()
             && service_of_one_off(&record.name).is_none(),
         replica_range: record
             .spec()
             .replica_range()
             .map(|range| v1::Bounds { min: range.min, max: range.max }),
-        // Hide the arguments of a Compose service's migration, which may contain the values of
-        // variables.
-        command: match migrated_by(&record.name) {
-            Some(_) if record.spec().is_from_compose() => without_arguments(&record.spec().command),
-            _ => record.spec().command.clone(),
-        },
+        command: displayed_command(&record.name, record.spec()),
         image: image.map(Image::to_string).unwrap_or_default(),
         image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
         image_digest: image
@@ -660,6 +660,38 @@ fn service(view: ServiceView, node_info: &BTreeMap<NodeId, (NodeState, String)>)
             .map(|digest| digest.to_string())
             .unwrap_or_default(),
         name: record.name,
+    }
+}
+
+/// Returns the services without which `spec` cannot run: the dependencies that must not fail, and
+/// the service whose network it shares.
+fn required_services(spec: &ServiceSpec) -> Vec<String> {
+    let dependencies = spec.after.iter().flatten();
+    let required =
+        dependencies.filter(|(_, until)| !until.accepts_failure()).map(|(name, _)| name.as_str());
+    required.chain(spec.network_owner()).map(str::to_owned).collect()
+}
+
+/// Describes where the service's container may keep data outside any volume.
+fn data_without_volume(spec: &ServiceSpec) -> Vec<String> {
+    match &spec.container {
+        Some(container) if container.image_volumes.is_none() => {
+            vec!["a VOLUME of its image".into()]
+        }
+        container => {
+            container.iter().flat_map(|container| container.data_paths_without_volume()).collect()
+        }
+    }
+}
+
+/// Returns the command that the status shows for the service `name`. Hides the arguments of a
+/// Compose service's migration, which may contain the values of variables.
+fn displayed_command(name: &str, spec: &ServiceSpec) -> Vec<String> {
+    let is_migration = migrated_by(name).is_some();
+    if is_migration && spec.is_from_compose() {
+        without_arguments(&spec.command)
+    } else {
+        spec.command.clone()
     }
 }
 

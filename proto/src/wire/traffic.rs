@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 pub struct Counts {
     at: Instant,
     /// Maps `(node id, service)` to `(requests, errors)`.
-    of: BTreeMap<(String, String), (u64, u64)>,
+    totals: BTreeMap<(String, String), (u64, u64)>,
 }
 
 /// The requests of one service during an interval.
@@ -30,30 +30,30 @@ impl Counts {
         let counters = per_node.map(|(node, count)| {
             ((node.node.clone(), count.service.clone()), (count.requests, count.errors))
         });
-        Counts { at: Instant::now(), of: counters.collect() }
+        Counts { at: Instant::now(), totals: counters.collect() }
     }
 
     /// Returns the traffic of each service between the earlier counters `before` and these, summed
     /// over all nodes, or only on `node` if that is given.
     pub fn since(&self, before: &Counts, node: Option<&str>) -> BTreeMap<String, Traffic> {
+        let interval = self.at.duration_since(before.at);
         let mut by_service: BTreeMap<String, Traffic> = BTreeMap::new();
-        for ((node_id, service), (requests, errors)) in
-            self.of.iter().filter(|((node_id, _), _)| node.is_none_or(|node| node == node_id))
-        {
+        for (key, &(requests, errors)) in &self.totals {
+            let (node_id, service) = key;
+            if node.is_some_and(|node| node != node_id) {
+                continue;
+            }
+            let traffic = by_service.entry(service.clone()).or_default();
+
             // Skip a count that is missing in `before`: it may include requests that arrived before
             // the interval began.
-            let Some(previous) = before.of.get(&(node_id.clone(), service.clone())) else {
-                by_service.entry(service.clone()).or_default();
-                continue;
-            };
+            let Some(&(old_requests, old_errors)) = before.totals.get(key) else { continue };
 
             // After a restart, the node counts from 0 again.
-            let previous =
-                if previous.0 <= *requests && previous.1 <= *errors { *previous } else { (0, 0) };
-            let traffic = by_service.entry(service.clone()).or_default();
-            traffic.requests += requests - previous.0;
-            traffic.errors += errors - previous.1;
-            traffic.over = self.at.duration_since(before.at);
+            let has_restarted = requests < old_requests || errors < old_errors;
+            traffic.requests += if has_restarted { requests } else { requests - old_requests };
+            traffic.errors += if has_restarted { errors } else { errors - old_errors };
+            traffic.over = interval;
         }
         by_service
     }

@@ -1,9 +1,8 @@
-//! Keeps the leader from repeating its reply to a report.
+//! Saves the leader from sending the same reply to a worker's status report every second.
 //!
-//! A worker reports every second, and the reply lists the managers, the certificate authorities and
-//! the worker's tasks. At rest only the lease differs. So the worker names the edition of its last
-//! reply, and the leader answers "unchanged" if the new reply has the same edition. The worker's
-//! logic still gets a complete reply each time, and the leader stores nothing.
+//! Usually only one field of the reply changes: the lease, which lets the worker's tasks run on. So
+//! the worker sends a fingerprint (the *edition*) of its last reply. If the new reply has the same
+//! fingerprint, the leader answers "unchanged", and the worker reuses its cached reply.
 
 use crate::v1::ReportReply;
 use disco_model::base::codec;
@@ -45,7 +44,7 @@ impl<Manager: Clone + PartialEq> LastReply<Manager> {
         target: &Manager,
         send: impl FnOnce(u64) -> F,
     ) -> Result<ReportReply, Status> {
-        // Hold the reply that the request names, because an overlapping report may replace it.
+        // Take the cached reply now, because a concurrent call may replace it during `send`.
         let cached = match &*self.lock() {
             Some((sender, reply)) if sender == target => Some(Arc::clone(reply)),
             _ => None,
