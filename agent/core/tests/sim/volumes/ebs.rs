@@ -74,17 +74,24 @@ impl Ebs {
     }
 }
 
-/// Declares a disk for each volume. A service with a disk must not write to folders of the node, so
-/// those mounts become read-only.
+/// Declares a disk for each volume. If a service with a disk mounts the node's folder, no service
+/// may write to that folder, so all its mounts become read-only.
 pub fn declare(declaration: &mut Declaration) {
     let disks = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), 1)).collect();
     declaration.backups = Some(Box::new(BackupOptions { disks, ..BackupOptions::default() }));
-    let containers = declaration.services.values_mut().filter_map(|spec| spec.container.as_mut());
-    for container in containers.filter(|container| container.volumes().next().is_some()) {
-        container
-            .mounts
-            .iter_mut()
-            .for_each(|mount| mount.read_only |= matches!(mount.source, MountSource::Node(_)));
+
+    let is_folder = |source: &MountSource| matches!(source, MountSource::Node(_));
+    let mut containers = declaration.services.values().filter_map(|spec| spec.container.as_ref());
+    let is_used_with_disk = containers.any(|container| {
+        container.volumes().next().is_some()
+            && container.mounts.iter().any(|mount| is_folder(&mount.source))
+    });
+    if is_used_with_disk {
+        let containers =
+            declaration.services.values_mut().filter_map(|spec| spec.container.as_mut());
+        for mount in containers.flat_map(|container| &mut container.mounts) {
+            mount.read_only |= is_folder(&mount.source);
+        }
     }
 }
 
