@@ -1,11 +1,8 @@
 //! Backward compatibility for stacks (Compose projects) that an early release of Disco (commit
-//! f15b0fb3) may have deployed. The project's script imports each Compose file, and can now fix the
-//! stack's name: `import blog from "./compose.yaml" with { name: "blog" }`. This module handles
-//! imports without such a `name`.
+//! f15b0fb3) may have deployed. These are the stacks whose import in cluster.js has no `name`.
 //!
-//! That release ignored `COMPOSE_PROJECT_NAME` and `COMPOSE_FILE`, read all override files, and set
-//! `${COMPOSE_PROJECT_NAME}` to the name of the folder even if the file had a `name`. Volumes and
-//! databases are named after the stack or after that variable, so neither may change.
+//! Volumes and databases are named after the stack or after `${COMPOSE_PROJECT_NAME}`, so neither
+//! may change.
 
 use super::{
     load::{Loader, name_in},
@@ -17,26 +14,37 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Names a stack as release f15b0fb3 did, so that a stack which that release deployed keeps its
-/// volumes. Returns the `name` in the Compose file at `path` or its override files, if there is
-/// one, and the value for `${COMPOSE_PROJECT_NAME}`. If that variable is not set, its value is
-/// `fallback`, the name of the folder or file.
+/// The names that release f15b0fb3 gave to a stack.
+pub(crate) struct LegacyNames {
+    /// The top-level `name` in the Compose files, if there is one.
+    pub(crate) name_in_files: Option<String>,
+    /// The value of `${COMPOSE_PROJECT_NAME}`.
+    pub(crate) compose_project_name: String,
+}
+
+/// Names the stack of the Compose file at `path` as release f15b0fb3 did. `fallback` is the name of
+/// its folder or file.
+///
+/// That release ignored `COMPOSE_FILE`, and never named a stack after `COMPOSE_PROJECT_NAME`. It
+/// let that variable default to `fallback`, even if the file had a `name`.
 pub(crate) fn names(
     loader: &Loader,
     path: &Path,
     variables: &Variables,
     fallback: &str,
-) -> Result<(Option<String>, String), String> {
+) -> Result<LegacyNames, String> {
     let folder = path.parent().unwrap_or(path);
-    let mut overrides = loader.overrides(path);
 
     // That release read all override files, beginning with `compose.override.yaml`.
+    let mut overrides = loader.overrides(path);
     overrides.sort_by_key(|path| !path.ends_with("compose.override.yaml"));
     let paths: Vec<_> = [path.to_owned()].into_iter().chain(overrides).collect();
-    let variable = variables.get(PROJECT_NAME).unwrap_or(fallback).to_owned();
-    let variables = variables.with(PROJECT_NAME, &variable);
-    let name = name_in(&loader.documents(&paths, folder)?, &variables, loader.files.budget)?;
-    Ok((name, variable))
+
+    let compose_project_name = variables.get(PROJECT_NAME).unwrap_or(fallback).to_owned();
+    let variables = variables.with(PROJECT_NAME, &compose_project_name);
+    let name_in_files =
+        name_in(&loader.documents(&paths, folder)?, &variables, loader.files.budget)?;
+    Ok(LegacyNames { name_in_files, compose_project_name })
 }
 
 /// Warns if `paths`, the files that are now merged into the stack, differ from those that release

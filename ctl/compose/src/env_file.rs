@@ -5,7 +5,7 @@
 
 use super::{
     budget::{ENTRIES_MAX, SizeBudget, VALUE_BYTES},
-    variables::expand,
+    variables::expand_ignoring_unset,
 };
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -17,13 +17,14 @@ use std::{cell::RefCell, collections::BTreeMap};
 pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
     let budget = SizeBudget::default();
     let referenced = RefCell::new(Vec::new());
-    let record_reference = |name: &str, earlier_value: Option<&str>| {
+    // Resolves a `$NAME` to its value from an earlier line, and notes the name for the check below.
+    let lookup = |name: &str, earlier_value: Option<&str>| {
         referenced.borrow_mut().push(name.to_owned());
         earlier_value.map(str::to_owned)
     };
-    let assignments = EnvFiles::new(&record_reference, &budget)
-        .read(text.trim_start_matches('\u{feff}'), false)
-        .map_err(|error| format!("line {error}"))?;
+    let assignments = EnvFiles::new(&lookup, &budget)
+        .read(text.trim_start_matches('\u{feff}'), Syntax::Normal)
+        .map_err(|number_and_reason| format!("line {number_and_reason}"))?;
     let values: BTreeMap<String, String> = assignments.into_iter().collect();
     // The name may be a part of a password, so it is not shown.
     if referenced.take().iter().any(|name| !values.contains_key(name)) {
@@ -37,21 +38,29 @@ pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
 /// The value of `$NAME`, given the name and the value that earlier lines have set.
 type Lookup<'a> = &'a dyn Fn(&str, Option<&str>) -> Option<String>;
 
+/// How the values in an env file are written.
+#[derive(Clone, Copy)]
+pub(crate) enum Syntax {
+    /// Values may have quotes, comments and variables.
+    Normal,
+    /// Compose's `format: raw`: the value is everything after the line's first `=`.
+    Raw,
+}
+
 /// Reads one file, or several in a row.
 pub(crate) struct EnvFiles<'a> {
-    known: Lookup<'a>,
+    lookup: Lookup<'a>,
     budget: &'a SizeBudget,
     /// What the files have set so far.
     pub values: BTreeMap<String, String>,
 }
 
 impl<'a> EnvFiles<'a> {
-    pub(crate) fn new(known: Lookup<'a>, budget: &'a SizeBudget) -> EnvFiles<'a> {
-        EnvFiles { known, budget, values: BTreeMap::new() }
+    pub(crate) fn new(lookup: Lookup<'a>, budget: &'a SizeBudget) -> EnvFiles<'a> {
+        EnvFiles { lookup, budget, values: BTreeMap::new() }
     }
 
-    /// Returns the names and values that this file sets, in its order. With `is_raw`
-    /// (`format: raw`), all after the first `=` of a line is the value.
+    /// Returns the names and values that this file sets, in its order.
     ///
     /// # Errors
     /// A line is neither a variable nor a comment, or its value is invalid. The error message
@@ -59,7 +68,7 @@ impl<'a> EnvFiles<'a> {
     pub(crate) fn read(
         &mut self,
         text: &str,
-        is_raw: bool,
+        syntax: Syntax,
     ) -> Result<Vec<(String, String)>, String> {
         let mut assignments = Vec::new();
         let mut rest = text.trim_start();
@@ -71,15 +80,17 @@ impl<'a> EnvFiles<'a> {
                 rest = first_line(rest).1.trim_start();
                 continue;
             }
-            let (name, value, after) = if is_raw {
-                raw_statement(rest)
-            } else {
-                self.statement(rest).map_err(error_at_line)?
+            let (name, value, after) = match syntax {
+                Syntax::Raw => raw_statement(rest),
+                Syntax::Normal => self.statement(rest).map_err(error_at_line)?,
             };
-
-            // A name without `=` takes its value from outside the file, such as from the shell.
-            let value =
-                if name.is_empty() { None } else { value.or_else(|| (self.known)(name, None)) };
+            let value = match value {
+                // A line like `=x` sets nothing.
+                _ if name.is_empty() => None,
+                Some(value) => Some(value),
+                // A name without `=` takes its value from outside the file, such as from the shell.
+                None => (self.lookup)(name, None),
+            };
             self.budget
                 .spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))
                 .map_err(error_at_line)?;
@@ -120,15 +131,18 @@ impl<'a> EnvFiles<'a> {
                 return quoted(rest, '\'').map(|(value, after)| (name, Some(value), after));
             }
             Some('"') => quoted(rest, '"')?,
-            // Only a `#` after a space inside the value begins a comment, so `PASS=#9x` has a
-            // value.
+            // An unquoted value ends at ` #`. Without the space, as in `PASS=#9x`, `#` is text.
             _ => {
                 let (line, after) = first_line(rest);
                 (line.split(" #").next().unwrap_or_default().trim_end().to_owned(), after)
             }
         };
-        let value_of = |name: &str| (self.known)(name, self.values.get(name).map(String::as_str));
-        Ok((name, Some(expand(&value, &value_of, self.budget, &mut Vec::new())?.text), after))
+        let value_of = |name: &str| {
+            let from_earlier_line = self.values.get(name).map(String::as_str);
+            (self.lookup)(name, from_earlier_line)
+        };
+        let expanded = expand_ignoring_unset(&value, &value_of, self.budget)?;
+        Ok((name, Some(expanded.text), after))
     }
 }
 
@@ -161,7 +175,7 @@ fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
         ('t', "\t"),
         ('v', "\x0b"),
         ('\\', "\\"),
-        // `expand` turns two dollar signs into one.
+        // Variables are expanded afterwards, and there `$$` means a literal `$`.
         ('$', "$$"),
     ];
 
@@ -171,24 +185,27 @@ fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
         if c == quote {
             return Ok((value, &text[at + 1..]));
         }
-        let Some((_, next)) = chars.next_if(|_| c == '\\') else {
+        if c != '\\' {
             value.push(c);
             continue;
-        };
+        }
 
-        match ESCAPES.iter().find(|(letter, _)| *letter == next) {
-            _ if next == quote => value.push(quote),
-            Some((_, meaning)) if quote == '"' => value.push_str(meaning),
-            _ if quote == '"' && next == '0' => {
-                let digits: String = (0..3)
-                    .map_while(|_| Some(chars.next_if(|(_, c)| c.is_ascii_digit())?.1))
-                    .collect();
-                match u8::from_str_radix(&digits, 8) {
-                    Ok(code) if digits.len() == 3 => value.push(code.into()),
-                    _ => value.extend(["\\", &digits]),
-                }
+        let Some((_, escaped)) = chars.next() else { break };
+        if escaped == quote {
+            value.push(quote);
+        } else if quote != '"' {
+            value.extend(['\\', escaped]);
+        } else if let Some((_, meaning)) = ESCAPES.iter().find(|(letter, _)| *letter == escaped) {
+            value.push_str(meaning);
+        } else if escaped == '0' {
+            let digits: String =
+                (0..3).map_while(|_| Some(chars.next_if(|(_, c)| c.is_ascii_digit())?.1)).collect();
+            match u8::from_str_radix(&digits, 8) {
+                Ok(code) if digits.len() == 3 => value.push(code.into()),
+                _ => value.extend(["\\", &digits]),
             }
-            _ => value.extend([c, next]),
+        } else {
+            value.extend(['\\', escaped]);
         }
     }
     Err(format!("the quote {quote} is not closed"))
@@ -231,7 +248,9 @@ mod tests {
             (name == "HOME_OF").then_some("/home").or(earlier).map(str::to_owned)
         };
         for (text, expected) in table {
-            let set = EnvFiles::new(&known, &SizeBudget::default()).read(text, false).expect(text);
+            let set = EnvFiles::new(&known, &SizeBudget::default())
+                .read(text, Syntax::Normal)
+                .expect(text);
             assert_eq!(
                 set.into_iter()
                     .map(|(name, value)| format!("{name}={value}"))
@@ -242,7 +261,7 @@ mod tests {
             );
         }
         assert_eq!(
-            EnvFiles::new(&known, &SizeBudget::default()).read("A='1' # x\n# y", true),
+            EnvFiles::new(&known, &SizeBudget::default()).read("A='1' # x\n# y", Syntax::Raw),
             Ok(vec![("A".into(), "'1' # x".into())])
         );
     }
@@ -257,7 +276,7 @@ mod tests {
             ("A=${B:?set it}", "1: the variable B is required: set it"),
         ] {
             assert_eq!(
-                EnvFiles::new(&|_, _| None, &SizeBudget::default()).read(text, false),
+                EnvFiles::new(&|_, _| None, &SizeBudget::default()).read(text, Syntax::Normal),
                 Err(expected.to_owned()),
                 "{text}"
             );

@@ -54,7 +54,7 @@ impl Node {
         }
     }
 
-    /// The entries of a map. Refuses fields that are not in `known`, unless they begin with `x-`.
+    /// Returns a map's entries. Refuses fields that are not `allowed`, unless they begin with `x-`.
     pub(crate) fn fields(&self, allowed: &[&str]) -> Result<Vec<(&str, &Node)>, String> {
         let Value::Map(map) = &self.value else {
             return Err(self.place.error(format!("this must have fields: {}", allowed.join(", "))));

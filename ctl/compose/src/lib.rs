@@ -1,46 +1,8 @@
-//! Turns a Compose file into declarations of services. Users do not have to adapt the file to
-//! Disco.
+//! Turns an unchanged Compose file into declarations of Disco services. `disco` reads the file;
+//! nodes get only the result.
 //!
-//! `disco` reads the file; nodes get only the result. The services of one Compose file are called a
-//! stack. A stack `blog` with the service `db` declares the service `blog-db`. The other services
-//! of the stack reach it under the name `db`. A project's script, cluster.js, selects its stacks by
-//! importing their files: `import blog from "./compose.yaml" with { name: "blog" }`.
-//!
-//! The cluster stores the variables of each deploy. A `VariableTracker` decides whether a stored
-//! value replaces a local one that is missing or outdated.
-//!
-//! # Details
-//!
-//! For a lone Dockerfile, the port is the first TCP port in `EXPOSE` of the last stage, or of the
-//! stage that it is made from. `EXPOSE $PORT` follows `ARG`, `ENV` and `.env`. Without `EXPOSE`,
-//! `public` uses the base image's lowest port, and the apply fails if there is none.
-//!
-//! A name of more than 64 bytes is shortened, and ends with a digest. The folder names the stack
-//! only if the file is `compose.yaml` or `docker-compose.yml`. An import without `name` ignores
-//! `COMPOSE_PROJECT_NAME`, with a warning. Two stacks whose volume names collide are refused,
-//! unless the volume is `external`.
-//!
-//! - Files of `secrets` and `configs` may be binary. An empty folder that is a named volume
-//!   (`o: bind`) gets the image's files.
-//! - A service whose `image` another service builds gets that build. The values of a build's
-//!   variables reach only the builder.
-//! - The services of a removed stack stop in the reverse order of `depends_on`. The plan names each
-//!   file that is read outside of the project folder.
-//! - An `environment` entry without a value takes its value from `.env` or the shell. If neither
-//!   defines the variable, the entry unsets the image's variable.
-//! - A container has one interface, with the smallest `com.docker.network.driver.mtu` of its
-//!   networks.
-//!
-//! A container whose VPN client takes the default route still reaches the other services.
-//!
-//! - In the search for an external volume, Docker's spelling `blog_data` also matches `blog-data`.
-//!   The search skips previews and the project's other environments.
-//! - To share with other projects, a deploy certificate needs the permission `projects`. Without
-//!   that permission, the deploy is refused if the project currently shares the network or volume.
-//!   If nothing is shared yet, the network or volume stays private to the project, and the plan
-//!   warns.
-//! - A network counts as shared only while it contains a service of another project, so no longer
-//!   after that project's `disco down`.
+//! The services of one Compose file are called a *stack*. A project's script, cluster.js, selects
+//! its stacks by importing their files: `import blog from "./compose.yaml" with { name: "blog" }`.
 
 #![warn(unreachable_pub)]
 
@@ -104,6 +66,42 @@ use variables::Variables;
 use yaml::{Entry, Map, Node, Value};
 
 /// What a Compose file declares.
+///
+/// A stack `blog` with the service `db` declares the service `blog-db`. The other services of the
+/// stack reach it under the name `db`.
+///
+/// # Details
+///
+/// For a lone Dockerfile, the port is the first TCP port in `EXPOSE` of the last stage, or of the
+/// stage that it is made from. `EXPOSE $PORT` follows `ARG`, `ENV` and `.env`. Without `EXPOSE`,
+/// `public` uses the base image's lowest port, and the apply fails if there is none.
+///
+/// A name of more than 64 bytes is shortened, and ends with a digest. The folder names the stack
+/// only if the file is `compose.yaml` or `docker-compose.yml`. An import without `name` ignores
+/// `COMPOSE_PROJECT_NAME`, with a warning. Two stacks whose volume names collide are refused,
+/// unless the volume is `external`.
+///
+/// - Files of `secrets` and `configs` may be binary. An empty folder that is a named volume
+///   (`o: bind`) gets the image's files.
+/// - A service whose `image` another service builds gets that build. The values of a build's
+///   variables reach only the builder.
+/// - The services of a removed stack stop in the reverse order of `depends_on`. The plan names each
+///   file that is read outside of the project folder.
+/// - An `environment` entry without a value takes its value from `.env` or the shell. If neither
+///   defines the variable, the entry unsets the image's variable.
+/// - A container has one interface, with the smallest `com.docker.network.driver.mtu` of its
+///   networks.
+///
+/// A container whose VPN client takes the default route still reaches the other services.
+///
+/// - In the search for an external volume, Docker's spelling `blog_data` also matches `blog-data`.
+///   The search skips previews and the project's other environments.
+/// - To share with other projects, a deploy certificate needs the permission `projects`. Without
+///   that permission, the deploy is refused if the project currently shares the network or volume.
+///   If nothing is shared yet, the network or volume stays private to the project, and the plan
+///   warns.
+/// - A network counts as shared only while it contains a service of another project, so no longer
+///   after that project's `disco down`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stack {
     pub name: String,
@@ -214,7 +212,7 @@ pub fn is_compose(name: &str) -> bool {
 }
 
 /// Reads the Compose file `file`, and converts it into a stack. `file` is relative to `project`,
-/// the absolute path of the project folder. `reading` has the equivalents of Compose's flags,
+/// the absolute path of the project folder. `options` has the equivalents of Compose's flags,
 /// `environment` has the shell's variables, and the callback `read` returns a file's content.
 ///
 /// # Errors
@@ -223,36 +221,45 @@ pub fn is_compose(name: &str) -> bool {
 pub fn read(
     project: &Path,
     file: &str,
-    reading: &ReadOptions,
+    options: &ReadOptions,
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Stack, String> {
-    let name = match &reading.name {
+    let name = match &options.name {
         Naming::FromImport(name) | Naming::FromFlags(name) => name,
         _ => file,
     };
 
-    // `known` describes the variables that the cluster has stored. The cluster never reveals their
-    // values, so the tracker inserts a marker text (a placeholder) wherever one of them applies.
+    // The cluster stores the variables of earlier deploys, but never reveals their values. Where
+    // such a value applies, the tracker inserts a marker text (a placeholder).
+    let stored_variables = &options.adjustments.known;
     let tracker = Rc::new(VariableTracker::new(
-        &reading.adjustments.known,
+        stored_variables,
         name,
         environment.keys().cloned().collect(),
     ));
 
-    // `reject_cluster_only_values` fails if a text has a placeholder, and tells the user to set
-    // that variable. If an error message quotes a placeholder, return that advice instead.
-    let stack = read_with(project, file, reading, environment, read, &tracker)
-        .map_err(|error| tracker.reject_cluster_only_values(&error).err().unwrap_or(error))?;
+    let stack = read_with(project, file, options, environment, read, &tracker)
+        .map_err(|error| explain_placeholder(&tracker, error))?;
 
     // The cluster fills placeholders in only inside secrets, so none may remain anywhere else.
     tracker.reject_cluster_only_values(
         &serde_json::json!([stack.services, stack.descriptions]).to_string(),
     )?;
-    // For each variable in a secret whose local value is outdated, check that the cluster still has
-    // the newer value.
-    stack.uses.values().flatten().try_for_each(|used| tracker.check_stored(used))?;
+
+    // Where a local value is outdated, the cluster must still have the newer one.
+    let mut variables_in_secrets = stack.uses.values().flatten();
+    variables_in_secrets.try_for_each(|variable| tracker.check_stored(variable))?;
     Ok(stack)
+}
+
+/// Returns `error`, unless it quotes a placeholder, the marker text for a value that only the
+/// cluster has. The user could not understand that, and is told to set the variable instead.
+fn explain_placeholder(tracker: &VariableTracker, error: String) -> String {
+    match tracker.reject_cluster_only_values(&error) {
+        Ok(()) => error,
+        Err(advice) => advice,
+    }
 }
 
 /// Does the work of `read`: loads and merges the Compose files, selects the services to start, and
@@ -261,7 +268,7 @@ pub fn read(
 fn read_with(
     project: &Path,
     file: &str,
-    reading: &ReadOptions,
+    options: &ReadOptions,
     environment: BTreeMap<String, String>,
     read: ReadFile,
     tracker: &Rc<VariableTracker>,
@@ -275,32 +282,23 @@ fn read_with(
         notes: &collected_warnings,
         sources: Default::default(),
     };
-    let loader = Loader { files: &files, options: reading, tracker: tracker.clone() };
+    let loader = Loader { files: &files, options, tracker: tracker.clone() };
 
     // Load and merge the files, then apply the command line's overrides.
-    let (documents, names, variables) = open(&loader, file, reading, environment)?;
+    let ParsedFiles { documents, names, variables } = open(&loader, file, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.compose_project_name);
     let mut top = loader.stack(documents, &variables)?;
-    overrides::override_fields(&mut top, &names.stack, &reading.adjustments, &budget)?;
+    overrides::override_fields(&mut top, &names.stack, &options.adjustments, &budget)?;
     overrides::warn_of_misplaced_options(&top, &collected_warnings);
-    names.check(file, &reading.name, &variables, &collected_warnings)?;
+    names.check(file, &options.name, &variables, &collected_warnings)?;
     let name = names.stack;
 
     check_sections(&top, file)?;
-    let services = match top.get("services").map(|node| &node.value) {
-        Some(Value::Map(services)) if !services.0.is_empty() => services,
-        _ => return Err(format!("{file}: it has no `services`")),
-    };
-    if let Some(entry) = services.0.get(SERVICES_MAX) {
-        return Err(entry.place.error(format!(
-            "the stack has {} services, but a cluster has at most {SERVICES_MAX}",
-            services.0.len()
-        )));
-    }
+    let services = services_of(&top, file)?;
 
     // Select the services to start.
     let (started, inactive) =
-        overrides::split_by_profiles(services, &name, &reading.adjustments, &variables)?;
+        overrides::split_by_profiles(services, &name, &options.adjustments, &variables)?;
     stored::check_fields(tracker, |service| full_name(&name, service), &top, &started)?;
     let document =
         config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
@@ -309,7 +307,7 @@ fn read_with(
     // Convert each selected service into a declaration.
     let secrets = Secrets::new(&name, tracker.clone());
     let traefik =
-        Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
+        Traefik::of(&started, &left_out, options, &secrets, &|service| full_name(&name, service));
     let [active, left_out] = [&started, &left_out]
         .map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
     let context = StackContext {
@@ -321,9 +319,9 @@ fn read_with(
         active,
         left_out,
         traefik,
-        at_localhost: reading.binds_ports_to_localhost,
-        ingress_has_port_80: reading.ingress_has_port_80,
-        is_on_machine: reading.adjustments.is_on_machine,
+        at_localhost: options.binds_ports_to_localhost,
+        ingress_has_port_80: options.ingress_has_port_80,
+        is_on_machine: options.adjustments.is_on_machine,
         notes: &collected_warnings,
         secrets: &secrets,
     };
@@ -347,14 +345,11 @@ fn read_with(
         images.push(image);
         build_values.extend(values);
     }
-    let container_name = |entry: &Entry| {
-        let explicit_name = entry.value.field("container_name").and_then(|name| name.string().ok());
-        (
-            explicit_name.unwrap_or_else(|| format!("{name}-{}-1", entry.name)),
-            full_name(&name, &entry.name),
-        )
-    };
-    let container_names = services.0.iter().map(container_name).collect();
+    let container_names = services
+        .0
+        .iter()
+        .map(|entry| (container_name(&name, entry), full_name(&name, &entry.name)))
+        .collect();
     let describe = |entry: &Entry| {
         service::description(
             &name,
@@ -380,11 +375,7 @@ fn read_with(
         declared.iter().flat_map(|service| service.anonymous_volumes.clone()).collect();
     let descriptions =
         services.0.iter().map(|entry| (full_name(&name, &entry.name), describe(entry))).collect();
-    let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
-    let restarts = started
-        .iter()
-        .filter_map(restart_of)
-        .any(|restart| ["always", "unless-stopped"].contains(&&*restart));
+    let restarts = started.iter().any(|entry| always_restarts(entry));
     let runs_traefik = started.iter().any(|entry| side_services::is_traefik(entry));
     let profiles = services.0.iter().flat_map(overrides::profiles_of).flatten().collect();
     let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
@@ -414,7 +405,7 @@ fn read_with(
         anonymous_volumes,
         restarts,
         runs_traefik,
-        ingress_has_port_80: reading.ingress_has_port_80,
+        ingress_has_port_80: options.ingress_has_port_80,
         exposed,
         at_port_of_image,
         private_volumes,
@@ -434,15 +425,43 @@ fn read_with(
     Ok(stack)
 }
 
+/// Returns the `services` section of the Compose file `file`, whose top-level map is `top`. Fails
+/// if it has no services, or too many.
+fn services_of<'a>(top: &'a yaml::Map, file: &str) -> Result<&'a yaml::Map, String> {
+    let services = match top.get("services").map(|node| &node.value) {
+        Some(Value::Map(services)) if !services.0.is_empty() => services,
+        _ => return Err(format!("{file}: it has no `services`")),
+    };
+    if let Some(entry) = services.0.get(SERVICES_MAX) {
+        return Err(entry.place.error(format!(
+            "the stack has {} services, but a cluster has at most {SERVICES_MAX}",
+            services.0.len()
+        )));
+    }
+    Ok(services)
+}
+
+/// Returns the name that Docker would give to the first container of `service`.
+fn container_name(stack: &str, service: &Entry) -> String {
+    let explicit_name = service.value.field("container_name").and_then(|name| name.string().ok());
+    explicit_name.unwrap_or_else(|| format!("{stack}-{}-1", service.name))
+}
+
+/// Returns whether `service` has `restart: always` or `restart: unless-stopped`.
+fn always_restarts(service: &Entry) -> bool {
+    let policy = service.value.field("restart").and_then(|node| node.string().ok());
+    matches!(policy.as_deref(), Some("always" | "unless-stopped"))
+}
+
 /// Returns the name that Compose itself would take from `COMPOSE_PROJECT_NAME` or from the
 /// top-level `name` in the Compose file `file`. Returns `None` if neither is set.
 ///
-/// `file` is relative to the folder `project`. `reading` has the equivalents of Compose's flags,
+/// `file` is relative to the folder `project`. `options` has the equivalents of Compose's flags,
 /// `environment` has the shell's variables, and the callback `read` returns a file's content.
 pub fn wanted_name(
     project: &Path,
     file: &str,
-    reading: &ReadOptions,
+    options: &ReadOptions,
     environment: BTreeMap<String, String>,
     read: ReadFile,
 ) -> Result<Option<String>, String> {
@@ -455,16 +474,21 @@ pub fn wanted_name(
         notes: &Warnings::default(),
         sources: Default::default(),
     };
-    open(
-        &Loader { files: &files, options: reading, tracker: Rc::default() },
-        file,
-        reading,
-        environment,
-    )
-    .map(|(_, names, _)| names.requested_name)
+    let loader = Loader { files: &files, options, tracker: Rc::default() };
+    Ok(open(&loader, file, environment)?.names.requested_name)
 }
 
-/// The value that `${NAME}` has in the Compose files of this folder. `env_files`: in place of `.env`.
+/// The files of a stack, before their variables are interpolated.
+struct ParsedFiles {
+    documents: Vec<Node>,
+    /// The stack's name, and the name that Compose itself would choose.
+    names: Names,
+    /// The variables from the env files and the shell.
+    variables: Variables,
+}
+
+/// The value that `${NAME}` has in the Compose files of this folder. Any `env_files` are read in
+/// place of `.env`.
 ///
 /// # Errors
 /// A file with variables is invalid.
@@ -482,58 +506,59 @@ pub fn variable(
     Ok(variables.get(name).map(str::to_owned))
 }
 
-/// Finds the files that make up the stack of `file`, and parses them without interpolating
-/// variables.
-///
-/// Returns the YAML documents, the stack's names, and its variables. The variables come from the
-/// env files and from the shell (`environment`).
+/// Finds the files that make up the stack of `file`, parses them, and determines the stack's name.
+/// Also reads the variables from the env files and the shell (`environment`), but does not
+/// interpolate them yet.
 fn open(
     loader: &Loader,
     file: &str,
-    reading: &ReadOptions,
     environment: BTreeMap<String, String>,
-) -> Result<(Vec<Node>, Names, Variables), String> {
+) -> Result<ParsedFiles, String> {
     let project = loader.files.project;
     let path = project.join(file);
-    let in_project = |paths: &[String]| {
-        paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>()
-    };
-    // Suppose that this checkout lacks `PASSWORD`, which a colleague has deployed. The cluster does
-    // not reveal its value, so the tracker supplies a marker text, a placeholder. The cluster later
-    // replaces that with the real value.
+
     let shell_variables = Variables::of_shell(environment).with_tracker(loader.tracker.clone());
     let variables = loader.with_env(
         &shell_variables,
-        &in_project(&reading.env_files),
+        &absolute_paths(project, &loader.options.env_files),
         path.parent().unwrap_or(project),
     )?;
 
-    // Unless the import in cluster.js lists the files to merge, `COMPOSE_FILE` may select them. A
-    // placeholder is useless as a file name, so fail if the variable contains one.
-    if reading.merge.is_none() {
-        loader
-            .tracker
-            .reject_cluster_only_values(variables.get("COMPOSE_FILE").unwrap_or_default())?;
-    }
-    let paths = match &reading.merge {
-        Some(merged_files) => [vec![path.clone()], in_project(merged_files)].concat(),
-        None => {
-            let mut paths = loader.paths(&path, &variables);
-            if reading.skips_override {
-                paths.retain(|candidate| *candidate == path || !is_override(candidate));
-            }
-            paths
-        }
+    // The import in cluster.js may list the files to merge.
+    let paths = match &loader.options.merge {
+        Some(listed) => [vec![path.clone()], absolute_paths(project, listed)].concat(),
+        None => default_files(loader, &path, &variables)?,
     };
-    // An import without a `name` may have been deployed by an earlier Disco release, which chose
-    // the files by other rules. Warn if the choice differs.
-    if reading.merge.is_none() && matches!(reading.name, Naming::UnnamedImport) {
-        compat::warn_of_other_files(loader, &path, &paths);
-    }
-
     let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
-    let names = Names::of(loader, &path, &documents, &reading.name, &variables)?;
-    Ok((documents, names, variables))
+    let names = Names::of(loader, &path, &documents, &loader.options.name, &variables)?;
+    Ok(ParsedFiles { documents, names, variables })
+}
+
+/// Resolves `paths` that are relative to the folder `project`.
+fn absolute_paths(project: &Path, paths: &[String]) -> Vec<PathBuf> {
+    paths.iter().map(|path| plain_path(&project.join(path))).collect()
+}
+
+/// Chooses the files to merge as Compose does: those in `COMPOSE_FILE`, or else the file at `path`
+/// and its override file.
+fn default_files(
+    loader: &Loader,
+    path: &Path,
+    variables: &Variables,
+) -> Result<Vec<PathBuf>, String> {
+    // Fail if only the cluster knows the value of `COMPOSE_FILE`, from an earlier deploy.
+    loader.tracker.reject_cluster_only_values(variables.get("COMPOSE_FILE").unwrap_or_default())?;
+
+    let mut paths = loader.paths(path, variables);
+    if loader.options.skips_override {
+        paths.retain(|candidate| candidate == path || !is_override(candidate));
+    }
+    // An import without a `name` may have been deployed by an earlier Disco release, which chose
+    // the files by other rules.
+    if matches!(loader.options.name, Naming::UnnamedImport) {
+        compat::warn_of_other_files(loader, path, &paths);
+    }
+    Ok(paths)
 }
 
 /// The longest service name in a Compose file. It is a generous multiple of the cluster's limit,
@@ -561,9 +586,8 @@ fn declare<'a>(
             )));
         }
 
-        // Converting a service can scan all other services, which takes quadratic time.
-        // Count one scan against the limit on the work for a stack, so that a huge file
-        // fails early.
+        // Converting a service may visit all other services. A budget, measured in bytes, keeps a
+        // huge file from taking too long, so charge each visit like one YAML value.
         let scan_cost = entries.len() * VALUE_BYTES;
         context.files.budget.spend(scan_cost).map_err(|error| entry.place.error(error))?;
         if let Some(earlier) = used_names.insert(name.clone(), &entry.name) {

@@ -2,12 +2,11 @@
 //! override file, and the files that `include` and `extends` refer to.
 //!
 //! So that a crafted file cannot exhaust time or memory, costly steps first `spend` their estimated
-//! cost from a `budget`, and fail once it is used up. The `tracker` knows which variables the
-//! cluster has stored from earlier deploys, and records the local ones.
+//! cost from a `budget`, and fail once it is used up.
 
 use super::budget::{ENTRIES_MAX, SizeBudget};
 use super::dockerfile::{self, DOCKERFILE, is_dockerfile};
-use super::env_file::EnvFiles;
+use super::env_file::{EnvFiles, Syntax};
 use super::files::Files;
 use super::merge;
 use super::notes::Warnings;
@@ -40,7 +39,7 @@ pub(crate) struct Loader<'a> {
 }
 
 /// The services of each file that `extends` has named.
-type Bases = BTreeMap<PathBuf, Rc<Map>>;
+type ServicesByFile = BTreeMap<PathBuf, Rc<Map>>;
 
 /// Whether a file with this name is found without `-f`. If so, the stack is named after the folder
 /// that contains the file.
@@ -172,14 +171,12 @@ impl Loader<'_> {
             env_files.map(|name| plain_path(&self.files.project.join(name))).collect();
 
         // Read the variables of those files, or of `.env` in `folder` if the user has named none.
-        // Ignore errors here: the service reads the same files later, and reports them.
+        // Errors can be ignored, because converting the generated `env_file` field reports them.
         let service_env = self.with_env(&Variables::default(), &env_files, folder);
         let mut service_env = service_env.unwrap_or_default();
 
-        // Suppose that `PORT` is missing or outdated here, and a colleague has deployed its current
-        // value. The cluster does not reveal that value, so overwrite `PORT` with a marker text, a
-        // placeholder. `EXPOSE $PORT` then fails, instead of silently using a wrong port.
-        // `placeholders_of` returns such markers for one file, given a way to look up local values.
+        // Mark the variables whose current value only the cluster has, from a teammate's deploy.
+        // `EXPOSE $PORT` fails on such a mark (a placeholder), instead of using a wrong port.
         let default = [folder.join(".env")];
         for file in if env_files.is_empty() { &default[..] } else { &env_files } {
             let file = self.files.name_of(file);
@@ -204,7 +201,7 @@ impl Loader<'_> {
                  …` accepts",
             ));
         }
-        let mut top = self.complete(self.merged(documents, variables)?, variables, 0)?;
+        let mut top = self.resolve_references(self.merged(documents, variables)?, variables, 0)?;
         merge::drop_resets(&mut top);
         Ok(top)
     }
@@ -221,14 +218,19 @@ impl Loader<'_> {
         paths: &[PathBuf],
         folder: &Path,
     ) -> Result<Variables, String> {
-        // Resolves a `$NAME` inside an env file: from `variables`, or else from an `earlier` line.
-        let lookup = |name: &str, earlier: Option<&str>| variables.nested(name, earlier);
+        // A `$NAME` nested in a line comes from `variables`, or else from an earlier line.
+        let lookup =
+            |name: &str, from_earlier_line: Option<&str>| variables.nested(name, from_earlier_line);
         let mut env = EnvFiles::new(&lookup, self.files.budget);
         let default = [folder.join(".env")];
         for path in if paths.is_empty() { &default } else { paths } {
             let text = match self.files.text(path) {
                 // A file may be missing if the cluster has stored its variables.
-                Err(e) if e.kind() == ErrorKind::NotFound && self.stands_in_for(path) => continue,
+                Err(e)
+                    if e.kind() == ErrorKind::NotFound && self.cluster_has_variables_of(path) =>
+                {
+                    continue;
+                }
                 // The default `.env` is optional. A folder of that name is usually a Python
                 // virtualenv.
                 Err(e)
@@ -241,19 +243,17 @@ impl Loader<'_> {
                     text.map_err(|e| format!("cannot read {}: {e}", self.files.name_of(path)))?
                 }
             };
-            // `false` selects the normal syntax with quotes and variables, and not Compose's
-            // `format: raw`.
-            env.read(&text, false)
+            env.read(&text, Syntax::Normal)
                 .map_err(|error| format!("{}:{error}", self.files.name_of(path)))?;
         }
-        // Record a digest of each line, so that the next deploy can tell which ones the user has
-        // edited.
+        // Save a digest of each line. The next deploy compares against it, because only a line that
+        // the user has edited may overwrite a teammate's newer value.
         variables.tracker.note_lines(&env.values);
         Ok(variables.or(env.values))
     }
 
     /// Whether the cluster has the variables of a missing file that cluster.js names.
-    fn stands_in_for(&self, path: &Path) -> bool {
+    fn cluster_has_variables_of(&self, path: &Path) -> bool {
         !self.options.adjustments.has_typed_env_files
             && (self.tracker.knows_file(COMPOSE_INTERPOLATION)
                 || self.tracker.knows_file(&self.files.name_of(path)))
@@ -285,7 +285,12 @@ impl Loader<'_> {
 
     /// Resolves `include` and `extends` in `top`, the top-level map of a Compose file. `depth`
     /// counts the `include`s that led to this file, so that a cycle ends in an error.
-    fn complete(&self, mut top: Map, variables: &Variables, depth: usize) -> Result<Map, String> {
+    fn resolve_references(
+        &self,
+        mut top: Map,
+        variables: &Variables,
+        depth: usize,
+    ) -> Result<Map, String> {
         for item in top.take("include").map_or(Ok(Vec::new()), |entry| items(entry.value))? {
             if depth > DEPTH_MAX {
                 return Err(item
@@ -303,19 +308,20 @@ impl Loader<'_> {
         };
 
         // Resolve all services before replacing any, because they may extend each other.
-        let mut extended = Vec::new();
-        let mut bases = Bases::new();
+        let mut resolved = Vec::new();
+        let mut file_cache = ServicesByFile::new();
         for (index, service) in services.0.iter().enumerate() {
-            if matches!(&service.value.value, Value::Map(service_fields) if service_fields.get("extends").is_some())
-            {
-                extended.push((
-                    index,
-                    self.extended(&service.value, services, variables, &mut bases, 0)?,
-                ));
+            let node = &service.value;
+            let Value::Map(fields) = &node.value else { continue };
+            if fields.get("extends").is_some() {
+                let merged_with_base =
+                    self.extended(node, services, variables, &mut file_cache, 0)?;
+                resolved.push((index, merged_with_base));
             }
         }
-        for (index, fields) in extended {
-            services.0[index].value.value = Value::Map(fields);
+        for (index, fields) in resolved {
+            let node = &mut services.0[index].value;
+            node.value = Value::Map(fields);
         }
         Ok(top)
     }
@@ -353,7 +359,7 @@ impl Loader<'_> {
         let mut top = top.map_err(|error| position.error(error))?;
         top.take("name");
         top.take("version");
-        self.complete(top, &included_variables, depth + 1)
+        self.resolve_references(top, &included_variables, depth + 1)
     }
 
     /// Adds a top-level `section` of an included file, such as `services`, to the including file
@@ -399,7 +405,7 @@ impl Loader<'_> {
         service: &Node,
         siblings: &Map,
         variables: &Variables,
-        bases: &mut Bases,
+        bases: &mut ServicesByFile,
         depth: usize,
     ) -> Result<Map, String> {
         service.spend(self.files.budget)?;
@@ -448,7 +454,7 @@ impl Loader<'_> {
         &self,
         path: PathBuf,
         variables: &Variables,
-        bases: &mut Bases,
+        bases: &mut ServicesByFile,
     ) -> Result<Rc<Map>, String> {
         if let Some(services) = bases.get(&path) {
             return Ok(services.clone());

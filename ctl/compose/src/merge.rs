@@ -67,7 +67,10 @@ enum MapKind {
 
 /// Merges the entry `new` into the map `base` by Compose's rules: maps are merged recursively,
 /// lists are joined, and scalars are replaced. The tag `!reset` deletes the entry, and `!override`
-/// replaces it whole. `within` says what the keys of `base` are.
+/// replaces it whole.
+///
+/// `within` says whether the keys of `base` are Compose fields like `ports` (`Fields`), variables
+/// or labels (`Pairs`), or the user's names for services and the like (`Section`).
 fn field(base: &mut Map, new: Entry, within: MapKind) {
     match new.value.tag {
         Some(Tag::Reset) => {
@@ -82,8 +85,8 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
         return base.0.push(new);
     };
 
-    // Rules for particular fields must not apply to names that the user chose, such as a service
-    // called `command`.
+    // Some fields have rules of their own, selected by `name`. The empty name selects none, which
+    // is right for keys that the user chose, such as a service called `command`.
     let name = if within == MapKind::Fields { new.name.as_str() } else { "" };
     let is_replaced = ["command", "entrypoint", "test"].contains(&name);
 
@@ -101,7 +104,8 @@ fn field(base: &mut Map, new: Entry, within: MapKind) {
     let new_value = long_form(name, new.value);
     existing.value = match (old_value.value, new_value.value) {
         (Value::Map(mut fields), Value::Map(more)) => {
-            let within = if PAIRS.contains(&name) { MapKind::Pairs } else { MapKind::Fields };
+            let holds_variables_or_labels = PAIRS.contains(&name);
+            let within = if holds_variables_or_labels { MapKind::Pairs } else { MapKind::Fields };
             more.0.into_iter().for_each(|entry| field(&mut fields, entry, within));
             Node { value: Value::Map(fields), ..old_value }
         }

@@ -28,11 +28,7 @@ pub(crate) struct Names {
 
 impl Names {
     /// Determines the name of the stack in the Compose file at `path`, and the value of
-    /// `${COMPOSE_PROJECT_NAME}`.
-    ///
-    /// Suppose that `shop/compose.yaml` says `name: blog`. The default name (`fallback`) is then
-    /// `shop`, and the `requested` name is `blog`. A new stack is called `blog`, unless cluster.js
-    /// or a flag gives it another name. `naming` says which of these situations applies.
+    /// `${COMPOSE_PROJECT_NAME}`. The two are equal, except in stacks from earlier releases.
     pub(crate) fn of(
         loader: &Loader,
         path: &Path,
@@ -40,46 +36,58 @@ impl Names {
         naming: &Naming,
         variables: &Variables,
     ) -> Result<Names, String> {
-        // As in Compose, the default name is that of the folder if the file is found without `-f`:
-        // by a standard name like `compose.yaml`, or through `COMPOSE_FILE` in `.env`. Otherwise
-        // use the file's name.
-        let has_standard_file_name = is_default(path);
-        let fallback = if has_standard_file_name || *naming == Naming::NewViaComposeFileVariable {
+        let default_name = Names::default_name(path, naming);
+        let requested_name = Names::requested(loader, documents, variables, &default_name)?;
+
+        let stack = match naming {
+            // cluster.js or a command-line flag has fixed the name.
+            Naming::FromImport(name) | Naming::FromFlags(name) => name.clone(),
+            // The stack has never been deployed, so it gets the name that Compose would give it.
+            Naming::New | Naming::NewViaComposeFileVariable => {
+                requested_name.clone().unwrap_or(default_name)
+            }
+            // An earlier release may have deployed this stack, so apply that release's rules.
+            Naming::UnnamedImport => {
+                let compat::LegacyNames { name_in_files, compose_project_name } =
+                    compat::names(loader, path, variables, &default_name)?;
+                let stack = name_in_files.map_or(default_name, |name| stack_name(&name));
+                return Ok(Names { stack, compose_project_name, requested_name });
+            }
+        };
+        Ok(Names { compose_project_name: stack.clone(), stack, requested_name })
+    }
+
+    /// Returns the name for the stack at `path` if the user has requested none. As in Compose, that
+    /// is the folder's name if the file is found without `-f`: by a standard name like
+    /// `compose.yaml`, or through `COMPOSE_FILE` in `.env`. Otherwise it is the file's name.
+    fn default_name(path: &Path, naming: &Naming) -> String {
+        let is_found_without_flag =
+            is_default(path) || *naming == Naming::NewViaComposeFileVariable;
+        let name = if is_found_without_flag {
             path.parent().and_then(Path::file_name)
         } else {
             path.file_stem()
         };
-        let fallback = stack_name(&fallback.unwrap_or_default().to_string_lossy());
+        stack_name(&name.unwrap_or_default().to_string_lossy())
+    }
 
-        // Find the name that the user has requested. As in Compose, `COMPOSE_PROJECT_NAME` takes
-        // precedence over the `name` in the files. That `name` may itself use
-        // `${COMPOSE_PROJECT_NAME}`, which then stands for the default name.
-        let requested = match variables.get(PROJECT_NAME).filter(|name| !name.is_empty()) {
+    /// Returns the name that the user has requested with `COMPOSE_PROJECT_NAME`, or else with the
+    /// top-level `name` in `documents`. Inside `name`, that variable stands for `default_name`.
+    fn requested(
+        loader: &Loader,
+        documents: &[Node],
+        variables: &Variables,
+        default_name: &str,
+    ) -> Result<Option<String>, String> {
+        let name = match variables.get(PROJECT_NAME).filter(|name| !name.is_empty()) {
             Some(name) => Some(name.to_owned()),
-            None => {
-                name_in(documents, &variables.with(PROJECT_NAME, &fallback), loader.files.budget)?
-            }
+            None => name_in(
+                documents,
+                &variables.with(PROJECT_NAME, default_name),
+                loader.files.budget,
+            )?,
         };
-        let requested = requested.map(|name| stack_name(&name));
-        // Choose the pair of the stack's name and the value of `${COMPOSE_PROJECT_NAME}`.
-        let both = |name: String| (name.clone(), name);
-        let (stack, variable) = match naming {
-            // cluster.js or a command-line flag has fixed the name.
-            Naming::FromImport(name) | Naming::FromFlags(name) => both(name.clone()),
-            // The stack has never been deployed, so it gets the name that Compose would give it.
-            Naming::New | Naming::NewViaComposeFileVariable => {
-                both(requested.clone().unwrap_or(fallback))
-            }
-            // An earlier release may have deployed this stack, so `compat::names` applies that
-            // release's rules. In the example, the stack is `blog`, but the variable is `shop`
-            // unless the user has set it.
-            Naming::UnnamedImport => {
-                let (name, variable) = compat::names(loader, path, variables, &fallback)?;
-                (name.map_or(fallback, |name| stack_name(&name)), variable)
-            }
-        };
-        // Also return the requested name, so that the user can be warned if it was not used.
-        Ok(Names { stack, compose_project_name: variable, requested_name: requested })
+        Ok(name.map(|name| stack_name(&name)))
     }
 
     /// Validates the stack's name, and warns if Compose would use a different name.
@@ -93,53 +101,55 @@ impl Names {
         variables: &Variables,
         notes: &Warnings,
     ) -> Result<(), String> {
-        // `stack` is the name in effect, and `variable` is the value of `${COMPOSE_PROJECT_NAME}`.
-        // `requested` is the name that the Compose files or the user's variables ask for, if any.
-        let Names { stack, compose_project_name: variable, requested_name: requested } = self;
-        if stack.is_empty() || stack.len() > NAME_BYTES_MAX {
+        if self.stack.is_empty() || self.stack.len() > NAME_BYTES_MAX {
             return Err(format!(
                 "{file}: the stack needs a `name` of 1 to {NAME_BYTES_MAX} letters and digits"
             ));
         }
-
-        // Advise the user to pin the current name, by adding a `with` clause to the import.
-        let advice = format!("end its import in cluster.js with `with {{ name: \"{stack}\" }}`");
-        let ignored_name = requested.as_ref().filter(|requested| *requested != stack);
-        match (ignored_name, naming) {
-            // A name from the command's flags overrides the files on purpose.
-            (_, Naming::FromFlags(_)) => {}
-            // The import has no name, so the stack keeps the one from earlier releases.
-            (Some(requested), Naming::UnnamedImport) => {
-                notes.warn(
-                    &file,
-                    format!(
-                        "the stack keeps the name `{stack}` and its volumes, though Compose would \
-                         call it `{requested}`; {advice}"
-                    ),
-                );
-            }
-            // The name in cluster.js overrides the requested one.
-            (Some(requested), _) => notes.warn(
-                &file,
-                format!(
-                    "the stack is not called `{requested}`: its import in cluster.js says `{stack}`"
-                ),
-            ),
-            // The name is as requested, but the variable differs from it: earlier releases set it
-            // to the folder's name even if the file had a `name`, and such a stack keeps that
-            // value. Warn only if the files have used `${COMPOSE_PROJECT_NAME}` (the "builtin
-            // variable").
-            (None, _) if variable != stack && variables.has_read_builtin_variable() => {
-                notes.warn(
-                    &file,
-                    format!(
-                        "{PROJECT_NAME} stays `{variable}`, because data may be named after it; \
-                         for `{stack}`, {advice}"
-                    ),
-                );
-            }
-            (None, _) => {}
+        // A name from the command's flags overrides the files on purpose.
+        if matches!(naming, Naming::FromFlags(_)) {
+            return Ok(());
+        }
+        let warning =
+            self.ignored_name_warning(naming).or_else(|| self.old_variable_warning(variables));
+        if let Some(warning) = warning {
+            notes.warn(&file, warning);
         }
         Ok(())
+    }
+
+    /// Returns a warning if the stack does not get the name that its files or variables request.
+    fn ignored_name_warning(&self, naming: &Naming) -> Option<String> {
+        let stack = &self.stack;
+        let requested = self.requested_name.as_ref().filter(|requested| *requested != stack)?;
+        Some(match naming {
+            Naming::UnnamedImport => format!(
+                "the stack keeps the name `{stack}` and its volumes, though Compose would call it \
+                 `{requested}`; {}",
+                self.advice_to_pin_name()
+            ),
+            _ => format!(
+                "the stack is not called `{requested}`: its import in cluster.js says `{stack}`"
+            ),
+        })
+    }
+
+    /// Returns a warning if the files use `${COMPOSE_PROJECT_NAME}`, and it differs from the
+    /// stack's name. That happens in stacks from earlier releases, which set it to the folder's
+    /// name.
+    fn old_variable_warning(&self, variables: &Variables) -> Option<String> {
+        let Names { stack, compose_project_name, .. } = self;
+        if compose_project_name == stack || !variables.has_read_builtin_variable() {
+            return None;
+        }
+        Some(format!(
+            "{PROJECT_NAME} stays `{compose_project_name}`, because data may be named after it; \
+             for `{stack}`, {}",
+            self.advice_to_pin_name()
+        ))
+    }
+
+    fn advice_to_pin_name(&self) -> String {
+        format!("end its import in cluster.js with `with {{ name: \"{}\" }}`", self.stack)
     }
 }

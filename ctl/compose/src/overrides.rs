@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 const X_DISCO: &str = "x-disco";
 
-fn is_meant(typed: &str, stack: &str, service: &Entry) -> bool {
+fn refers_to_service(typed: &str, stack: &str, service: &Entry) -> bool {
     typed == service.name || typed == full_name(stack, &service.name)
 }
 
@@ -42,17 +42,14 @@ pub(crate) fn split_by_profiles<'a>(
         );
     }
 
-    // Fail if `COMPOSE_PROFILES` has a value that only the cluster knows, from an earlier deploy.
-    // The cluster does not reveal such values, so the variable then holds a marker text instead of
-    // profile names. Joining the names lets one call search them all for that marker.
+    // Fail if only the cluster knows the value of `COMPOSE_PROFILES`, from an earlier deploy.
     variables.tracker.reject_cluster_only_values(&active.concat())?;
 
-    // Naming a service on the command line activates its profiles. `is_meant` checks whether a name
-    // that the user has typed refers to this service.
+    // Naming a service on the command line activates its profiles.
     for service in services
         .0
         .iter()
-        .filter(|service| named.iter().any(|typed| is_meant(typed, stack, service)))
+        .filter(|service| named.iter().any(|typed| refers_to_service(typed, stack, service)))
     {
         active.extend(profiles_of(service)?);
     }
@@ -72,8 +69,10 @@ pub(crate) fn split_by_profiles<'a>(
     Ok((started, inactive))
 }
 
-/// Merges the command line's overrides into the services. Call this after variable interpolation,
-/// because the shell has already expanded the flags.
+/// Merges the command line's overrides into the services of `top`, the Compose file's top-level
+/// map. Each override is a JSON object of Compose fields, for one service or for all (`*`).
+///
+/// Call this after variable interpolation, because the shell has already expanded the flags.
 pub(crate) fn override_fields(
     top: &mut Map,
     stack: &str,
@@ -101,7 +100,7 @@ pub(crate) fn override_fields(
         for service in services
             .0
             .iter_mut()
-            .filter(|service| selector == "*" || is_meant(selector, stack, service))
+            .filter(|service| selector == "*" || refers_to_service(selector, stack, service))
         {
             // An override with `build` applies only to services that are built. A null removes its
             // field.
@@ -132,7 +131,7 @@ pub(crate) fn warn_of_misplaced_options(top: &Map, notes: &Warnings) {
     /// Warns if the key of `entry` is `x-disco` or a misspelling of it, and otherwise searches its
     /// value. The caller skips the places where `x-disco` is valid.
     fn check(entry: &Entry, notes: &Warnings) {
-        // Require the prefix too, so that other tools' similar keys are not reported as typos.
+        // A typo must begin like the real key, so that other programs' keys are not reported.
         let is_misspelled = entry.name.starts_with("x-dis")
             && disco_model::base::spelling::nearest(&entry.name, [X_DISCO.to_owned()].into_iter())
                 .is_some();

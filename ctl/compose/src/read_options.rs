@@ -93,12 +93,14 @@ impl ReadOptions {
                 "env_file" => reading.env_files = paths(),
                 "labels" if value == "traefik" => reading.traefik = true,
                 "labels" => return Err(format!("`labels` can only be \"traefik\", not `{value}`")),
+                // `compose.override.yaml` is meant only for `disco --local`, so others skip it.
                 "override" if value == "local" => reading.skips_override = true,
                 "override" => {
                     return Err(format!("`override` can only be \"local\", not `{value}`"));
                 }
                 "ports" if value == "localhost" => reading.binds_ports_to_localhost = true,
                 "ports" => return Err(format!("`ports` can only be \"localhost\", not `{value}`")),
+                // Disco's reverse proxy (the ingress) gets port 80, even if a service publishes it.
                 "port_80" if value == "ingress" => reading.ingress_has_port_80 = true,
                 "port_80" => {
                     return Err(format!("`port_80` can only be \"ingress\", not `{value}`"));
@@ -124,8 +126,9 @@ impl ReadOptions {
             ("env_file", (!self.env_files.is_empty()).then(|| joined(&self.env_files))),
             ("labels", self.traefik.then(|| "traefik".to_owned())),
             ("ports", self.binds_ports_to_localhost.then(|| "localhost".to_owned())),
-            // `override: "local"` means that only `disco --local` reads `compose.override.yaml`.
+            // `compose.override.yaml` is skipped, because it is meant only for `disco --local`.
             ("override", self.skips_override.then(|| "local".to_owned())),
+            // Disco's reverse proxy (the ingress) gets port 80, even if a service publishes it.
             ("port_80", self.ingress_has_port_80.then(|| "ingress".to_owned())),
         ];
         let attributes = attributes

@@ -19,10 +19,12 @@ pub(crate) fn typed(text: &str) -> Option<Json> {
     let (digits, base) = bases.into_iter().find_map(|(prefix, base)| {
         Some((unsigned.strip_prefix(prefix).filter(|rest| !rest.is_empty())?, base))
     })?;
+    // `from_str_radix` would accept a second sign, as in `0x+1`.
     let integer =
         if digits.starts_with('+') { None } else { u64::from_str_radix(digits, base).ok() };
     match integer {
         Some(integer) if !text.starts_with('-') => Some(integer.into()),
+        // A negative integer must fit an `i64`. `-0` and larger ones are parsed as floats below.
         Some(integer @ 1..) if i64::try_from(integer).is_ok() => {
             Some((-integer.cast_signed()).into())
         }

@@ -1,5 +1,5 @@
-//! Writes a stack as JavaScript, in two forms: the module that replaces an imported Compose file,
-//! and declarations that people can read and edit in cluster.js.
+//! Writes a stack (the services of a Compose file) as JavaScript. The project's script, cluster.js,
+//! gets that code when it imports the file. People can also paste it there and edit it.
 
 use super::Stack;
 use disco_model::services::container::{ADDED_OPTIONS, AddedOption};
@@ -110,7 +110,8 @@ pub fn module(stack: &Stack) -> String {
 pub fn declarations(stack: &Stack) -> String {
     let mut text = String::new();
     for (name, options) in &stack.volumes {
-        let _ = writeln!(text, "  cluster.volume({}, {});", text_of(name), one_line(options));
+        let _ =
+            writeln!(text, "  cluster.volume({}, {});", string_literal(name), one_line(options));
     }
     for (name, options) in &stack.services {
         // Format the options for a line that is indented by 2. To decide whether they fit on it,
@@ -118,9 +119,9 @@ pub fn declarations(stack: &Stack) -> String {
         let value = object(
             &Value::Object(options.clone()),
             2,
-            format!("  cluster.service({}, );", text_of(name)).len(),
+            format!("  cluster.service({}, );", string_literal(name)).len(),
         );
-        let _ = writeln!(text, "  cluster.service({}, {value});", text_of(name));
+        let _ = writeln!(text, "  cluster.service({}, {value});", string_literal(name));
     }
     text
 }
@@ -140,16 +141,15 @@ fn object(value: &Value, indent: usize, used_columns: usize) -> String {
         Value::Object(fields) if secret_of(value).is_none() => {
             let format_field = |(name, value): (&String, &Value)| {
                 let name = key_of(name);
-                // `as_map` handles a map that only looks like such a reference, like an `env` with
-                // one variable called `secret`. The 5 columns are the deeper indentation, `: ` and
-                // the comma.
-                let text = as_map(&name, value)
+                // An `env` with one variable called `secret` only looks like such a reference, and
+                // is written as an object. The 5 columns are the deeper indentation, `: ` and `,`.
+                let text = format_lookalike_of_secret(&name, value)
                     .unwrap_or_else(|| object(value, indent + 2, indent + name.len() + 5));
                 format!("{margin}{name}: {text},\n")
             };
             format!(
                 "{{\n{}{end}}}",
-                ordered(fields).into_iter().map(format_field).collect::<String>()
+                in_display_order(fields).into_iter().map(format_field).collect::<String>()
             )
         }
         Value::Array(items) => {
@@ -167,26 +167,28 @@ fn object(value: &Value, indent: usize, used_columns: usize) -> String {
 pub fn one_line(value: &Value) -> String {
     match value {
         Value::Object(fields) => match secret_of(value) {
-            Some(name) => format!("secret({})", text_of(name)),
+            Some(name) => format!("secret({})", string_literal(name)),
             None if fields.is_empty() => "{}".to_owned(),
             None => {
-                let text =
-                    |name: &str, value| as_map(name, value).unwrap_or_else(|| one_line(value));
-                let fields = ordered(fields)
-                    .into_iter()
-                    .map(|(name, value)| format!("{}: {}", key_of(name), text(name, value)));
+                // An `env` with one variable called `secret` must not become such a call.
+                let format_value = |name: &str, value| {
+                    format_lookalike_of_secret(name, value).unwrap_or_else(|| one_line(value))
+                };
+                let fields = in_display_order(fields).into_iter().map(|(name, value)| {
+                    format!("{}: {}", key_of(name), format_value(name, value))
+                });
                 format!("{{ {} }}", fields.collect::<Vec<_>>().join(", "))
             }
         },
         Value::Array(items) => {
             format!("[{}]", items.iter().map(one_line).collect::<Vec<_>>().join(", "))
         }
-        Value::String(text) => text_of(text),
+        Value::String(text) => string_literal(text),
         other => other.to_string(),
     }
 }
 
-fn ordered(fields: &Map<String, Value>) -> Vec<(&String, &Value)> {
+fn in_display_order(fields: &Map<String, Value>) -> Vec<(&String, &Value)> {
     let mut fields: Vec<_> = fields.iter().collect();
     fields.sort_by_key(|(name, _)| {
         ORDER.iter().position(|known| known == name).unwrap_or(ORDER.len())
@@ -201,12 +203,12 @@ fn secret_of(value: &Value) -> Option<&str> {
 /// Formats an option like `env: { secret: "a" }`, which looks like a reference to a secret but is
 /// not. In `env` and similar options the user chooses the keys, so this sets a variable called
 /// `secret`. Returns `None` for any other option or value.
-fn as_map(option: &str, value: &Value) -> Option<String> {
+fn format_lookalike_of_secret(option: &str, value: &Value) -> Option<String> {
     if !["env", "links", "hosts", "args", "labels"].contains(&option) {
         return None;
     }
     let text = secret_of(value)?;
-    Some(format!("{{ secret: {} }}", text_of(text)))
+    Some(format!("{{ secret: {} }}", string_literal(text)))
 }
 
 /// Formats `name` as a key in a JavaScript object literal, with quotes only if it needs them.
@@ -221,11 +223,11 @@ fn key_of(name: &str) -> String {
         {
             name.to_owned()
         }
-        _ => text_of(name),
+        _ => string_literal(name),
     }
 }
 
 /// Quotes a text as JSON, which is also a valid JavaScript string literal.
-fn text_of(text: &str) -> String {
+fn string_literal(text: &str) -> String {
     Value::from(text).to_string()
 }

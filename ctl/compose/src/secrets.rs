@@ -66,8 +66,8 @@ impl Secrets {
                 _ => {}
             }
         }
-        // The tracker has recorded which variables the files use, and how they differ from the
-        // values stored in the cluster. Add the locations to that report.
+        // `tracker` has followed each variable while the files were read. Given the secret that
+        // holds each value, it can complete its list of the stack's variables.
         stack.variables = self.tracker.finish(&locations);
         stack.warnings.extend(self.tracker.warnings());
     }
@@ -132,15 +132,15 @@ impl Secrets {
     /// Like `keep`, for a text with variables.
     pub(crate) fn store_text_as_secret(&self, name: &str, owner: &str, text: &Text) -> Value {
         let secret = self.store(name, owner, text.text.as_bytes());
-        self.note_uses(&secret, self.tracker.uses(text));
+        self.record_ranges(&secret, self.tracker.uses(text));
         let place = if text.variable().is_some() { Place::Secret } else { Place::PartOf };
-        self.note_places(text, &place(secret.clone()));
+        self.record_secret_of_variables(text, &place(secret.clone()));
         json!({ "secret": secret })
     }
 
     /// Stores a shell command, `exec 'word' 'word' …`, as a secret of `service`, and returns a
     /// reference to it. This hides a command line whose `words` contain private values.
-    pub(crate) fn keep_script(&self, name: &str, service: &str, words: &[Text]) -> Value {
+    pub(crate) fn store_script(&self, name: &str, service: &str, words: &[Text]) -> Value {
         let mut script = "exec".to_owned();
         let mut uses = Vec::new();
         for word in words {
@@ -164,18 +164,21 @@ impl Secrets {
             script += "'";
         }
         let secret = self.store(name, service, script.as_bytes());
-        self.note_uses(&secret, uses);
-        words.iter().for_each(|word| self.note_places(word, &Place::PartOf(secret.clone())));
+        self.record_ranges(&secret, uses);
+        // Record that the variables' values are part of this secret, for checkouts that lack them.
+        words
+            .iter()
+            .for_each(|word| self.record_secret_of_variables(word, &Place::PartOf(secret.clone())));
         json!({ "secret": secret })
     }
 
-    fn note_uses(&self, secret: &str, uses: Vec<VariableUse>) {
+    fn record_ranges(&self, secret: &str, uses: Vec<VariableUse>) {
         if !uses.is_empty() {
             self.uses.borrow_mut().insert(secret.into(), uses);
         }
     }
 
-    fn note_places(&self, text: &Text, place: &Place) {
+    fn record_secret_of_variables(&self, text: &Text, place: &Place) {
         for part in &text.variable_parts {
             let variable = (part.variable.clone(), text.text[part.bytes.clone()].to_owned());
             self.places.borrow_mut().push((variable, place.clone()));
@@ -219,16 +222,14 @@ impl Stack {
     /// Renames this stack's secrets whose names another stack has taken, and all references to
     /// them.
     ///
-    /// Names are joined with `-`, so the service `api` of the stack `shop` and the stack `shop-api`
-    /// can produce the same name. The new name has a `.` after the stack's name instead. It cannot
-    /// collide, because no stack's name contains a `.`.
+    /// A secret's name is `STACK-REST`, so both the stacks `shop` and `shop-api` can produce
+    /// `shop-api-KEY`. For `shop`, the new name is `shop.api-KEY`. It cannot collide, because no
+    /// stack's name contains a `.`.
     pub fn avoid_secrets(&mut self, is_taken: impl Fn(&str) -> bool) {
         let alternative_name = |name: &String| {
-            secret_name(&format!(
-                "{}.{}",
-                self.name,
-                name.get(self.name.len() + 1..).unwrap_or(name)
-            ))
+            let stack = &self.name;
+            let rest = name.get(stack.len() + "-".len()..).unwrap_or(name);
+            secret_name(&format!("{stack}.{rest}"))
         };
         let renamed: BTreeMap<String, String> = self
             .secrets
@@ -245,6 +246,7 @@ impl Stack {
             .into_iter()
             .map(|(name, uses)| (final_name(&name), uses))
             .collect();
+        // Each variable names the secret that is, or contains, its value.
         for entry in &mut self.variables.entries {
             if let Place::Secret(name) | Place::PartOf(name) = &mut entry.place {
                 *name = final_name(name);

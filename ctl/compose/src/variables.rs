@@ -174,10 +174,8 @@ impl Variables {
         }
         let mut text = expanded.map_err(|error| position.error(error))?;
 
-        // `text` records the offset of each unset variable, so that `disco secret set` can insert a
-        // value there later. Suppose that the user has set a value that way before, and has since
-        // removed it (a "replaced override"). Forget the offset then, or the next deploy would ask
-        // them to confirm a new secret for the variable.
+        // A text with an unset variable can become a secret, which `disco secret set` fills in
+        // later. Prevent that where the user has already discarded a value from that command.
         self.forget_positions_of_replaced_overrides(&mut text);
         for name in unset {
             notes.warn_once(
@@ -204,6 +202,21 @@ impl Variables {
     }
 }
 
+/// Records in `output` that the variable `name` has contributed no value, and that none can be
+/// inserted later. That is the case if it is empty, or if it is unset in a form like `${A:-x}`.
+fn record_no_value(output: &mut Text, name: &str) {
+    output.unset.push(Unset { variable: name.into(), insert_position: None });
+}
+
+/// Like `expand`, for callers that do not report unset variables.
+pub(crate) fn expand_ignoring_unset(
+    text: &str,
+    value_of: &dyn Fn(&str) -> Option<String>,
+    budget: &SizeBudget,
+) -> Result<Text, String> {
+    expand(text, value_of, budget, &mut Vec::new())
+}
+
 /// Replaces the variables in a text. Adds to `unset` the names of the variables that have neither a
 /// value nor a default.
 ///
@@ -216,7 +229,7 @@ pub(crate) fn expand(
     unset: &mut Vec<String>,
 ) -> Result<Text, String> {
     let mut result = Text::default();
-    Expansion { value_of, budget, unset }.pieces(text, &mut result, 0)?;
+    Expansion { value_of, budget, unset }.append_expanded(text, &mut result, 0)?;
     Ok(result)
 }
 
@@ -229,7 +242,12 @@ struct Expansion<'a> {
 impl Expansion<'_> {
     /// Appends `text` to `output`, with `$NAME`, `${…}` and `$$` expanded. `depth` counts the
     /// enclosing `${…}` expressions, whose defaults may contain variables too.
-    fn pieces(&mut self, text: &str, output: &mut Text, depth: usize) -> Result<(), String> {
+    fn append_expanded(
+        &mut self,
+        text: &str,
+        output: &mut Text,
+        depth: usize,
+    ) -> Result<(), String> {
         if depth > DEPTH_MAX {
             return Err(format!("defaults are nested more than {DEPTH_MAX} levels deep"));
         }
@@ -249,7 +267,7 @@ impl Expansion<'_> {
                 let name = name_at_start(after);
                 match name {
                     "" => output.push("$", None),
-                    name => self.plain(name, output)?,
+                    name => self.append_variable(name, output)?,
                 }
                 &after[name.len()..]
             };
@@ -265,20 +283,16 @@ impl Expansion<'_> {
     }
 
     /// Appends the value of the variable `name` to `output`, marked as coming from that variable.
-    /// If it is empty or unset, records that instead; for an unset one, also the position where its
-    /// value would go.
-    fn plain(&mut self, name: &str, output: &mut Text) -> Result<(), String> {
+    /// If the variable is empty or unset, records that in `output` instead.
+    fn append_variable(&mut self, name: &str, output: &mut Text) -> Result<(), String> {
         match self.value(name)? {
-            Some(value) if value.is_empty() => {
-                output.unset.push(Unset { variable: name.into(), insert_position: None })
-            }
+            Some(value) if value.is_empty() => record_no_value(output, name),
             Some(value) => output.push(&value, Some(name)),
             None => {
+                // List the name for a warning, and remember where a value would go.
                 self.unset.push(name.to_owned());
-                output.unset.push(Unset {
-                    variable: name.into(),
-                    insert_position: Some(output.text.len()),
-                });
+                let insert_position = Some(output.text.len());
+                output.unset.push(Unset { variable: name.into(), insert_position });
             }
         }
         Ok(())
@@ -293,7 +307,7 @@ impl Expansion<'_> {
             return Err(format!("`${{{inside}}}` has no variable name"));
         }
         if rest.is_empty() {
-            return self.plain(name, output);
+            return self.append_variable(name, output);
         }
 
         let operator = [":-", ":?", ":+", "-", "?", "+"]
@@ -312,14 +326,14 @@ impl Expansion<'_> {
         let value =
             self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));
         if value.as_ref().is_none_or(String::is_empty) {
-            output.unset.push(Unset { variable: name.into(), insert_position: None });
+            record_no_value(output, name);
         }
         match (operator.trim_start_matches(':'), value) {
             ("-" | "?", Some(value)) => output.push(&value, Some(name)),
-            ("-", None) | ("+", Some(_)) => self.pieces(argument, output, depth + 1)?,
+            ("-", None) | ("+", Some(_)) => self.append_expanded(argument, output, depth + 1)?,
             ("?", None) => {
                 let mut message = Text::default();
-                self.pieces(argument, &mut message, depth + 1)?;
+                self.append_expanded(argument, &mut message, depth + 1)?;
                 let message = if message.text.is_empty() {
                     "set it in .env or in your shell"
                 } else {

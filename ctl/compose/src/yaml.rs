@@ -280,11 +280,12 @@ impl Node {
     }
 }
 
-/// Reads the documents of a file.
+/// Parses the YAML documents in `text`, the content of `file`. The memory for them is charged to
+/// `budget`, so that a crafted file cannot exhaust it.
 ///
 /// # Errors
-/// The text is not valid YAML, or exceeds the limits above. The message begins with the file and
-/// line.
+/// The text is not valid YAML, or is too large or too deeply nested. The message begins with the
+/// file and line.
 pub(crate) fn parse(text: &str, file: &Rc<File>, budget: &SizeBudget) -> Result<Vec<Node>, String> {
     let reader = |text| Reader {
         parser: Parser::new_from_str(text),
@@ -295,15 +296,15 @@ pub(crate) fn parse(text: &str, file: &Rc<File>, budget: &SizeBudget) -> Result<
     };
     let mut strict = reader(text);
 
-    // Charge for flow collections in advance, because the parser buffers a whole `[…]` before it
-    // yields the first value.
+    // Charge for the values in `[…]` and `{…}` in advance, because the parser buffers them all
+    // before it yields the first. Budget errors here point to line 1.
     let punctuation_count = text.bytes().filter(|byte| b",[{".contains(byte)).count();
     budget.spend(punctuation_count * VALUE_BYTES).map_err(|error| strict.place(1).error(error))?;
 
     // Compose allows less indentation in multi-line values than YAML 1.2 does. So after a syntax
     // error, add that indentation and try again.
     let documents = strict.documents();
-    let indented = strict.is_invalid.then(|| indent::continuations(text)).flatten();
+    let indented = if strict.is_invalid { indent::continuations(text) } else { None };
     let Some(indented) = &indented else { return documents };
     budget.spend(indented.len()).map_err(|error| strict.place(1).error(error))?;
     reader(indented).documents()

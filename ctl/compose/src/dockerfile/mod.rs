@@ -1,8 +1,5 @@
 //! Converts a Dockerfile into a stack (a Compose project) with one service, so that commands also
 //! work in a folder without a Compose file.
-//!
-//! The cluster stores the variables of each deploy, so that another checkout of the project can
-//! deploy without having the same `.env`. The `VariableTracker` knows which ones it has stored.
 
 pub mod syntax;
 
@@ -12,7 +9,7 @@ use super::{
     files::Files,
     read_options::ReadOptions,
     stored::{VariableTracker, has_placeholder},
-    variables::{Variables, expand},
+    variables::{Variables, expand_ignoring_unset},
 };
 use serde_json::json;
 use std::{
@@ -58,11 +55,8 @@ pub(crate) fn as_compose(
         service["build"] = json!({ "context": ".", "args": args });
     }
 
-    // Warn about each `ARG` that has a value in the env files, but does not get it. The warning
-    // tells the user to change the options of `cluster.deploy()`, so it suits only an automatic
-    // deploy from git. Only such a deploy sets `build_args`.
-    let is_git_deploy = !build_args.is_empty();
-    if is_git_deploy {
+    // Only automatic deploys from git set `build_args`, and the warning's advice is meant for them.
+    if !build_args.is_empty() {
         warn_of_unpassed_args(files, &name, &unpassed_args, service_env);
     }
 
@@ -156,6 +150,80 @@ struct Stage {
     port: Option<u16>,
 }
 
+impl Stage {
+    /// Returns the value of a variable during the build. `ENV` takes precedence over `ARG`.
+    fn value(&self, name: &str) -> Option<String> {
+        self.env.get(name).or(self.args.get(name)).cloned()
+    }
+
+    /// Applies an `ARG` instruction with these `words`. An argument without a default takes its
+    /// value from `global_args`, the arguments before the first `FROM`.
+    fn declare_args(
+        &mut self,
+        words: &[String],
+        global_args: Option<&Values>,
+        budget: &SizeBudget,
+    ) {
+        let pair = |word: &String| match word.split_once('=') {
+            Some((name, default)) => {
+                Some((name.to_owned(), expand_or_empty(default, &|name| self.value(name), budget)))
+            }
+            None => Some((word.clone(), global_args?.get(word)?.clone())),
+        };
+        let pairs: Values = words.iter().filter_map(pair).collect();
+        self.args.extend(pairs);
+    }
+
+    /// Applies an `ENV` instruction, whose `words` are either `name value` or `name=value …`.
+    fn set_env(&mut self, words: &[String], budget: &SizeBudget) {
+        let expanded = |value: &str| expand_or_empty(value, &|name| self.value(name), budget);
+        let pairs = match words {
+            [name, value @ ..] if !name.contains('=') => {
+                Values::from([(name.clone(), expanded(&value.join(" ")))])
+            }
+            _ => (words.iter().filter_map(|word| word.split_once('=')))
+                .map(|(name, value)| (name.to_owned(), expanded(value)))
+                .collect(),
+        };
+        self.env.extend(pairs);
+    }
+
+    /// Returns the first TCP port among the `words` of an `EXPOSE` instruction. Fails if they use a
+    /// variable whose value only the cluster has.
+    fn first_exposed_port(
+        &self,
+        words: &[String],
+        service_env: &Variables,
+        budget: &SizeBudget,
+    ) -> Result<Option<u16>, String> {
+        // The app reads its port from the environment when it starts, and the service's variables
+        // override `ENV` there. They do not override a mere `ARG`.
+        let value_at_runtime = |name: &str| {
+            let is_arg = self.args.contains_key(name) && !self.env.contains_key(name);
+            if is_arg {
+                return self.value(name);
+            }
+            service_env.get(name).map(str::to_owned).or_else(|| self.value(name))
+        };
+        let ports =
+            expand_or_empty(&words.join(" "), &value_at_runtime, budget).to_ascii_lowercase();
+        if has_placeholder(&ports) {
+            return Err(format!("EXPOSE {ports} names no port"));
+        }
+        Ok(ports.split_whitespace().find_map(tcp_port))
+    }
+}
+
+/// Expands the variables in `word`. Syntax that only the builder can expand, like `${A#b}`, yields
+/// an empty string.
+fn expand_or_empty(
+    word: &str,
+    value_of: &dyn Fn(&str) -> Option<String>,
+    budget: &SizeBudget,
+) -> String {
+    expand_ignoring_unset(word, value_of, budget).map(|text| text.text).unwrap_or_default()
+}
+
 /// Finds the port of the app in the Dockerfile `text`: the first TCP port that the last stage
 /// exposes, or else the port of the stage that it is based on. Returns `None` if there is neither.
 ///
@@ -175,14 +243,8 @@ fn port(
     let mut global_args: Option<Values> = None;
     let (mut stage, mut name, mut has_exposed_port) = (Stage::default(), None, false);
 
-    // Syntax that only the builder can expand, like `${A#b}`, yields an empty string.
-    let expand_or_empty = |word: &str, value_of: &dyn Fn(&str) -> Option<String>| {
-        expand(word, value_of, budget, &mut Vec::new()).map(|text| text.text).unwrap_or_default()
-    };
-
     for words in instructions(text) {
         let Some((verb, words)) = words.split_first() else { continue };
-        let stage_value = |name: &str| stage.env.get(name).or(stage.args.get(name)).cloned();
         match verb.to_ascii_uppercase().as_str() {
             "FROM" => {
                 // Save the finished stage under its name. The new stage starts as a copy of its
@@ -190,70 +252,33 @@ fn port(
                 let global_args = global_args.get_or_insert_with(|| stage.args.clone());
                 named_stages.extend(name.take().map(|name| (name, std::mem::take(&mut stage))));
                 let mut words = words.iter().filter(|word| !word.starts_with("--"));
-                let base = words
-                    .next()
-                    .map(|word| expand_or_empty(word, &|name| global_args.get(name).cloned()));
+                let global_value = |name: &str| global_args.get(name).cloned();
+                let base = words.next().map(|word| expand_or_empty(word, &global_value, budget));
                 let base = named_stages.get(&base.unwrap_or_default().to_ascii_lowercase());
                 stage = base.cloned().unwrap_or_default();
                 let values = stage.args.iter().chain(&stage.env);
                 budget.spend(
                     values.map(|(key, content)| VALUE_BYTES + key.len() + content.len()).sum(),
                 )?;
-                (name, has_exposed_port) =
-                    (words.nth(1).map(|name| name.to_ascii_lowercase()), false);
+                name = words.nth(1).map(|name| name.to_ascii_lowercase());
+                has_exposed_port = false;
             }
             "ARG" => {
-                // An `ARG` without a default takes the value from before the first `FROM`.
-                let pair = |word: &String| match word.split_once('=') {
-                    Some((name, value)) => {
-                        Some((name.to_owned(), expand_or_empty(value, &stage_value)))
-                    }
-                    None => Some((word.clone(), global_args.as_ref()?.get(word)?.clone())),
-                };
-                let pairs: Values = words.iter().filter_map(pair).collect();
-                stage.args.extend(pairs);
-
+                stage.declare_args(words, global_args.as_ref(), budget);
                 // A build argument that is passed replaces the default.
-                for name in
-                    build_args.iter().filter(|name| words.iter().any(|word| name_of(word) == *name))
-                {
+                let is_declared = |name: &&String| words.iter().any(|word| name_of(word) == *name);
+                for name in build_args.iter().filter(is_declared) {
                     stage
                         .args
                         .extend(service_env.get(name).map(|value| (name.clone(), value.into())));
                 }
             }
-            "ENV" => {
-                // Both `ENV name value` and `ENV name=value …` are valid.
-                let pairs = match words {
-                    [name, value @ ..] if !name.contains('=') => Values::from([(
-                        name.clone(),
-                        expand_or_empty(&value.join(" "), &stage_value),
-                    )]),
-                    _ => (words.iter().filter_map(|word| word.split_once('=')))
-                        .map(|(name, value)| {
-                            (name.to_owned(), expand_or_empty(value, &stage_value))
-                        })
-                        .collect(),
-                };
-                stage.env.extend(pairs);
-            }
+            "ENV" => stage.set_env(words, budget),
             "EXPOSE" if !has_exposed_port => {
-                // The app reads its port from the environment when it starts, and the service's
-                // variables override `ENV` there. They do not override a mere `ARG`.
-                let value_at_runtime = |name: &str| {
-                    let is_arg = stage.args.contains_key(name) && !stage.env.contains_key(name);
-                    if is_arg {
-                        return stage_value(name);
-                    }
-                    service_env.get(name).map(str::to_owned).or_else(|| stage_value(name))
-                };
-                let ports =
-                    expand_or_empty(&words.join(" "), &value_at_runtime).to_ascii_lowercase();
-                if has_placeholder(&ports) {
-                    return Err(format!("EXPOSE {ports} names no port"));
+                if let Some(port) = stage.first_exposed_port(words, service_env, budget)? {
+                    stage.port = Some(port);
+                    has_exposed_port = true;
                 }
-                let first_port = ports.split_whitespace().find_map(tcp_port);
-                (stage.port, has_exposed_port) = (first_port.or(stage.port), first_port.is_some());
             }
             _ => {}
         }
@@ -282,7 +307,7 @@ pub fn images_of_dockerfile(text: &str, build_args: &BTreeMap<String, String>) -
                 .cloned()
         };
         // The last argument collects the names of unset variables, which are not needed here.
-        let text = expand(word, &value_of, &budget, &mut Vec::new());
+        let text = expand_ignoring_unset(word, &value_of, &budget);
         text.map_or_else(|_| "\0".into(), |text| text.text)
     };
     let mut args = Values::new();
@@ -341,7 +366,7 @@ pub fn steps_of_dockerfile(text: &str, build_args: &BTreeMap<String, String>) ->
         let Some((verb, words)) = step.split_first_mut() else { continue };
         for word in words.iter_mut() {
             let value_of = |name: &str| build_args.get(name).or(values.get(name)).cloned();
-            if let Ok(expanded) = expand(word, &value_of, &budget, &mut Vec::new()) {
+            if let Ok(expanded) = expand_ignoring_unset(word, &value_of, &budget) {
                 *word = expanded.text;
             }
         }

@@ -51,22 +51,24 @@ pub(crate) fn of<'a>(service: &Service<'a>) -> Option<&'a Node> {
 
 /// Converts the `build` field `node` into the service's `build` option, and validates it.
 pub(crate) fn read(service: &mut Service, node: &Node) -> Result<(), String> {
-    let mut build =
-        Options::from_iter([("context".to_owned(), json!(place_of(service, ".", &node.place)?))]);
+    let mut build = Options::from_iter([(
+        "context".to_owned(),
+        json!(resolve_location(service, ".", &node.place)?),
+    )]);
     match &node.value {
         Value::Map(map) => {
             for entry in
                 map.0.iter().filter(|entry| !entry.name.starts_with("x-") && !entry.value.is_null())
             {
                 let is_empty = |value: &Json| [json!(""), json!({}), json!([])].contains(value);
-                build.extend(
-                    option(service, entry)?
-                        .filter(|(_, value)| !is_empty(value))
-                        .map(|(name, value)| (name.to_owned(), value)),
-                );
+                if let Some((name, value)) = option(service, entry)?
+                    && !is_empty(&value)
+                {
+                    build.insert(name.to_owned(), value);
+                }
             }
         }
-        _ => build["context"] = json!(place_of(service, &node.string()?, &node.place)?),
+        _ => build["context"] = json!(resolve_location(service, &node.string()?, &node.place)?),
     }
 
     // A build with only a context is written as a plain string.
@@ -85,9 +87,10 @@ fn option(
     service: &mut Service,
     Entry { name, place: position, value }: &Entry,
 ) -> Result<Option<(&'static str, Json)>, String> {
-    let mut entries = Options::new();
     Ok(match name.as_str() {
-        "context" => Some(("context", json!(place_of(service, &value.string()?, &value.place)?))),
+        "context" => {
+            Some(("context", json!(resolve_location(service, &value.string()?, &value.place)?)))
+        }
         "dockerfile" => Some(value.string()?)
             .filter(|file| file.trim_start_matches("./") != "Dockerfile")
             .map(|file| ("dockerfile", json!(file))),
@@ -98,75 +101,14 @@ fn option(
             .map(|network| ("network", json!(network))),
         "pull" => value.boolean()?.then_some(("pull", json!(true))),
         "no_cache" => value.boolean()?.then_some(("cache", json!(false))),
-        "args" => {
-            for pair in value.pairs(&['='])? {
-                match pair.value {
-                    Some(text) if text.has_variable_values() => {
-                        entries.insert(pair.name.clone(), private(service, &pair.name, &text))
-                    }
-                    Some(text) => entries.insert(pair.name, json!(text.text)),
-                    // As in Compose, a name alone passes that variable on, if it is set.
-                    None => variable(service, &pair.name)
-                        .and_then(|value| entries.insert(pair.name, value)),
-                };
-            }
-            Some(("args", entries.into()))
+        "args" => Some(("args", arguments(service, value)?)),
+        "secrets" => {
+            let secrets = value.items()?.iter().map(|item| secret(service, item));
+            Some(("secrets", secrets.collect::<Result<Options<_, _>, _>>()?.into()))
         }
-        "secrets" => Some((
-            "secrets",
-            value
-                .items()?
-                .iter()
-                .map(|item| secret(service, item))
-                .collect::<Result<Options<_, _>, _>>()?
-                .into(),
-        )),
-        "additional_contexts" => {
-            for pair in value.pairs(&['='])? {
-                let context = pair
-                    .value
-                    .ok_or_else(|| pair.place.error("this must be like `name=./folder`"))?
-                    .text;
-
-                // `service:NAME` refers to the image of another service.
-                let context = match context.strip_prefix("service:") {
-                    Some(base_service) => {
-                        let image =
-                            service.defined("services", base_service, &pair.place)?.field("image");
-                        let default_tag =
-                            || full_name(service.shared.stack, base_service).to_ascii_lowercase();
-                        let tag = image.map(Node::string).transpose()?.unwrap_or_else(default_tag);
-                        format!("docker-image://{tag}")
-                    }
-                    None => context,
-                };
-                entries.insert(pair.name, json!(place_of(service, &context, &pair.place)?));
-            }
-            Some(("contexts", entries.into()))
-        }
-        "ssh" => {
-            let agent = |name: String, path: Option<Text>, position: &FilePosition| match path
-                .filter(|path| !path.text.is_empty())
-            {
-                Some(path) => Ok(format!("{name}={}", place_of(service, &path.text, position)?)),
-                None => Ok(name),
-            };
-            let agents = value
-                .pairs(&['='])?
-                .into_iter()
-                .map(|pair| agent(pair.name, pair.value, &pair.place));
-            Some(("ssh", json!(agents.collect::<Result<Vec<_>, String>>()?)))
-        }
-        "extra_hosts" => {
-            for pair in value.pairs(&['=', ':'])? {
-                let address = pair
-                    .value
-                    .ok_or_else(|| pair.place.error("this must be like \"name:10.0.0.9\""))?
-                    .text;
-                entries.insert(pair.name, json!(address.trim().trim_matches(['[', ']'])));
-            }
-            Some(("hosts", entries.into()))
-        }
+        "additional_contexts" => Some(("contexts", additional_contexts(service, value)?)),
+        "ssh" => Some(("ssh", ssh_agents(service, value)?)),
+        "extra_hosts" => Some(("hosts", extra_hosts(value)?)),
         "privileged" if !value.boolean()? => None,
         "entitlements"
             if value.strings()?.iter().all(|entitlement| entitlement == "network.host") =>
@@ -175,7 +117,7 @@ fn option(
         }
         "privileged" | "entitlements" => {
             let advice = "build the image yourself, send it with `disco image push`, and take \
-                       `build` out of the file";
+                          `build` out of the file";
             return Err(position.error(format!(
                 "`build.{name}` is not supported, because it gives the build control of your \
                  machine: {advice}"
@@ -192,10 +134,80 @@ fn option(
     })
 }
 
+/// Converts `build.args`. A value that comes from a variable may be confidential, so it is passed
+/// to the builder separately, and the result only refers to it.
+fn arguments(service: &mut Service, node: &Node) -> Result<Json, String> {
+    let mut arguments = Options::new();
+    for pair in node.pairs(&['='])? {
+        let value = match pair.value {
+            Some(text) if text.has_variable_values() => Some(private(service, &pair.name, &text)),
+            Some(text) => Some(json!(text.text)),
+            // As in Compose, a name alone passes that variable on, if it is set.
+            None => variable(service, &pair.name),
+        };
+        if let Some(value) = value {
+            arguments.insert(pair.name, value);
+        }
+    }
+    Ok(arguments.into())
+}
+
+/// Converts `build.additional_contexts` into a map from each name to a path or URL.
+fn additional_contexts(service: &Service, node: &Node) -> Result<Json, String> {
+    let mut contexts = Options::new();
+    for pair in node.pairs(&['='])? {
+        let context =
+            pair.value.ok_or_else(|| pair.place.error("this must be like `name=./folder`"))?.text;
+
+        // `service:NAME` refers to the image of another service.
+        let context = match context.strip_prefix("service:") {
+            Some(base_service) => {
+                let image = service.defined("services", base_service, &pair.place)?.field("image");
+                let default_tag =
+                    || full_name(service.shared.stack, base_service).to_ascii_lowercase();
+                let tag = image.map(Node::string).transpose()?.unwrap_or_else(default_tag);
+                format!("docker-image://{tag}")
+            }
+            None => context,
+        };
+        contexts.insert(pair.name, json!(resolve_location(service, &context, &pair.place)?));
+    }
+    Ok(contexts.into())
+}
+
+/// Converts `build.ssh` into a list of `NAME` or `NAME=PATH`.
+fn ssh_agents(service: &Service, node: &Node) -> Result<Json, String> {
+    let mut agents = Vec::new();
+    for pair in node.pairs(&['='])? {
+        agents.push(match pair.value.filter(|path| !path.text.is_empty()) {
+            Some(path) => {
+                format!("{}={}", pair.name, resolve_location(service, &path.text, &pair.place)?)
+            }
+            None => pair.name,
+        });
+    }
+    Ok(json!(agents))
+}
+
+/// Converts `build.extra_hosts` into a map from each host name to its address.
+fn extra_hosts(node: &Node) -> Result<Json, String> {
+    let mut hosts = Options::new();
+    for pair in node.pairs(&['=', ':'])? {
+        let address =
+            pair.value.ok_or_else(|| pair.place.error("this must be like \"name:10.0.0.9\""))?.text;
+        hosts.insert(pair.name, json!(address.trim().trim_matches(['[', ']'])));
+    }
+    Ok(hosts.into())
+}
+
 /// Converts a `location` in `build`, such as its context, for the declaration. A URL is returned as
 /// a URL. A relative path, which starts at the Compose file's folder, is made relative to the
 /// project folder, and may lead out of it with `../`.
-fn place_of(service: &Service, location: &str, position: &FilePosition) -> Result<String, String> {
+fn resolve_location(
+    service: &Service,
+    location: &str,
+    position: &FilePosition,
+) -> Result<String, String> {
     if BuildSpec::is_address(location) {
         return Ok(location.to_owned());
     }
@@ -247,9 +259,10 @@ fn variable(service: &mut Service, name: &str) -> Option<Json> {
 }
 
 /// Converts one item of `build.secrets`. Returns the id by which the Dockerfile mounts the secret,
-/// and its source: `{ file: PATH }` or `{ env: KEY }`.
+/// and where the builder finds its value: `{ file: PATH }` or `{ env: KEY }`.
 fn secret(service: &mut Service, item: &Node) -> Result<(String, Json), String> {
-    let (source, target) = match &item.value {
+    // `name` refers to the top-level `secrets`. It is also the default id.
+    let (name, id) = match &item.value {
         Value::Map(map) => {
             let source =
                 map.get("source").ok_or_else(|| item.place.error("a secret needs a `source`"))?;
@@ -257,27 +270,21 @@ fn secret(service: &mut Service, item: &Node) -> Result<(String, Json), String> 
         }
         _ => (item.string()?, None),
     };
-    let fields = match &service.defined("secrets", &source, &item.place)?.value {
+    let (file, environment) = match &service.defined("secrets", &name, &item.place)?.value {
         Value::Map(fields) => (fields.get("file"), fields.get("environment")),
         _ => (None, None),
     };
-    let value = match fields {
-        // `place_of` makes the path relative to the project folder. `file.place` is the position in
-        // the Compose file, for errors.
-        (Some(file), _) => json!({ "file": place_of(service, &file.string()?, &file.place)? }),
-        (None, Some(node)) => {
-            let name = node.string()?;
-
-            // `variable` saves the variable's value for the builder, and returns `{ env: KEY }` to
-            // refer to it. An unset variable is no error yet, because a dry run builds nothing.
-            // `disco apply` reports it.
-            variable(service, &name).unwrap_or_else(|| json!({ "env": name }))
-        }
-        (None, None) => {
-            return Err(item.place.error(format!(
-                "`{source}` in `secrets` needs a `file` or `environment` for a build"
-            )));
-        }
+    let value = if let Some(file) = file {
+        json!({ "file": resolve_location(service, &file.string()?, &file.place)? })
+    } else if let Some(environment) = environment {
+        // `variable` saves the value for the builder, and returns `{ env: KEY }`. If the variable
+        // is unset, do not fail here: a dry run builds nothing, and `disco apply` reports it.
+        let variable_name = environment.string()?;
+        variable(service, &variable_name).unwrap_or_else(|| json!({ "env": variable_name }))
+    } else {
+        return Err(item
+            .place
+            .error(format!("`{name}` in `secrets` needs a `file` or `environment` for a build")));
     };
-    Ok((target.unwrap_or(source), value))
+    Ok((id.unwrap_or(name), value))
 }

@@ -173,10 +173,13 @@ pub(crate) fn swap(service: &mut Service) -> Result<(), String> {
         return Ok(());
     }
     let memory_plus_swap = node.size()?;
+    // As in Docker, 0 means that the field is not set.
+    if memory_plus_swap == 0 {
+        return Ok(());
+    }
     let bytes = |size: &Json| size.as_u64().or_else(|| Some(parse_size(size.as_str()?)? as u64));
     match service.options.get("memory").and_then(bytes) {
-        _ if memory_plus_swap == 0 => {}
-        // No swap is the default under a limit.
+        // This forbids swapping, which Disco does anyway for a service with a memory limit.
         Some(memory) if memory == memory_plus_swap => {}
         Some(memory) if memory < memory_plus_swap => {
             service.set("swap", size(memory_plus_swap - memory))

@@ -54,6 +54,26 @@ pub(crate) fn read(service: &mut Service) {
     }
 }
 
+/// Returns the service's build, unless its context is a URL.
+fn local_build(service: &Service) -> Option<BuildSpec> {
+    let (_, build) = BuildSpec::read(service.options.get("build")?).ok()?;
+    let is_remote = BuildSpec::is_address(&build.context);
+    if is_remote { None } else { Some(build) }
+}
+
+/// Returns whether a bind mount of `service` already shows the local `path` at `target` in the
+/// container.
+fn is_bind_mounted(service: &Service, path: &Path, target: &str) -> bool {
+    // Only a source like `./src` is a path in the project. Others are volumes or paths on a node.
+    let mut bind_mounts = mounts_of(&service.options).filter(|(source, _)| source.starts_with('.'));
+    bind_mounts.any(|(source, mount_point)| {
+        let source = plain_path(&service.shared.project.join(source));
+        path.strip_prefix(source).is_ok_and(|below_source| {
+            Path::new(mount_point).join(below_source) == Path::new(target)
+        })
+    })
+}
+
 /// Parses one rule of `develop.watch`, which says what `disco up --watch` does when files under a
 /// path change. Call this after the service's `build` and mounts have been converted.
 fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
@@ -76,27 +96,21 @@ fn rule(service: &Service, node: &Node) -> Result<WatchRule, String> {
 
     // For a local build, note the context and Dockerfile: their `.dockerignore` applies to the rule
     // too.
-    let build = service.options.get("build").and_then(|build| BuildSpec::read(build).ok());
-    let build = build.filter(|(_, it)| !BuildSpec::is_address(&it.context)).map(|(_, it)| {
-        (absolute(&it.context), it.dockerfile.unwrap_or_else(|| "Dockerfile".into()))
+    let build = local_build(service).map(|build| {
+        (absolute(&build.context), build.dockerfile.unwrap_or_else(|| "Dockerfile".into()))
     });
-
-    // Check whether a bind mount already maps the watched path to the target.
-    let is_mounted = mounts_of(&service.options).any(|(source, container_path)| {
-        let mapped = path
-            .strip_prefix(absolute(source))
-            .map(|mapped| Path::new(container_path).join(mapped));
-        source.starts_with('.')
-            && mapped
-                .is_ok_and(|container_path| Some(container_path) == target.as_ref().map(Into::into))
-    });
+    let is_mounted = target.as_ref().is_some_and(|target| is_bind_mounted(service, &path, target));
     let initial_sync = node.field("initial_sync").or_else(|| node.field("x-initialSync"));
 
     Ok(WatchRule {
         service: full_name(service.shared.stack, service.name),
         rebuilds: action == "rebuild",
         restarts: action.ends_with("restart"),
-        command: command.into_iter().flat_map(|(words, _)| words).map(|word| word.text).collect(),
+        command: command
+            .into_iter()
+            .flat_map(|(words, _operator)| words)
+            .map(|word| word.text)
+            .collect(),
         syncs_at_first: initial_sync.map_or(Ok(false), Node::boolean)? && target.is_some(),
         ignored: texts("ignore")?,
         included: texts("include")?,

@@ -8,8 +8,10 @@ use serde_json::{Value as Json, json};
 
 const NVIDIA: &str = "nvidia.com/gpu";
 
-/// Converts `devices` and `gpus` into the `devices` option. Disco cannot make a device read-only,
-/// so such a request is added to `unprotected`, the protections that the service does not get.
+/// Converts `devices` and `gpus` into the `devices` option.
+///
+/// Disco cannot make a device read-only. If the file asks for that, a message is added to
+/// `service.unprotected`, which lists the requested protections that Disco cannot provide.
 pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     if let Some(node) = service.get("devices") {
         let mut devices = Vec::new();
@@ -27,8 +29,10 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     }
 
     match service.get("gpus").filter(|node| !is_empty(node)) {
+        // The long form is a list of requests, each with its own driver and count or ids.
         Some(node) if matches!(node.value, Value::List(_)) => requests(service, node),
-        Some(node) => add(service, node, Some(NVIDIA), first_cards(node)?),
+        // The short form, like `gpus: all` or `gpus: 2`, asks for the first NVIDIA cards.
+        Some(count) => add(service, count, Some(NVIDIA), first_cards(count)?),
         None => Ok(()),
     }
 }

@@ -33,10 +33,19 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
-/// Converts one `item` of the service's `secrets` or `configs`, as `section` says. Returns the path
-/// in the container, and the value for the `files` option: the content as text or as a reference to
-/// a secret, wrapped in an object if it has permissions.
-fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Json), String> {
+/// One item of a service's `secrets` or `configs`.
+struct FileRequest {
+    /// The name of the entry in the top-level `secrets` or `configs`.
+    source: String,
+    /// The absolute path in the container.
+    path: String,
+    /// The `uid`, `gid` and `mode` that the file gets.
+    permissions: Options<String, Json>,
+}
+
+/// Parses one `item` of a service's `secrets` or `configs`, as `section` says. The item is either a
+/// name, or a map with a `source`.
+fn parse_request(section: &str, item: &Node) -> Result<FileRequest, String> {
     let mut source = String::new();
     let mut target = None;
     let mut permissions = Options::new();
@@ -57,57 +66,32 @@ fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Js
         }
     }
 
-    let position = &item.place;
     let folder = if section == "secrets" { "/run/secrets/" } else { "/" };
     let path = match target {
         Some(path) if path.starts_with('/') => path,
         name => format!("{folder}{}", name.as_deref().unwrap_or(&source)),
     };
+    Ok(FileRequest { source, path, permissions })
+}
+
+/// Converts one `item` of the service's `secrets` or `configs`, as `section` says. Returns the path
+/// in the container, and the value for the `files` option: the content as text or as a reference to
+/// a secret, wrapped in an object if it has permissions.
+fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Json), String> {
+    let mut request = parse_request(section, item)?;
 
     // Get the content from the top-level `secrets` or `configs` entry.
     let secrets = service.shared.secrets;
-    let mut mounted = None;
-    for (field, value) in service.defined(section, &source, position)?.fields(&[
-        "file",
-        "environment",
-        "content",
-        "external",
-        "name",
-        "labels",
-    ])? {
-        let content = match field {
+    let definition = service.defined(section, &request.source, &item.place)?;
+    for (field, value) in
+        definition.fields(&["file", "environment", "content", "external", "name", "labels"])?
+    {
+        let (content, mounted_file) = match field {
             _ if value.is_null() => continue,
             "file" => {
-                let path = value.string()?;
-                let file = plain_path(
-                    &value.place.file.folder.join(service.at_home(&path, &value.place)?),
-                );
-                let text = service.shared.files.bytes(&file);
-
-                // Docker bind-mounts the file, so its own permissions apply where the item declares
-                // none.
-                let is_declared = |name: &String| {
-                    permissions.contains_key(if name == "adapt" { "uid" } else { name })
-                };
-                let file_permissions: Vec<_> = permissions_of(&file)
-                    .into_iter()
-                    .filter(|(name, _)| !is_declared(name))
-                    .collect();
-                permissions.extend(file_permissions);
-                let text =
-                    text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
-                mounted = Some((service.shared.files.name_of(&file), Digest::new(sha256(&text))));
-
-                // A config in UTF-8 goes into the declaration. Secrets and binary files are stored
-                // as secrets.
-                if section != "secrets"
-                    && let Ok(text) = str::from_utf8(&text)
-                {
-                    service.shared.files.record_source(&file, text);
-                    json!(text)
-                } else {
-                    secrets.keep(&source, service.name, &text)
-                }
+                let (content, mounted_file) =
+                    read_local_file(service, section, value, &mut request)?;
+                (content, Some(mounted_file))
             }
             "environment" => {
                 let name = value.string()?;
@@ -115,26 +99,19 @@ fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Js
                     .variable(&name)?
                     .or(service.shared.variables.tracker.reads_only_names().then_some(""))
                     .ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
-                secrets.variable(&name, service.name, text)
+                (secrets.variable(&name, service.name, text), None)
             }
-            "content" => secrets.value(value.text()?, service.name, &source),
+            "content" => (secrets.value(value.text()?, service.name, &request.source), None),
             "external" if section == "secrets" && value.external()?.0 => {
-                json!({ "secret": source })
+                (json!({ "secret": request.source }), None)
             }
             _ => continue,
         };
 
         // If two files have the same path in the container, the last one wins.
+        let FileRequest { path, mut permissions, .. } = request;
         service.mounted_files.retain(|file| file.target != path);
-        if let Some((source, digest)) = mounted {
-            let name = full_name(service.shared.stack, service.name);
-            service.mounted_files.push(MountedFile {
-                service: name,
-                source,
-                target: path.clone(),
-                digest,
-            });
-        }
+        service.mounted_files.extend(mounted_file);
 
         if permissions.is_empty() {
             return Ok((path, content));
@@ -142,8 +119,49 @@ fn file(service: &mut Service, section: &str, item: &Node) -> Result<(String, Js
         permissions.insert("content".to_owned(), content);
         return Ok((path, permissions.into()));
     }
-    Err(position
+    let source = request.source;
+    Err(item
+        .place
         .error(format!("`{source}` in `{section}` needs a `file`, `environment` or `content`")))
+}
+
+/// Reads the local file that `path_node` names for `request`. Returns its content, as text or as a
+/// reference to a secret, and a description of the mount that Docker would make.
+fn read_local_file(
+    service: &Service,
+    section: &str,
+    path_node: &Node,
+    request: &mut FileRequest,
+) -> Result<(Json, MountedFile), String> {
+    let position = &path_node.place;
+    let path = path_node.string()?;
+    let file = plain_path(&position.file.folder.join(service.expand_tilde(&path, position)?));
+    let bytes = service.shared.files.bytes(&file);
+
+    // Docker bind-mounts the file, so its own permissions apply where the request declares none.
+    let is_declared = |name: &String| {
+        request.permissions.contains_key(if name == "adapt" { "uid" } else { name })
+    };
+    let file_permissions: Vec<_> =
+        permissions_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
+    request.permissions.extend(file_permissions);
+
+    let bytes = bytes.map_err(|e| position.error(format!("cannot read {path}: {e}")))?;
+    let mounted_file = MountedFile {
+        service: full_name(service.shared.stack, service.name),
+        source: service.shared.files.name_of(&file),
+        target: request.path.clone(),
+        digest: Digest::new(sha256(&bytes)),
+    };
+
+    // A config in UTF-8 goes into the declaration. Secrets and binary files are stored as secrets.
+    if section != "secrets"
+        && let Ok(text) = str::from_utf8(&bytes)
+    {
+        service.shared.files.record_source(&file, text);
+        return Ok((json!(text), mounted_file));
+    }
+    Ok((service.shared.secrets.keep(&request.source, service.name, &bytes), mounted_file))
 }
 
 /// Returns the mode of a local secret or config file, and its owner if it is not world-readable.

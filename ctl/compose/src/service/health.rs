@@ -66,17 +66,17 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 
 /// Returns the command of the check. `None` disables all checks, including the image's own.
 fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
-    let shell = |script: &Text| Some(vec![Text::new("/bin/sh"), Text::new("-c"), script.clone()]);
-    let words = match &node.value {
-        Value::Text(script) => return Ok(shell(script)),
-        _ => node.words()?.0,
-    };
+    let shell_command = |script: &Text| vec![Text::new("/bin/sh"), Text::new("-c"), script.clone()];
+    if let Value::Text(script) = &node.value {
+        return Ok(Some(shell_command(script)));
+    }
+    let (words, _shell_operator) = node.words()?;
     match (words.first().map(|word| word.text.as_str()), &words[..]) {
         (Some("NONE"), _) => Ok(None),
         (Some("CMD"), [_, command @ ..]) if !command.is_empty() => Ok(Some(command.to_vec())),
         // Docker gives all words to `sh -c`, so only the first one is the script.
-        (Some("CMD-SHELL"), [_, script, more @ ..]) => {
-            Ok(shell(script).map(|words| [&words, more].concat()))
+        (Some("CMD-SHELL"), [_, script, arguments @ ..]) => {
+            Ok(Some([&shell_command(script), arguments].concat()))
         }
         _ => Err(node
             .place
@@ -92,7 +92,7 @@ fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
         return command.into_iter().map(|word| word.text).collect();
     }
     let name = format!("{}-{VARIABLE}", service.name);
-    let secret = service.shared.secrets.keep_script(&name, service.name, &command);
+    let secret = service.shared.secrets.store_script(&name, service.name, &command);
     let environment = service.options.entry("env").or_insert_with(|| Json::Object(Options::new()));
     environment[VARIABLE] = secret;
     json!(["/bin/sh", "-c", format!("eval \"${VARIABLE}\"")])

@@ -44,28 +44,28 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
             return Err(service.place.error(message));
         }
     }
-    // A `pull_policy` like `always` or `missing` prefers the registry's image to building one.
-    let (policy, prefers_registry) = policy(service)?;
+    service.image = summary(service, name)?;
+    Ok(())
+}
 
-    // No valid image name has spaces, control characters or non-ASCII characters. Treat such a name
-    // as absent here, so that it is not used as a tag or looked up in a registry in place of the
-    // build.
+/// Describes the image of `service` for the commands that decide whether to pull or build it.
+/// `name` is the Compose field `image`. Call this after the option `build` has been set.
+fn summary(service: &Service, name: Option<String>) -> Result<ServiceImage, String> {
+    let Pulling { policy, prefers_registry } = pull_policy(service)?;
+    // A name with spaces, control characters or non-ASCII characters cannot be pulled or tagged.
     let name = name.filter(|name| name.chars().all(|c| c.is_ascii_graphic()));
-    // This summary is not an option, and stays on the client. Commands use it to decide whether to
-    // pull or build.
-    service.image = ServiceImage {
+    // A service that only uses another service's image does not count as building it.
+    let has_own_build = service.get("build").is_some();
+    Ok(ServiceImage {
         service: full_name(service.shared.stack, service.name),
-        // In the example above, both services now have the option `build`. Record it only for
-        // `web`, which has the Compose field itself.
-        build: service.get("build").and(service.options.get("build").cloned()),
+        build: service.options.get("build").filter(|_| has_own_build).cloned(),
         prefers_registry_image: prefers_registry && name.is_some(),
         is_always_built: service
             .get("pull_policy")
             .is_some_and(|node| node.string().is_ok_and(|word| word == "build")),
         name,
         policy,
-    };
-    Ok(())
+    })
 }
 
 /// Returns the image of a service whose profile is inactive, and the private values that its build
@@ -80,30 +80,43 @@ pub(crate) fn of_inactive(
     Some((service.image, service.build_values))
 }
 
-/// Parses `pull_policy`. Returns the policy, and whether a registry's image is preferred to a
-/// build. An unknown value causes only a warning.
-///
-/// The policy `None` is Disco's default: each deploy asks the registry for the tag, and keeps the
-/// current image if there is no answer.
-fn policy(service: &Service) -> Result<(Option<PullPolicy>, bool), String> {
-    let Some(node) = service.get("pull_policy") else { return Ok((None, false)) };
+/// What a `pull_policy` means for Disco.
+struct Pulling {
+    /// Restricts pulling. Without a restriction, each deploy asks the registry for the tag, and
+    /// keeps the current image if there is no answer.
+    policy: Option<PullPolicy>,
+    /// Whether a registry's image is preferred to a build.
+    prefers_registry: bool,
+}
+
+impl Pulling {
+    const DEFAULT: Pulling = Pulling { policy: None, prefers_registry: false };
+    const ALWAYS: Pulling = Pulling { policy: None, prefers_registry: true };
+    const IF_MISSING: Pulling =
+        Pulling { policy: Some(PullPolicy::Missing), prefers_registry: true };
+    const NEVER: Pulling = Pulling { policy: Some(PullPolicy::Never), prefers_registry: false };
+}
+
+/// Parses the service's `pull_policy`. An unknown value causes only a warning.
+fn pull_policy(service: &Service) -> Result<Pulling, String> {
+    let Some(node) = service.get("pull_policy") else { return Ok(Pulling::DEFAULT) };
     let word = node.string()?;
     Ok(match word.as_str() {
-        "always" => (None, true),
-        "missing" | "if_not_present" => (Some(PullPolicy::Missing), true),
-        "never" => (Some(PullPolicy::Never), false),
+        "always" => Pulling::ALWAYS,
+        "missing" | "if_not_present" => Pulling::IF_MISSING,
+        "never" => Pulling::NEVER,
         // `build` does not restrict pulling. It only says to build rather than use a registry.
-        "build" | "" => (None, false),
+        "build" | "" => Pulling::DEFAULT,
         _ if ["daily", "weekly", "refresh"].contains(&&*word) || word.starts_with("every_") => {
             let warning = format!("`pull_policy: {word}` of `{}` counts as `always`", service.name);
             service.shared.notes.warn(&node.place, warning);
-            (None, true)
+            Pulling::ALWAYS
         }
         _ => {
             let valid_values = "always, missing, never or build";
             let warning = format!("`pull_policy: {word}` has no effect: write {valid_values}");
             service.shared.notes.warn(&node.place, warning);
-            (None, false)
+            Pulling::DEFAULT
         }
     })
 }

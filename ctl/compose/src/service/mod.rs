@@ -58,34 +58,34 @@ enum Effect {
     /// The field has no effect, and the service works as intended without it.
     None,
     /// The field has no effect. A warning with this text says why.
-    Lost(&'static str),
+    Warned(&'static str),
     /// The field is refused, because the service would not work without it. This text gives the
     /// reason.
     Refused(&'static str),
 }
-use Effect::{Lost, None as NoEffect, Read, Refused};
+use Effect::{None as NoEffect, Read, Refused, Warned};
 
 const FIELDS: &[(&str, Effect)] = &[
-    ("annotations", Lost("annotations have no effect")),
+    ("annotations", Warned("annotations have no effect")),
     ("attach", NoEffect),
-    ("blkio_config", Lost("Disco does not limit disk I/O")),
+    ("blkio_config", Warned("Disco does not limit disk I/O")),
     ("build", Read),
     ("cap_add", Read),
     ("cap_drop", Read),
-    ("cgroup", Lost("tasks have control groups of their own")),
-    ("cgroup_parent", Lost("tasks have control groups of their own")),
+    ("cgroup", Warned("tasks have control groups of their own")),
+    ("cgroup_parent", Warned("tasks have control groups of their own")),
     ("command", Read),
     ("configs", Read),
     ("container_name", Read),
-    ("cpu_count", Lost("use `cpus`")),
-    ("cpu_percent", Lost("use `cpus`")),
-    ("cpu_period", Lost("use `cpus`")),
-    ("cpu_quota", Lost("use `cpus`")),
-    ("cpu_rt_period", Lost("there is no real-time scheduling")),
-    ("cpu_rt_runtime", Lost("there is no real-time scheduling")),
+    ("cpu_count", Warned("use `cpus`")),
+    ("cpu_percent", Warned("use `cpus`")),
+    ("cpu_period", Warned("use `cpus`")),
+    ("cpu_quota", Warned("use `cpus`")),
+    ("cpu_rt_period", Warned("there is no real-time scheduling")),
+    ("cpu_rt_runtime", Warned("there is no real-time scheduling")),
     ("cpu_shares", NoEffect),
     ("cpus", Read),
-    ("cpuset", Lost("tasks may use every core")),
+    ("cpuset", Warned("tasks may use every core")),
     ("credential_spec", Refused("it is for Windows")),
     ("depends_on", Read),
     ("deploy", Read),
@@ -109,20 +109,20 @@ const FIELDS: &[(&str, Effect)] = &[
     ("image", Read),
     ("init", Read),
     ("ipc", Read),
-    ("isolation", Lost("it is for Windows")),
-    ("label_file", Lost("write them in `labels`")),
+    ("isolation", Warned("it is for Windows")),
+    ("label_file", Warned("write them in `labels`")),
     ("labels", Read),
     ("links", Read),
     ("logging", Read),
-    ("mac_address", Lost("the node chooses the hardware address")),
+    ("mac_address", Warned("the node chooses the hardware address")),
     ("mem_limit", Read),
     ("mem_reservation", Read),
-    ("mem_swappiness", Lost("the node decides about swapping")),
+    ("mem_swappiness", Warned("the node decides about swapping")),
     ("memswap_limit", Read),
     ("models", Refused("Disco does not run language models")),
     ("network_mode", Read),
     ("networks", Read),
-    ("oom_kill_disable", Lost("the kernel kills a task that uses too much memory")),
+    ("oom_kill_disable", Warned("the kernel kills a task that uses too much memory")),
     ("oom_score_adj", Read),
     ("pid", Read),
     ("pids_limit", Read),
@@ -134,7 +134,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("profiles", NoEffect),
     ("provider", Refused("only `docker compose` can call other programs for a service")),
     ("pull_policy", Read),
-    ("pull_refresh_after", Lost("`disco apply` looks for the newest image")),
+    ("pull_refresh_after", Warned("`disco apply` looks for the newest image")),
     ("read_only", Read),
     ("restart", Read),
     ("runtime", Read),
@@ -145,15 +145,15 @@ const FIELDS: &[(&str, Effect)] = &[
     ("stdin_open", Read),
     ("stop_grace_period", Read),
     ("stop_signal", Read),
-    ("storage_opt", Lost("the size of a container's files has no limit")),
+    ("storage_opt", Warned("the size of a container's files has no limit")),
     ("sysctls", Read),
     ("tmpfs", Read),
     ("tty", Read),
     ("ulimits", Read),
     ("use_api_socket", Refused("mount /var/run/docker.sock")),
     ("user", Read),
-    ("userns_mode", Lost("containers use the user namespace of their node")),
-    ("uts", Lost("a container has a host name of its own")),
+    ("userns_mode", Warned("containers use the user namespace of their node")),
+    ("uts", Warned("a container has a host name of its own")),
     ("volumes", Read),
     ("volumes_from", Read),
     ("working_dir", Read),
@@ -291,6 +291,8 @@ pub(crate) fn declare<'a>(
 }
 
 impl<'a> Service<'a> {
+    /// Starts the conversion of `entry`, one service in the Compose file. Everything after `fields`
+    /// is a result. Those start empty, and the functions that convert the fields fill them in.
     fn new(shared: &'a StackContext<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
         let Value::Map(fields) = &entry.value.value else {
             return Err(entry
@@ -323,9 +325,9 @@ impl<'a> Service<'a> {
         if self.options.contains_key("ports") { None } else { ports::only(self) }
     }
 
-    /// Checks each field of the service against `FIELDS`. Warns about those that have no effect,
-    /// and fails on unknown or unsupported ones. A known field with an empty value is always
-    /// accepted.
+    /// Checks each field of the service against `FIELDS`. Accepts the supported and the harmless
+    /// ones, warns about those whose effect is lost, and fails on unknown or refused ones. A known
+    /// field with an empty value is always accepted.
     fn check(&self) -> Result<(), String> {
         for Entry { name, place: position, value } in
             self.fields.0.iter().filter(|entry| !entry.name.starts_with("x-"))
@@ -333,7 +335,7 @@ impl<'a> Service<'a> {
             match FIELDS.iter().find(|(field_name, _)| field_name == name) {
                 Some((_, Read | NoEffect)) => {}
                 Some(_) if is_empty(value) => {}
-                Some((_, Lost(reason))) => self
+                Some((_, Warned(reason))) => self
                     .shared
                     .notes
                     .warn(position, format!("`{name}` of `{}` has no effect: {reason}", self.name)),
@@ -485,7 +487,7 @@ impl<'a> Service<'a> {
     }
 
     /// Replaces a `~` at the start of a path.
-    fn at_home(&self, path: &str, position: &FilePosition) -> Result<String, String> {
+    fn expand_tilde(&self, path: &str, position: &FilePosition) -> Result<String, String> {
         let Some(rest) =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'))
         else {
@@ -501,8 +503,10 @@ impl<'a> Service<'a> {
     /// Converts a path in the Compose file to the path for the declaration. In the result, `./data`
     /// is relative to the folder of cluster.js, and `/srv/data` is a path on the node.
     fn path(&self, written_path: &str, position: &FilePosition) -> Result<String, String> {
-        let path = plain_path(&position.file.folder.join(self.at_home(written_path, position)?));
-        match path.strip_prefix(self.shared.project) {
+        let path =
+            plain_path(&position.file.folder.join(self.expand_tilde(written_path, position)?));
+        let project_folder = self.shared.project;
+        match path.strip_prefix(project_folder) {
             Ok(inside) => Ok(format!("./{}", inside.display())),
             Err(_) if written_path.starts_with(['/', '~']) => Ok(path.display().to_string()),
             Err(_) => {
@@ -514,8 +518,7 @@ impl<'a> Service<'a> {
                         path.strip_prefix(folder).ok()?.display()
                     ))
                 };
-                self.shared
-                    .project
+                project_folder
                     .ancestors()
                     .enumerate()
                     .find_map(relative_to)

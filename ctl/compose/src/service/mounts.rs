@@ -60,22 +60,24 @@ enum Named {
     Nfs(NfsShare),
 }
 
+/// The options `volumes`, `tmpfs` and `shared_tmpfs` of a declaration, while they are collected.
+#[derive(Default)]
+struct Converted {
+    volumes: Vec<Json>,
+    tmpfs: Vec<String>,
+    shared_tmpfs: Vec<String>,
+}
+
 /// Converts `volumes`, `tmpfs` and `volumes_from` into the declaration's mounts. Also records the
 /// anonymous volumes, the volumes that other projects may share, and the mounted project paths.
 pub(crate) fn read(service: &mut Service) -> Result<(), String> {
-    let mut volumes = Vec::new();
-    let mut tmpfs = Vec::new();
-    let mut shared_tmpfs = Vec::new();
     let mut mounts = Vec::new();
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
-        mounts.push((
-            item,
-            if let Value::Map(_) = item.value {
-                long(service, item)?
-            } else {
-                short(service, &item.place, &item.string()?)?
-            },
-        ));
+        let mount = match item.value {
+            Value::Map(_) => long(service, item)?,
+            _ => short(service, &item.place, &item.string()?)?,
+        };
+        mounts.push((&item.place, mount));
     }
 
     // Of two mounts at one path, the last one counts.
@@ -84,141 +86,18 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         .enumerate()
         .map(|(index, (_, mount))| (Path::new(&mount.target), index))
         .collect();
-    for (_, (item, mount)) in mounts
-        .iter()
-        .enumerate()
-        .filter(|(index, (_, mount))| last_index_by_target[Path::new(&mount.target)] == *index)
-    {
-        if !mount.target.starts_with('/') {
-            return Err(item
-                .place
-                .error(format!("`{}` is not an absolute path in the container", mount.target)));
+    let mut converted = Converted::default();
+    for (index, (position, mount)) in mounts.iter().enumerate() {
+        if last_index_by_target[Path::new(&mount.target)] == index {
+            convert(service, mount, position, &mut converted)?;
         }
-        if mount.kind.as_deref() == Some("tmpfs") {
-            let options: Vec<&str> = mount
-                .options
-                .iter()
-                .map(String::as_str)
-                .chain(mount.read_only.then_some("ro"))
-                .collect();
-            tmpfs.push(in_memory(&mount.target, &options.join(","), &item.place)?);
-            continue;
-        }
-
-        // Resolve the source: Docker's socket, a host path, an anonymous volume or a named volume.
-        let is_path =
-            mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
-        let mut binds = mount.binds.clone();
-        let with_subpath = |path: String| match &mount.subpath {
-            Some(subpath) => format!("{}/{subpath}", path.trim_end_matches('/')),
-            None => path,
-        };
-        let source = match &*mount.source {
-            path if is_socket(path) && path.starts_with('/') => {
-                // A socket works the same if it is mounted read-only, and then does not count as
-                // data that pins the service to its node.
-                volumes.push(json!(format!("{path}:{}:ro", mount.target)));
-                continue;
-            }
-            path if is_path => service.path(path, &item.place)?,
-            "" => {
-                let service_name = full_name(service.shared.stack, service.name);
-                let name = fitting(format!("{service_name}{}", plain_name(&mount.target)));
-                service.anonymous_volumes.push(AnonymousVolume {
-                    service: service_name,
-                    name: name.clone(),
-                    filled_from: (!mount.no_copy).then(|| mount.target.clone()),
-                });
-                name
-            }
-            name => match volume(service, name, &item.place)? {
-                Named::Folder(path) => {
-                    // A named volume that binds a folder gets the image's files, like any volume.
-                    binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
-                    binds.extend(mount.subpath.is_some().then_some(BindOption::NoCreate));
-                    with_subpath(path)
-                }
-                Named::Volume(volume_name, is_shared) => {
-                    let volume_name = fitting(volume_name);
-                    let node = service.defined("volumes", name, &item.place)?;
-                    let options = super::x_disco::of_volume(service, node)?;
-                    service
-                        .volume_options
-                        .extend(options.map(|options| (volume_name.clone(), options)));
-                    service.shared_volumes.extend(is_shared.then(|| volume_name.clone()));
-                    volume_name
-                }
-                Named::Nfs(share) => {
-                    volumes
-                        .push(json!({ "nfs": with_subpath(share.source), "at": mount.target, "options": share.options, "read_only": mount.read_only }));
-                    continue;
-                }
-                Named::InMemory(options) => {
-                    let mounts_volume = |other: &&Entry| {
-                        texts_in(other, &["volumes"])
-                            .iter()
-                            .any(|text| text.split([':', '=']).any(|part| part == name))
-                    };
-                    if mount.subpath.is_some() {
-                        return Err(item
-                            .place
-                            .error("a tmpfs begins empty, so it has no `subpath`"));
-                    }
-
-                    // Services that mount the same tmpfs volume share it, except a service that
-                    // runs on every node.
-                    let is_shared = service.all().iter().filter(mounts_volume).count() > 1;
-                    let mode = service.get("deploy").and_then(|deploy| deploy.field("mode"));
-                    if is_shared && mode.is_some_and(|mode| mode.string() == Ok("global".into())) {
-                        let warning = format!(
-                            "`{}` runs on each node, so it gets a tmpfs of its own for `{name}`",
-                            service.name
-                        );
-                        service.shared.notes.warn(&item.place, warning);
-                    } else if is_shared {
-                        let volume = full_name(service.shared.stack, name);
-                        let mode = if mount.read_only { ":ro" } else { "" };
-                        shared_tmpfs.push(format!("{volume}:{}{mode}", mount.target));
-                    }
-                    tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
-                    continue;
-                }
-            },
-        };
-
-        if source.starts_with('.') {
-            service.mounts.push((source.clone(), item.place.to_string()));
-        }
-        if mount.binds.contains(&BindOption::NoCreate)
-            && source.starts_with('.')
-            && !service.shared.project.join(&source).exists()
-        {
-            return Err(item.place.error(format!(
-                "{} does not exist, and `create_host_path` is false",
-                mount.source
-            )));
-        }
-
-        // Write the mount as `SOURCE:TARGET:OPTIONS`.
-        let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")]
-            .into_iter()
-            .filter_map(|(is_set, word)| is_set.then_some(word));
-        let mut options: Vec<String> = flags.map(str::to_owned).collect();
-        if source.starts_with(['.', '/']) {
-            options.extend(binds.iter().map(|option| option.as_str().to_owned()));
-        } else if let Some(subpath) = &mount.subpath {
-            options.push(format!("subpath={subpath}"));
-        }
-        volumes.push(
-            format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into(),
-        );
     }
-
     for (position, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
-        tmpfs.push(in_memory(path, options, position)?);
+        converted.tmpfs.push(in_memory(path, options, position)?);
     }
 
+    let Converted { volumes, tmpfs, shared_tmpfs } = converted;
     if !volumes.is_empty() {
         service.set("volumes", volumes);
     }
@@ -229,6 +108,164 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         service.set("tmpfs", tmpfs);
     }
     service.get("volumes_from").map_or(Ok(()), |node| volumes_from(service, node))
+}
+
+/// Adds `mount`, one entry of `volumes`, to `converted`. It is a tmpfs, Docker's socket, a path on
+/// the host, an anonymous volume or a named volume.
+fn convert(
+    service: &mut Service,
+    mount: &Mount,
+    position: &FilePosition,
+    converted: &mut Converted,
+) -> Result<(), String> {
+    let Mount { source, target, .. } = mount;
+    if !target.starts_with('/') {
+        return Err(position.error(format!("`{target}` is not an absolute path in the container")));
+    }
+
+    if mount.kind.as_deref() == Some("tmpfs") {
+        let options = mount.options.iter().map(String::as_str);
+        let options: Vec<&str> = options.chain(mount.read_only.then_some("ro")).collect();
+        converted.tmpfs.push(in_memory(target, &options.join(","), position)?);
+    } else if is_socket(source) && source.starts_with('/') {
+        // A socket works the same if it is mounted read-only, and then does not count as data that
+        // pins the service to its node.
+        converted.volumes.push(json!(format!("{source}:{target}:ro")));
+    } else if source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind") {
+        let path = service.path(source, position)?;
+        converted.volumes.push(volume_entry(service, &path, mount, &mount.binds, position)?);
+    } else if source.is_empty() {
+        let name = add_anonymous_volume(service, mount);
+        converted.volumes.push(volume_entry(service, &name, mount, &mount.binds, position)?);
+    } else {
+        convert_named_volume(service, mount, position, converted)?;
+    }
+    Ok(())
+}
+
+/// Records the anonymous volume of `mount`, and returns the name that it gets: the service's name,
+/// followed by the path in the container.
+fn add_anonymous_volume(service: &mut Service, mount: &Mount) -> String {
+    let service_name = full_name(service.shared.stack, service.name);
+    let name = fitting(format!("{service_name}{}", plain_name(&mount.target)));
+    service.anonymous_volumes.push(AnonymousVolume {
+        service: service_name,
+        name: name.clone(),
+        filled_from: (!mount.no_copy).then(|| mount.target.clone()),
+    });
+    name
+}
+
+/// Adds `mount`, whose source names an entry of the top-level `volumes`, to `converted`. That entry
+/// can define an ordinary volume, a folder, an NFS share or a tmpfs.
+fn convert_named_volume(
+    service: &mut Service,
+    mount: &Mount,
+    position: &FilePosition,
+    converted: &mut Converted,
+) -> Result<(), String> {
+    let with_subpath = |path: String| match &mount.subpath {
+        Some(subpath) => format!("{}/{subpath}", path.trim_end_matches('/')),
+        None => path,
+    };
+    let entry = match volume(service, &mount.source, position)? {
+        Named::Folder(path) => {
+            // A named volume that binds a folder gets the image's files, like any volume.
+            let mut binds = mount.binds.clone();
+            binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
+            binds.extend(mount.subpath.is_some().then_some(BindOption::NoCreate));
+            volume_entry(service, &with_subpath(path), mount, &binds, position)?
+        }
+        Named::Volume(name, is_shared) => {
+            let name = fitting(name);
+            let definition = service.defined("volumes", &mount.source, position)?;
+            let options = super::x_disco::of_volume(service, definition)?;
+            service.volume_options.extend(options.map(|options| (name.clone(), options)));
+            service.shared_volumes.extend(is_shared.then(|| name.clone()));
+            volume_entry(service, &name, mount, &mount.binds, position)?
+        }
+        Named::Nfs(share) => json!({
+            "nfs": with_subpath(share.source),
+            "at": mount.target,
+            "options": share.options,
+            "read_only": mount.read_only,
+        }),
+        Named::InMemory(options) => {
+            return convert_tmpfs_volume(service, mount, &options, position, converted);
+        }
+    };
+    converted.volumes.push(entry);
+    Ok(())
+}
+
+/// Adds `mount`, whose named volume is a tmpfs with these `options`, to `converted`. Services that
+/// mount the same tmpfs volume share it, except a service that runs on every node.
+fn convert_tmpfs_volume(
+    service: &Service,
+    mount: &Mount,
+    options: &str,
+    position: &FilePosition,
+    converted: &mut Converted,
+) -> Result<(), String> {
+    if mount.subpath.is_some() {
+        return Err(position.error("a tmpfs begins empty, so it has no `subpath`"));
+    }
+    let name = mount.source.as_str();
+    let mounts_volume = |other: &&Entry| {
+        texts_in(other, &["volumes"])
+            .iter()
+            .any(|text| text.split([':', '=']).any(|part| part == name))
+    };
+    let is_shared = service.all().iter().filter(mounts_volume).count() > 1;
+    let mode = service.get("deploy").and_then(|deploy| deploy.field("mode"));
+    if is_shared && mode.is_some_and(|mode| mode.string() == Ok("global".into())) {
+        let warning = format!(
+            "`{}` runs on each node, so it gets a tmpfs of its own for `{name}`",
+            service.name
+        );
+        service.shared.notes.warn(position, warning);
+    } else if is_shared {
+        let volume = full_name(service.shared.stack, name);
+        let suffix = if mount.read_only { ":ro" } else { "" };
+        converted.shared_tmpfs.push(format!("{volume}:{}{suffix}", mount.target));
+    }
+    converted.tmpfs.push(in_memory(&mount.target, options, position)?);
+    Ok(())
+}
+
+/// Writes `mount` as `SOURCE:TARGET:OPTIONS`. `source` is the resolved volume name or path, and
+/// `binds` are the options for a path. Also records a path in the project, like `./data`.
+///
+/// # Errors
+/// Such a path does not exist, and the mount forbids creating it.
+fn volume_entry(
+    service: &mut Service,
+    source: &str,
+    mount: &Mount,
+    binds: &[BindOption],
+    position: &FilePosition,
+) -> Result<Json, String> {
+    if source.starts_with('.') {
+        service.mounts.push((source.to_owned(), position.to_string()));
+        let must_exist = mount.binds.contains(&BindOption::NoCreate);
+        if must_exist && !service.shared.project.join(source).exists() {
+            return Err(position.error(format!(
+                "{} does not exist, and `create_host_path` is false",
+                mount.source
+            )));
+        }
+    }
+
+    let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")]
+        .into_iter()
+        .filter_map(|(is_set, word)| is_set.then_some(word));
+    let mut options: Vec<String> = flags.map(str::to_owned).collect();
+    if source.starts_with(['.', '/']) {
+        options.extend(binds.iter().map(|option| option.as_str().to_owned()));
+    } else if let Some(subpath) = &mount.subpath {
+        options.push(format!("subpath={subpath}"));
+    }
+    Ok(format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into())
 }
 
 /// Converts `volumes_from`, whose items are `SERVICE`, `SERVICE:ro` or `SERVICE:rw`. The service

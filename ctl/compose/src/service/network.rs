@@ -37,10 +37,10 @@ pub(crate) fn read<'a>(service: &mut Service<'a>) -> Result<Option<&'a str>, Str
     Ok(None)
 }
 
-/// Handles a `network_mode` like `service:NAME`, and returns that `NAME`.
+/// Handles a `network_mode` like `service:NAME`, which makes `service` use another service's
+/// network. Returns `NAME`, so that the caller can make `service` start after it.
 ///
-/// Such references can form a chain. If `a` refers to `b`, and `b` to `c`, then `a` is configured
-/// to use the network of `c`, and the result is `b`.
+/// `NAME` may itself use a third service's network. `service` then joins the end of that chain.
 fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> {
     let first = named(service, mode)?;
     let mut owner = first;
@@ -58,6 +58,7 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
         if owner_mode == "host" {
             service.set("network", owner_mode);
         } else {
+            // The owner is often a VPN client, but Disco's DNS queries would not go through it.
             warn_if_dns_bypasses_vpn(service, owner, &mode.place);
             let owner_name = full_name(service.shared.stack, &owner.name);
             service.set("network", format!("service:{owner_name}"));
@@ -164,18 +165,16 @@ fn join(service: &mut Service) -> Result<(), String> {
 /// Notes whether `network`, which `service` joins, may also contain containers of other projects.
 fn record_sharing(service: &mut Service, network: &Network) {
     // In a cluster, only an external network is open to other projects. When Disco replaces Docker
-    // on the user's own machine, every network is, because network names are global there. (The
-    // field `shared` is unrelated to this: it holds the settings of the whole stack.)
-    let are_names_global = service.shared.is_on_machine;
-    if network.is_external || are_names_global {
+    // on the user's own machine, every network is, because network names are global there.
+    let replaces_local_docker = service.shared.is_on_machine;
+    if network.is_external || replaces_local_docker {
         service.shared_networks.push(network.name.clone());
     }
 
-    // Suppose that the service has Traefik labels, and joins the network `proxy`, in which another
-    // project runs Traefik. The labels are then meant for that Traefik, and Disco should not turn
-    // them into routes of its own. Such a network is external or has an explicit `name`, so
-    // remember the first of these for the code that converts the labels.
-    if service.first_named_network.is_none() && (network.is_external || network.is_named) {
+    // Another project may run Traefik in a network with a well-known name, like `proxy`. Remember
+    // one such network, because the service's Traefik labels may be meant for that Traefik.
+    let has_well_known_name = network.is_external || network.is_named;
+    if has_well_known_name && service.first_named_network.is_none() {
         service.first_named_network = Some(network.name.clone());
     }
 }

@@ -11,13 +11,14 @@ use serde_json::{Map as Options, json};
 /// names, if any.
 pub(crate) fn read(service: &mut Service, network_owner: Option<&str>) -> Result<(), String> {
     // Convert `depends_on`. That returns the dependencies that have `restart: true`.
-    let mut restart_with = after(service)?;
+    let mut restart_with = read_depends_on(service)?;
     let mut targets = Vec::from_iter(network_owner);
     // Aliases have no effect if `network_mode` leaves the service without a network of its own.
     // `network_field` then warns, and returns `None`.
     let can_link = service.network_field("links").is_some();
     for (position, text) in service.get("links").map_or(Ok(Vec::new()), Node::texts)? {
         let (target, alias) = text.text.split_once(':').unwrap_or((&text.text, &text.text));
+        // Fail if the linked service does not exist or will not be started.
         service.must_run(target, position)?;
         if can_link && alias != service.name && is_link_name(alias) {
             service.set_in("links", alias, full_name(service.shared.stack, target));
@@ -41,7 +42,7 @@ pub(crate) fn read(service: &mut Service, network_owner: Option<&str>) -> Result
 
 /// Converts `depends_on` into the `after` option, and returns the dependencies with `restart:
 /// true`. Ignores dependencies that have zero replicas, and helpers like Traefik that Disco skips.
-fn after(service: &mut Service) -> Result<Vec<String>, String> {
+fn read_depends_on(service: &mut Service) -> Result<Vec<String>, String> {
     let Some(node) = service.get("depends_on") else { return Ok(Vec::new()) };
     let has_no_replicas = |other: &Entry| {
         let replicas = other

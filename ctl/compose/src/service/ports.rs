@@ -14,7 +14,7 @@ use std::{
 const PORT_BYTES: usize = 1024;
 
 /// With these for a port, the node chooses one.
-const ANY: [&str; 2] = ["", "0"];
+const ANY_PORT: [&str; 2] = ["", "0"];
 
 /// The UDP ports of SSDP, WS-Discovery and mDNS.
 const MULTICAST: [u16; 3] = [1900, 3702, 5353];
@@ -50,62 +50,14 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     let mut has_explicit_loopback = false;
     for item in node.items()? {
         let entry = published(item)?;
-        let address = entry.address.as_deref().map(|address| {
-            address
-                .trim_matches(['[', ']'])
-                .parse::<IpAddr>()
-                .map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
-        });
-        let bind_address = address.transpose()?.filter(|address| !address.is_unspecified());
-        if !is_kept(service, &entry, bind_address) {
+        let written_address = specific_address(&entry)?;
+        if !is_kept(service, &entry, written_address) {
             continue;
         }
-
-        // With `ports: "localhost"` in the import, bind to 127.0.0.1 unless the entry names a
-        // specific address. Warn if it explicitly asked for all addresses.
-        let defaults_to_localhost =
-            service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
-        if defaults_to_localhost && bind_address.is_none() && entry.address.is_some() {
-            let port = entry.inside.start();
-            let name = service.name;
-            let warning = format!(
-                "port {port} of `{name}` is open at localhost only, because its import has \
-                 `ports: \"localhost\"`, unless it was taken over from Docker"
-            );
-            service.shared.notes.warn(entry.place, warning);
-        }
-        has_explicit_loopback |=
-            bind_address.is_some_and(|bind_address| bind_address.is_loopback());
-        let bind_address =
-            bind_address.or(defaults_to_localhost.then_some(Ipv4Addr::LOCALHOST.into()));
-
-        // Ranges must have equal lengths, except for a single container port. For that, Docker
-        // picks a free host port from the range, and Disco takes the first.
-        let inside = entry.inside.clone();
-        let outside = entry.outside.clone();
-
-        if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len())
-        {
-            return Err(entry.place.error("both ranges of ports must have the same length"));
-        }
-        if inside.len() > PORTS_PER_SERVICE_MAX {
-            return Err(entry.place.error(format!(
-                "`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`",
-                service.name
-            )));
-        }
-        service.count_against_work_limit(inside.len() * PORT_BYTES)?;
-        let public = |inside: u16| {
-            outside.as_ref().map(|range| range.start() + (inside - entry.inside.start()))
-        };
-        let expanded = inside.map(|inside| Port {
-            inside,
-            public: public(inside),
-            is_udp: entry.is_udp,
-            at: bind_address,
-            is_host_mode: entry.is_host_mode,
-        });
-        ports.extend(expanded.filter(|port| seen.insert(*port)));
+        has_explicit_loopback |= written_address.is_some_and(|address| address.is_loopback());
+        let bind_address = written_address.or_else(|| default_address(service, &entry));
+        check_ranges(service, &entry)?;
+        ports.extend(single_ports(&entry, bind_address).filter(|port| seen.insert(*port)));
     }
 
     // If the ingress owns TCP port 80, the service does not publish that port itself.
@@ -124,10 +76,9 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 
     // If only the import's option bound the ports to localhost, containers must still reach them
     // through the node, as they could with Docker.
-    if service.shared.is_on_machine
-        && !has_explicit_loopback
-        && ports.iter().any(|port| port.at.is_some_and(|bind_address| bind_address.is_loopback()))
-    {
+    let has_loopback =
+        ports.iter().any(|port| port.at.is_some_and(|address| address.is_loopback()));
+    if service.shared.is_on_machine && has_loopback && !has_explicit_loopback {
         service.set("hairpin", true);
     }
 
@@ -135,18 +86,81 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         service.set("ports", ports.into_iter().map(option).collect::<Json>());
     }
     if let Some(port) = behind_ingress {
-        if let Some(bind_address) = port.at
-            && !service.shared.at_localhost
-        {
-            let warning = format!(
-                "port 80 is not limited to {bind_address}: `port_80: \"ingress\"` in cluster.js uses that \
-                 port for the public domain names"
-            );
-            service.shared.notes.warn(&node.place, warning);
-        }
-        put_first(service, port.inside);
+        leave_to_ingress(service, port, &node.place);
     }
     Ok(())
+}
+
+/// Parses the node's address in `entry`. Returns `None` if there is none, or it is like `0.0.0.0`.
+fn specific_address(entry: &Published) -> Result<Option<IpAddr>, String> {
+    let Some(text) = &entry.address else { return Ok(None) };
+    match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) if address.is_unspecified() => Ok(None),
+        Ok(address) => Ok(Some(address)),
+        Err(_) => Err(entry.place.error(format!("`{text}` is not an IP address"))),
+    }
+}
+
+/// Returns the address to bind for an `entry` that names no specific one: 127.0.0.1 if the import
+/// in cluster.js has `ports: "localhost"`, and otherwise `None`, which means all addresses.
+fn default_address(service: &Service, entry: &Published) -> Option<IpAddr> {
+    if !service.shared.at_localhost || entry.outside.is_none() || service.is_on_host() {
+        return None;
+    }
+    let asks_for_all_addresses = entry.address.is_some();
+    if asks_for_all_addresses {
+        let port = entry.inside.start();
+        let name = service.name;
+        let warning = format!(
+            "port {port} of `{name}` is open at localhost only, because its import has \
+             `ports: \"localhost\"`, unless it was taken over from Docker"
+        );
+        service.shared.notes.warn(entry.place, warning);
+    }
+    Some(Ipv4Addr::LOCALHOST.into())
+}
+
+/// Checks that the port ranges of `entry` fit together and are not too large.
+fn check_ranges(service: &Service, entry: &Published) -> Result<(), String> {
+    // Ranges must have equal lengths, except for a single container port. For that, Docker picks a
+    // free host port from the range, and Disco takes the first.
+    let count = entry.inside.len();
+    if count > 1 && entry.outside.as_ref().is_some_and(|outside| outside.len() != count) {
+        return Err(entry.place.error("both ranges of ports must have the same length"));
+    }
+    if count > PORTS_PER_SERVICE_MAX {
+        return Err(entry.place.error(format!(
+            "`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`",
+            service.name
+        )));
+    }
+    service.count_against_work_limit(count * PORT_BYTES)
+}
+
+/// Expands the ranges of `entry`. For example, `8000-8001:80-81` yields `8000:80` and `8001:81`.
+fn single_ports(entry: &Published, bind_address: Option<IpAddr>) -> impl Iterator<Item = Port> {
+    entry.inside.clone().map(move |inside| Port {
+        inside,
+        public: entry.outside.as_ref().map(|range| range.start() + (inside - entry.inside.start())),
+        is_udp: entry.is_udp,
+        at: bind_address,
+        is_host_mode: entry.is_host_mode,
+    })
+}
+
+/// Handles `port`, which the Compose file publishes as port 80, although Disco's ingress (its
+/// reverse proxy) owns that. Lists the container's port first, as the default for routes.
+fn leave_to_ingress(service: &mut Service, port: Port, position: &FilePosition) {
+    if let Some(bind_address) = port.at
+        && !service.shared.at_localhost
+    {
+        let warning = format!(
+            "port 80 is not limited to {bind_address}: `port_80: \"ingress\"` in cluster.js uses that \
+             port for the public domain names"
+        );
+        service.shared.notes.warn(position, warning);
+    }
+    put_first(service, port.inside);
 }
 
 /// Moves the TCP `port` to the front of the service's `ports`, because the ingress sends clients to
@@ -241,14 +255,14 @@ fn short<'a>(position: &'a FilePosition, text: &str) -> Result<Published<'a>, St
         .rsplit_once(':')
         .map_or((None, ports), |(host_part, inside)| (Some(host_part), inside));
     // Split the host part, if any, into an optional address and the host's port (`outside`). A port
-    // that is empty or `0` (`ANY`) becomes `None`, which lets the node choose one.
+    // that is empty or `0` (`ANY_PORT`) becomes `None`, which lets the node choose one.
     let (address, outside) = match host_part.map(|host_part| {
         host_part
             .rsplit_once(':')
             .map_or((None, host_part), |(address, port)| (Some(address), port))
     }) {
         Some((address, port)) => {
-            (address.map(str::to_owned), Some(port).filter(|port| !ANY.contains(port)))
+            (address.map(str::to_owned), Some(port).filter(|port| !ANY_PORT.contains(port)))
         }
         None => (None, None),
     };
@@ -267,6 +281,7 @@ fn short<'a>(position: &'a FilePosition, text: &str) -> Result<Published<'a>, St
 fn long(node: &Node) -> Result<Published<'_>, String> {
     let mut port = Published {
         place: &node.place,
+        // Port 0 is invalid, so the check at the end detects a missing `target`.
         inside: 0..=0,
         outside: None,
         address: None,
@@ -288,9 +303,9 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
         match field {
             _ if value.is_null() => {}
             "target" => port.inside = ports()?,
-            "published" if !ANY.contains(&value.string()?.as_str()) => {
-                port.outside = Some(ports()?)
-            }
+            // With an empty value or 0, the node chooses the port.
+            "published" if ANY_PORT.contains(&value.string()?.as_str()) => {}
+            "published" => port.outside = Some(ports()?),
             "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
             "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
             "mode" => port.is_host_mode = value.string()? == "host",

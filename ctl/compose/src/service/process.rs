@@ -7,7 +7,13 @@
 use super::{Service, StackContext};
 use crate::load::plain_path;
 use crate::yaml::{Entry, FilePosition, Node, Text, TextStyle, Value};
-use crate::{budget::VALUE_BYTES, env_file::EnvFiles, fields::Pair, scalar, stored::Obstacle};
+use crate::{
+    budget::VALUE_BYTES,
+    env_file::{EnvFiles, Syntax},
+    fields::Pair,
+    scalar,
+    stored::Obstacle,
+};
 use disco_model::base::signals;
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, io::ErrorKind};
@@ -168,8 +174,8 @@ fn split_field<'a>(
     Ok(Some((&node.place, words)))
 }
 
-/// Marks `program`, the first word of `entrypoint`, as plain text, because it cannot be a secret.
-/// Warns if it came from a variable.
+/// Marks `program`, the first word of `entrypoint`, as plain text. Disco accepts secrets as a
+/// program's arguments, but not as its name. Warns if the name came from a variable.
 fn make_program_plain_text(service: &Service, program: &mut Text, position: &FilePosition) {
     let variable_parts = std::mem::take(&mut program.variable_parts);
 
@@ -193,15 +199,15 @@ fn make_program_plain_text(service: &Service, program: &mut Text, position: &Fil
 /// that contains the value of a variable becomes a reference to a secret; any other stays a string.
 fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     let StackContext { secrets, variables, .. } = service.shared;
+    // With `ARGS="-a -b"`, `run $ARGS` has two words that are each only a piece of the variable.
+    let is_piece_of_variable = |word: &Text| {
+        let Some(name) = word.variable() else { return false };
+        let whole_value = variables.get(name);
+        whole_value != Some(&word.text)
+    };
     let convert_word = |(index, word): (usize, &Text)| {
-        // With `ARGS="-a -b"`, `command: run $ARGS` has two words that are each only a piece of the
-        // variable's value.
-        let is_piece_of_variable = match word.variable() {
-            Some(variable) => variables.get(variable) != Some(&word.text),
-            None => false,
-        };
-        if is_piece_of_variable {
-            // A secret is normally named after its variable, but each piece needs its own name.
+        if is_piece_of_variable(word) {
+            // `secrets.value` would name all pieces after the variable, so choose distinct names.
             let secret_name = format!("{}-{option}-{index}", service.name);
             secrets.store_text_as_secret(&secret_name, service.name, word)
         } else {
@@ -254,7 +260,7 @@ fn read_files(
     for item in items {
         let mut path = None;
         let mut required = true;
-        let mut raw = false;
+        let mut syntax = Syntax::Normal;
         if let Value::Text(text) = &item.value {
             path = Some(text.text.clone());
         } else {
@@ -262,7 +268,9 @@ fn read_files(
                 match field {
                     "path" => path = Some(value.string()?),
                     "required" => required = value.boolean()?,
-                    "format" => raw = value.string()? == "raw",
+                    "format" => {
+                        syntax = if value.string()? == "raw" { Syntax::Raw } else { Syntax::Normal }
+                    }
                     _ => {}
                 }
             }
@@ -270,7 +278,7 @@ fn read_files(
 
         let path = path.ok_or_else(|| item.place.error("an `env_file` needs a `path`"))?;
         let absolute_path =
-            plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?));
+            plain_path(&item.place.file.folder.join(service.expand_tilde(&path, &item.place)?));
 
         // The cluster stores variables under this name. Outside of the project folder, use the path
         // as written, because the absolute path differs between checkouts.
@@ -285,7 +293,7 @@ fn read_files(
             Err(e) => return Err(item.place.error(format!("cannot read {path}: {e}"))),
             Ok(text) => Some(
                 env_files
-                    .read(&text, raw)
+                    .read(&text, syntax)
                     .map_err(|error| item.place.error(format!("{path}:{error}")))?,
             ),
         };

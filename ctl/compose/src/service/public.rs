@@ -53,39 +53,50 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         return Ok(());
     }
 
-    if let Some(reason) = service.shared.traefik.reason_to_ignore_labels {
-        notes.warn(position, format!("Traefik's labels do not make `{name}` public: {reason}"));
+    if let Some(warning) = warning_if_labels_are_ignored(service) {
+        notes.warn(position, warning);
         return Ok(());
     }
+
+    let routes = service.shared.traefik.routes(&labelled)?;
+    service.at_port_of_image = names_no_port;
+    set_routes(service, routes);
+    Ok(())
+}
+
+/// If the Traefik labels of `service` cannot become routes, returns a warning that says why.
+fn warning_if_labels_are_ignored(service: &Service) -> Option<String> {
+    let name = service.name;
+    if let Some(reason) = service.shared.traefik.reason_to_ignore_labels {
+        return Some(format!("Traefik's labels do not make `{name}` public: {reason}"));
+    }
+    // On the user's own machine, the labels may be meant for another project's Traefik.
     if let Some(network) = &service.first_named_network
         && service.shared.is_on_machine
         && !service.shared.traefik.is_left_out
     {
-        notes.warn(
-            position,
-            format!(
-                "the labels of `{name}` are left to a Traefik in the network `{network}`; to \
-                 publish it without Traefik, set `public` in `x-disco`"
-            ),
-        );
-        return Ok(());
+        return Some(format!(
+            "the labels of `{name}` are left to a Traefik in the network `{network}`; to publish \
+             it without Traefik, set `public` in `x-disco`"
+        ));
     }
     if service.options.contains_key("network") && !service.is_on_host() {
         let reason =
             "it has no network of its own; move the labels to the service whose network it uses";
-        notes.warn(position, format!("Traefik's labels do not make `{name}` public: {reason}"));
-        return Ok(());
+        return Some(format!("Traefik's labels do not make `{name}` public: {reason}"));
     }
+    None
+}
 
+/// Writes `routes` into the service's option `public`, in their shortest form.
+fn set_routes(service: &mut Service, routes: Vec<Json>) {
     // Put the routes' ports first in `ports`. The very first is the default, which routes can omit.
-    let routes = service.shared.traefik.routes(&labelled)?;
     let mut ports: Vec<u16> =
         routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();
     ports.dedup();
     ports.iter().rev().for_each(|port| ports::put_first(service, *port));
     let routes: Vec<Json> =
         routes.into_iter().map(|route| shortened(route, ports.first())).collect();
-    service.at_port_of_image = names_no_port;
     match &routes[..] {
         [] => {}
 
@@ -94,7 +105,6 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
         [only] if only.get("redirect").is_none() => service.set("public", only.clone()),
         _ => service.set("public", json!({ "routes": routes })),
     }
-    Ok(())
 }
 
 /// Simplifies a route for the declaration. Omits its port if that is `first_port`, the default, and

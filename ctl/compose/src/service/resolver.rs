@@ -23,9 +23,11 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
     for (field, option) in
         [("dns", "dns"), ("dns_search", "dns_search"), ("dns_opt", "dns_options")]
     {
+        // These fields are ignored, with a warning, if `network_mode` leaves the service without a
+        // network of its own.
         let texts = service.network_field(field).map_or(Ok(Vec::new()), Node::strings)?;
         let mut words = Vec::new();
-        // An unset variable leaves an empty text.
+        // Splitting also drops empty entries, such as a `${DNS}` whose variable is not set.
         for word in texts.iter().flat_map(|text| text.split_whitespace()) {
             if field != "dns" || is_usable_dns_server(service, word)? {
                 words.push(word);
@@ -39,11 +41,8 @@ pub(crate) fn read(service: &mut Service) -> Result<(), String> {
 }
 
 /// Returns whether `server`, an entry of the Compose field `dns`, should be used as one of the
-/// service's DNS servers.
-///
-/// In Disco, the node sends DNS queries on the container's behalf. So it cannot reach the
-/// container's loopback address, or the fixed address of a service that does not run or is in
-/// another network. Such a server is dropped with a warning.
+/// service's DNS servers. In Disco, the node sends DNS queries on the container's behalf. A server
+/// that the node cannot reach for it is dropped with a warning.
 fn is_usable_dns_server(service: &Service, server: &str) -> Result<bool, String> {
     let networks =
         service.all().iter().filter_map(|other| other.value.field("networks")).flat_map(entries);
@@ -51,33 +50,46 @@ fn is_usable_dns_server(service: &Service, server: &str) -> Result<bool, String>
     let networks_cost: usize =
         networks.clone().map(|network| network.value.processing_cost()).sum();
     service.count_against_work_limit(service.all().len() + networks_cost)?;
-    let mut fixed_addresses = networks
+
+    // Disco's own name server is always asked first, so it need not be listed.
+    let address = server.parse::<IpAddr>();
+    if address.as_ref().is_ok_and(|address| *address == NAME_SERVER) {
+        return Ok(false);
+    }
+    if address.is_ok_and(|address| address.is_loopback()) && !service.is_on_host() {
+        warn_of_unreachable_server(
+            service,
+            server,
+            "the node, not the container, sends the DNS queries",
+        );
+        return Ok(false);
+    }
+    if is_running_service_in_same_network(service, server) {
+        return Ok(true);
+    }
+
+    // The server may be a service that does not run, or that is in another network.
+    let is_address_of_service = networks
         .flat_map(|network| {
             ["ipv4_address", "ipv6_address"].map(|field| network.value.field(field))
         })
-        .flatten();
-    let reason = match server.parse::<IpAddr>() {
-        // Disco's own name server is always asked first.
-        Ok(address) if address == NAME_SERVER => return Ok(false),
-        Ok(address) if address.is_loopback() && !service.is_on_host() => {
-            "the node, not the container, sends the DNS queries"
-        }
-        _ if is_running_service_in_same_network(service, server) => return Ok(true),
-        // Any other service's fixed address is out of reach.
-        _ if fixed_addresses
-            .any(|address| address.string().is_ok_and(|address| address == server)) =>
-        {
-            "only the `ipv4_address` of an active service in the same network answers"
-        }
-        _ => return Ok(true),
-    };
-    let reason = format!(
+        .flatten()
+        .any(|address| address.string().is_ok_and(|address| address == server));
+    if is_address_of_service {
+        let reason = "only the `ipv4_address` of an active service in the same network answers";
+        warn_of_unreachable_server(service, server, reason);
+        return Ok(false);
+    }
+    Ok(true)
+}
+
+fn warn_of_unreachable_server(service: &Service, server: &str, reason: &str) {
+    let warning = format!(
         "`dns: {server}` of `{}` has no effect: {reason}; publish the server's port 53, and use a \
          node's address",
         service.name
     );
-    service.shared.notes.warn(service.place_of("dns"), reason);
-    Ok(false)
+    service.shared.notes.warn(service.place_of("dns"), warning);
 }
 
 /// Returns whether `address` belongs to a service of the stack that `service` can reach. That is so

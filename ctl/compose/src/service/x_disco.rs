@@ -241,6 +241,7 @@ fn name_services(service: &Service, option: &str, value: &mut Json) {
 /// any other value replaces it. A reference to a secret, `{ secret: NAME }`, counts as a single
 /// value.
 fn merge(options: &mut Options<String, Json>, name: &str, new: Json) {
+    // In `env` the user chooses the keys, so `env: { secret: "a" }` sets a variable `secret`.
     let is_secret = |fields: &Options<String, Json>| {
         name != "env" && fields.len() == 1 && fields.contains_key("secret")
     };

@@ -29,11 +29,14 @@ pub(crate) fn check_fields(
 }
 
 /// Checks the variables in all strings below `node`, and records in `tracker` those that `disco
-/// secret set` cannot change. `path` has the keys that lead to `node`, without the service's name;
-/// `service` is that name, if the node belongs to a service.
+/// secret set` cannot change.
+///
+/// For a node inside the service `web`, the caller passes that service as `service`, and leaves it
+/// out of `path`. So `services.web.image` has the path `["services", "image"]`.
 ///
 /// # Errors
-/// A field that cannot hold a secret needs a value that only the cluster has.
+/// Fails if a field like `image`, which cannot hold a secret, uses a variable whose value only the
+/// cluster has.
 fn check<'a>(
     tracker: &VariableTracker,
     service: Option<&str>,
@@ -79,8 +82,7 @@ fn check<'a>(
 /// the offset at which `PASSWORD` belongs. The cluster can insert a value later only if it has that
 /// offset.
 fn record_unset_variables(tracker: &VariableTracker, text: &Text, path: &[&str]) {
-    // Record the variables that leave a gap, like `PASSWORD` above. These have an offset.
-    for (name, _position) in text.unset_positions() {
+    for (name, _offset) in text.unset_positions() {
         tracker.record_unset_in_secret_field(name);
     }
 
@@ -88,11 +90,10 @@ fn record_unset_variables(tracker: &VariableTracker, text: &Text, path: &[&str])
     // not in projects from earlier releases.
     let are_offsets_stored =
         tracker.can_fill_unset_later() && path.starts_with(&["services", "environment"]);
-    // Now go through all variables that contributed no value, with or without a gap.
     for unset in &text.unset {
-        // For example, `${PORT:-80}` becomes `80`. That leaves no gap and no offset, so record that
-        // `disco secret set` cannot supply `PORT`.
-        let can_be_inserted = are_offsets_stored && unset.insert_position.is_some();
+        // An unset variable with a default has no offset: `${PORT:-80}` simply becomes `80`.
+        let has_offset = unset.insert_position.is_some();
+        let can_be_inserted = are_offsets_stored && has_offset;
         if !can_be_inserted {
             tracker.record_secret_set_obstacle(&unset.variable, Obstacle::Unset);
         }

@@ -49,6 +49,7 @@ pub enum Verdict {
 }
 
 impl Findings {
+    /// Merges the findings for another Compose file into these, field by field.
     pub fn add(&mut self, other: Findings) {
         self.entries.extend(other.entries);
         self.dropped.extend(other.dropped);

@@ -51,16 +51,15 @@ impl VariableFlags {
             }
         }
         for name in &self.remove {
-            // The stacks ignore the stored value of a variable that is being removed. If they still
-            // use a value for it, that value must be local.
+            // `entries` lists the variables that have a value. The flag has already discarded the
+            // stored value, so any remaining one is local.
             let is_set_locally = findings.entries.iter().any(|used| used.name == *name);
             if is_set_locally {
                 return Err(format!(
                     "cannot remove {name}: this folder or its shell sets it; delete it there first"
                 ));
             }
-            // Reading the stacks has recorded a removal if the cluster has, or once had, the
-            // variable.
+            // `removed` lists what this deploy or an earlier one removes from the cluster.
             let is_known_to_cluster = findings.removed.iter().any(|removal| removal.name == *name);
             if !is_known_to_cluster {
                 return Err(format!(

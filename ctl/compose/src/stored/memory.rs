@@ -1,14 +1,8 @@
-//! What a checkout (a project folder) remembers about its Compose variables from its last deploy
-//! (an "apply").
+//! What a checkout (a project folder) remembers about its Compose variables from its last deploy.
 //!
 //! Suppose that Bob's `.env` has `PASSWORD=a`, and the cluster has `b`. Either Bob has edited the
 //! line, or Ann has deployed `b` and his line is outdated. To tell which, his checkout saves a
-//! digest of each line, and the time when the line was last in sync with the cluster
-//! (`counted_ms`).
-//!
-//! The cluster has an `Entry` for each variable, with the time of its last change (`given_ms`).
-//! `Findings` says what the current apply does with each variable: for example, whether it deploys
-//! the local value or keeps the cluster's.
+//! digest of each line, and the time when the line was last in sync with the cluster.
 
 use super::{Entry, Findings};
 use serde::{Deserialize, Serialize};
@@ -32,6 +26,13 @@ pub struct Memory {
     /// For a line that was outdated before its edit: its digests then, and the time of the newer
     /// value. If that value is back, the edit has failed, and undoing it is no further edit.
     pub before_edit: BTreeMap<String, (BTreeSet<String>, u64)>,
+}
+
+/// Returns the variables that an apply sets or removes. The apply has read the cluster's list at
+/// `read_ms`, and dates its own changes (`given_ms`) one millisecond later.
+fn changes_of_apply(findings: &Findings, read_ms: u64) -> impl Iterator<Item = &Entry> {
+    let entries = findings.entries.iter().chain(&findings.removed);
+    entries.filter(move |entry| entry.given_ms == read_ms + 1)
 }
 
 impl Memory {
@@ -61,36 +62,38 @@ impl Memory {
     /// `read_ms`, just before the apply.
     pub(super) fn after(&self, findings: &Findings, stored: &[Entry], read_ms: u64) -> Memory {
         let mut memory = self.clone();
-        // Save the digests of the variables in use, and of the lines of `.env` that nothing uses
-        // yet.
         memory.record_used_variables(findings, read_ms);
         memory.record_unused_lines(findings, read_ms);
-
-        // Mark the variables that this apply sets or removes as in sync. They are recognized by
-        // their time: an apply dates its own changes one millisecond after it read the cluster's
-        // list.
-        let changes = findings.entries.iter().chain(&findings.removed);
-        let changes = changes.filter(|entry| entry.given_ms == read_ms + 1);
-        for change in changes.clone() {
+        for change in changes_of_apply(findings, read_ms) {
             memory.record_own_change(change, findings, stored, read_ms);
         }
-
-        // Suppose that Bob edits his outdated `a` to `c`, deploys, and then restores `a`. That is
-        // an undo, and `a` must count as outdated again. To recognize it, save the digest of `a`
-        // with the time of the value that had superseded it.
-        for Entry { name, .. } in changes {
-            if let Some(old_digests) = self.digests.get(name)
-                && memory.digests.get(name) != Some(old_digests)
-                && let Some(newer_value_ms) = self.newer_cluster_value_ms(name, findings, stored)
-            {
-                memory.before_edit.insert(name.clone(), (old_digests.clone(), newer_value_ms));
-            }
+        for change in changes_of_apply(findings, read_ms) {
+            memory.record_value_before_edit(self, &change.name, findings, stored);
         }
 
-        // Editing a line also cancels a value that was set with `disco secret set`. Remember which
-        // of those this apply cancels, so that a retry does the same if this apply fails.
+        // Editing a line cancels a value from `disco secret set`. Remember the cancelled ones, so
+        // that a retry cancels them too if this apply fails.
         memory.replaced.extend(findings.ended_overrides.clone());
         memory
+    }
+
+    /// If the user has edited an outdated line, saves the line's old digests from `before`, the
+    /// record of the previous apply. That lets a later apply recognize an undo: if Bob changes his
+    /// outdated `a` to `c` and then back, `a` can count as outdated again.
+    fn record_value_before_edit(
+        &mut self,
+        before: &Memory,
+        name: &str,
+        findings: &Findings,
+        stored: &[Entry],
+    ) {
+        let Some(old_digests) = before.digests.get(name) else { return };
+        let is_edited = self.digests.get(name) != Some(old_digests);
+        if is_edited
+            && let Some(superseded_ms) = before.newer_cluster_value_ms(name, findings, stored)
+        {
+            self.before_edit.insert(name.to_owned(), (old_digests.clone(), superseded_ms));
+        }
     }
 
     /// Replaces the saved digests of the variables that this apply has used. Marks each as in sync
@@ -125,8 +128,7 @@ impl Memory {
     /// Records that the local value of a variable is in sync with `change`, which this apply makes.
     /// Otherwise the next apply would mistake that change for somebody else's newer one.
     ///
-    /// `stored` lists the cluster's variables as they were read at `read_ms`, just before this
-    /// apply.
+    /// `stored` lists the cluster's variables as they were at `read_ms`, just before this apply.
     fn record_own_change(
         &mut self,
         change: &Entry,
@@ -135,21 +137,21 @@ impl Memory {
         read_ms: u64,
     ) {
         let name = &change.name;
-
-        // There is an exception. Suppose that Bob's `.env` has an outdated `PASSWORD`, and he runs
-        // `PASSWORD=c disco up`. The change comes from the shell, so the line in `.env` stays
-        // outdated.
-        let is_line_outdated = match self.counted_ms.get(name) {
-            // The caller has set the sync time of all used lines to `read_ms`, so this line was not
-            // used. It is outdated if the cluster's value changed after it was last in sync.
-            Some(&synced_ms) if synced_ms < read_ms => {
-                stored.iter().any(|entry| entry.name == *name && entry.given_ms > synced_ms)
-            }
-            _ => false,
-        };
-        if !findings.uses_cluster_value(name) && !is_line_outdated {
-            self.mark_in_sync(name, change.given_ms);
+        // A line that this apply does not deploy stays out of sync. For example, `PASSWORD=c disco
+        // up` bypasses an outdated `PASSWORD` in `.env`.
+        if findings.uses_cluster_value(name) || self.is_unused_and_outdated(name, stored, read_ms) {
+            return;
         }
+        self.mark_in_sync(name, change.given_ms);
+    }
+
+    /// Returns whether this apply has not used the line `name`, and the cluster's value has changed
+    /// since that line was last in sync. Call this after `record_used_variables`, which marks all
+    /// used lines as in sync at `read_ms`.
+    fn is_unused_and_outdated(&self, name: &str, stored: &[Entry], read_ms: u64) -> bool {
+        let Some(&synced_ms) = self.counted_ms.get(name) else { return false };
+        let is_unused = synced_ms < read_ms;
+        is_unused && stored.iter().any(|entry| entry.name == name && entry.given_ms > synced_ms)
     }
 
     /// If the cluster's value of `name` has taken precedence over the local one so far, returns

@@ -2,12 +2,7 @@
 //! lets a checkout of the project deploy even if its `.env` is missing or outdated.
 //!
 //! The cluster does not reveal the values. It only lists the deployed variables in a [`Manifest`].
-//! Before a deploy, the local files are compared with that list. The result, [`Findings`], lists
-//! the local variables, and says for each that differs whether its local or stored value is used.
-//! A *stack* is the set of services from one Compose file.
-//!
-//! Each checkout also has a [`Memory`] of its last apply, so that a value which the user has not
-//! edited since then does not replace a newer value in the cluster.
+//! Comparing the local files with that list yields [`Findings`], a report on each variable.
 
 mod fields;
 mod findings;
@@ -29,6 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// `Known::checkout_id` of all commits, so that each may take out what an earlier one had.
 pub const GIT: &str = "git";
 
+/// Entries by their stack, env file and name.
+type EntriesByKey<'a> = BTreeMap<(&'a str, &'a str, &'a str), &'a Entry>;
+
 /// The default knows nothing, so that files are read as Compose reads them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Known {
@@ -46,7 +44,7 @@ pub struct Known {
 #[serde(default)]
 pub struct Manifest {
     pub entries: Vec<Entry>,
-    /// The variables that a person has removed, and when, so that no outdated line brings them back.
+    /// The variables that were removed, and when, so that no outdated line brings them back.
     pub removed: Vec<Entry>,
     /// See `VariableUse::replaced_ms`.
     pub replaced: BTreeMap<String, u64>,
@@ -109,22 +107,10 @@ impl Manifest {
     /// `None` if there is no list, or it is invalid.
     pub fn of(stored: &StoredVariables) -> Option<Manifest> {
         let mut manifest: Manifest = serde_json::from_str(stored.manifest.as_ref()?).ok()?;
-
-        // Repair implausible times. `given_ms`, the time of a variable's last change, is 0 if an
-        // early release (up to commit 5608299a) stored it, and lies in the future if the clock was
-        // set back. Replace it with the time of the last deploy (`applied_ms`) in both cases. Nodes
-        // of earlier releases send neither that time nor their clock (`now_ms`), so `comparison`
-        // may be absent.
-        //
-        // `now_ms + 1` is not yet the future: a deploy dates its changes one millisecond ahead, to
-        // make them newer than the list that it has read.
-        if let Some(comparison) = &stored.comparison {
-            for entry in manifest
-                .entries
-                .iter_mut()
-                .filter(|entry| entry.given_ms == 0 || entry.given_ms > comparison.now_ms + 1)
-            {
-                entry.given_ms = comparison.applied_ms;
+        // Nodes of earlier releases do not send the cluster's times.
+        if let Some(cluster_times) = &stored.comparison {
+            for entry in &mut manifest.entries {
+                entry.repair_time(cluster_times.now_ms, cluster_times.applied_ms);
             }
         }
         Some(manifest)
@@ -132,6 +118,20 @@ impl Manifest {
 }
 
 impl Entry {
+    /// Returns whether the checkout with this id deployed the value.
+    fn was_deployed_by(&self, checkout_id: &str) -> bool {
+        self.giver == checkout_id
+    }
+
+    /// Replaces an implausible time of the last change (`given_ms`) with `last_deploy_ms`. The time
+    /// is 0 if a release up to commit 5608299a stored it, and lies in the future if the clock was
+    /// set back.
+    fn repair_time(&mut self, now_ms: u64, last_deploy_ms: u64) {
+        // A deploy dates its changes one millisecond ahead, so allow for that.
+        if self.given_ms == 0 || self.given_ms > now_ms + 1 {
+            self.given_ms = last_deploy_ms;
+        }
+    }
     fn key(&self) -> (&str, &str, &str) {
         (&self.stack, &self.file, &self.name)
     }
@@ -144,14 +144,16 @@ impl Entry {
     }
 }
 
-/// Returns whether the variable `entry` affects one of the `chosen` services. `plain_text_uses` has
-/// a pair of variable and service for each use outside a secret, as in `image: app:${TAG}`.
-/// `chosen_use_secret` says whether the chosen services use a given secret.
+/// Returns whether the variable `entry` affects one of the `chosen` services.
+///
+/// A variable reaches a service in two ways. One is plain text, as in `image: app:${TAG}`, for
+/// which `plain_text_uses` has the pair `("TAG", service)`. The other is a secret, for which
+/// `is_used_by_chosen` says whether a chosen service refers to it.
 fn affects_services(
     entry: &Entry,
     plain_text_uses: &BTreeSet<(String, String)>,
     chosen: &BTreeSet<String>,
-    chosen_use_secret: impl Fn(&String) -> bool,
+    is_used_by_chosen: impl Fn(&String) -> bool,
 ) -> bool {
     let mut has_plain_text_use = false;
     for (_, service) in plain_text_uses.iter().filter(|(name, _)| *name == entry.name) {
@@ -161,7 +163,7 @@ fn affects_services(
         has_plain_text_use = true;
     }
     match entry.secret() {
-        Some(secret) => chosen_use_secret(secret),
+        Some(secret) => is_used_by_chosen(secret),
         // If no service is known to use the variable, assume that it affects all of them.
         None => !has_plain_text_use,
     }
@@ -211,13 +213,10 @@ impl Known {
         chosen: &BTreeSet<String>,
         is_sent: impl Fn(&String) -> bool,
     ) {
-        // A variable reaches a service through a secret, or as plain text, like `image:
-        // app:${TAG}`.
         let affects_chosen =
             |entry: &Entry| affects_services(entry, &findings.plain_text_uses, chosen, &is_sent);
 
-        // A verdict is what the user is told about one variable. Announce a new or replaced value
-        // only if this command really deploys it.
+        // Tell the user about a new or replaced value only if this command really deploys it.
         findings.verdicts.retain(|(name, verdict)| match verdict {
             Verdict::Replaces | Verdict::Adds => {
                 findings.entries.iter().any(|entry| entry.name == *name && affects_chosen(entry))
@@ -226,9 +225,8 @@ impl Known {
             Verdict::Kept | Verdict::Overridden | Verdict::LocalIsOutdated => true,
         });
 
-        // These entries will overwrite those in the cluster's list of variables. Suppose that only
-        // `db` uses `PASSWORD`, and the command is `disco up web`. `db` keeps its old password, so
-        // drop the local entry. Only entries that would overwrite something need to be dropped.
+        // Suppose that only `db` uses `PASSWORD`. After `disco up web`, `db` still has the old
+        // password, so the manifest must keep its old entry. A new variable has no old entry.
         let is_new =
             |entry: &Entry| self.manifest.entries.iter().all(|old| old.key() != entry.key());
         findings.entries.retain(|entry| affects_chosen(entry) || is_new(entry));
@@ -245,9 +243,8 @@ impl Known {
         found.ended_overrides.get(name).or(self.manifest.replaced.get(name)).copied().unwrap_or(0)
     }
 
-    /// Returns the manifest (the list of a project's variables, without their values) for the
-    /// version that is being applied. It combines the deployed manifest with the `findings` from
-    /// the local files.
+    /// Returns the manifest for the version that is being applied. It combines the deployed
+    /// manifest with the `findings` from the local files.
     ///
     /// `is_sent` says whether the version includes a given secret. `applies_all` is false if only
     /// some services are applied; the other services' entries are then retained.
@@ -258,68 +255,43 @@ impl Known {
         is_sent: impl Fn(&String) -> bool,
     ) -> Manifest {
         let old = &self.manifest;
-
-        // Carry over the entries whose secrets remain in the cluster without being sent again. A
-        // service of an inactive profile, or a stack's data, may still need them.
-        let stays = |entry: &&Entry| {
-            let is_stored =
-                |secret: &String| self.cluster.composed.contains(secret) && !is_sent(secret);
-            !applies_all
-                || !findings.dropped.contains(entry) && entry.secret().is_some_and(is_stored)
-        };
-        let mut entries: BTreeMap<_, _> =
-            old.entries.iter().filter(stays).map(|entry| (entry.key(), entry)).collect();
-
-        // Add the local variables. One replaces a carried-over entry only if its value takes
-        // effect, or if the cluster stores a value for neither.
         let mut replaced = old.replaced.clone();
+        let mut record_ended_override = |entry: &Entry| {
+            if let Some(set_ms) = findings.ended_overrides.get(&entry.name) {
+                replaced.insert(entry.name.clone(), *set_ms);
+            }
+        };
+
+        // A local variable replaces a retained entry only if its value takes effect, or if the
+        // cluster stores a value for neither.
+        let mut entries = self.retained_entries(findings, applies_all, &is_sent);
         for entry in &findings.entries {
             let takes_effect =
                 entry.secret().is_some_and(&is_sent) || applies_all && entry.place == Place::Empty;
-            if takes_effect
-                || entries
-                    .get(&entry.key())
-                    .is_none_or(|old| old.place == Place::Nowhere && entry.place == Place::Nowhere)
-            {
+            let has_nothing_to_lose = match entries.get(&entry.key()) {
+                Some(retained) => retained.place == Place::Nowhere && entry.place == Place::Nowhere,
+                None => true,
+            };
+            if takes_effect || has_nothing_to_lose {
                 entries.insert(entry.key(), entry);
-                replaced.extend(
-                    findings.ended_overrides.get(&entry.name).map(|ms| (entry.name.clone(), *ms)),
-                );
+                record_ended_override(entry);
             }
         }
 
         // Remember removals until the variable is set again, so that no outdated line restores it.
-        let mut removed: BTreeMap<_, _> =
+        let mut removed: EntriesByKey =
             old.removed.iter().map(|entry| (entry.key(), entry)).collect();
         if applies_all {
             for entry in &findings.removed {
                 removed.insert(entry.key(), entry);
-                replaced.extend(
-                    findings.ended_overrides.get(&entry.name).map(|ms| (entry.name.clone(), *ms)),
-                );
+                record_ended_override(entry);
             }
         }
         removed.retain(|key, _| !entries.contains_key(key));
 
-        // A full apply finds anew which variables `disco secret set` cannot change. But if it keeps
-        // stored values, it cannot see which variables those were built from.
-        let keeps_any = !findings.names(Verdict::Kept).is_empty();
-        let mut unreached = old.unreached.clone();
-        unreached.retain(|_, obstacle| !applies_all || *obstacle == Obstacle::Nested && keeps_any);
-        unreached.extend(findings.unreached.iter().cloned());
+        let without_value = self.entries_losing_their_value(findings, &entries);
+        let entries: Vec<_> = entries.into_values().cloned().chain(without_value).collect();
 
-        // Keep listing the variables whose values are no longer stored. A branch that uses one
-        // again must be refused, and not get an empty value.
-        let without_secret = old.entries.iter().filter(|entry| {
-            entry.place != Place::Empty
-                && !findings.dropped.contains(entry)
-                && !entries.contains_key(&entry.key())
-        });
-        let without_secret: Vec<_> =
-            without_secret.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect();
-        let entries: Vec<_> = entries.into_values().cloned().chain(without_secret).collect();
-
-        let is_complete = old.is_complete || applies_all;
         let mut env_files = old.env_files.clone();
         let mut unused = old.unused.clone();
         if applies_all {
@@ -334,12 +306,56 @@ impl Known {
             entries,
             removed: removed.into_values().cloned().collect(),
             replaced,
-            unreached,
+            unreached: self.next_obstacles(findings, applies_all),
             fills_unset: old.fills_unset,
-            is_complete,
+            is_complete: old.is_complete || applies_all,
             env_files,
             unused,
         }
+    }
+
+    /// Returns the deployed entries that carry over to the next manifest. If only some services are
+    /// applied, all do. Otherwise, an entry does if its secret remains in the cluster without being
+    /// sent again: a service of an inactive profile, or a stack's data, may still need it.
+    fn retained_entries(
+        &self,
+        findings: &Findings,
+        applies_all: bool,
+        is_sent: impl Fn(&String) -> bool,
+    ) -> EntriesByKey<'_> {
+        let remains = |secret: &String| self.cluster.composed.contains(secret) && !is_sent(secret);
+        let is_retained = |entry: &&Entry| {
+            if !applies_all {
+                return true;
+            }
+            !findings.dropped.contains(entry) && entry.secret().is_some_and(remains)
+        };
+        self.manifest.entries.iter().filter(is_retained).map(|entry| (entry.key(), entry)).collect()
+    }
+
+    /// Returns the deployed variables that are missing from `next`, although nobody has removed
+    /// them. They stay listed without a value, so that a branch which uses one again is refused,
+    /// and does not get an empty value.
+    fn entries_losing_their_value(&self, findings: &Findings, next: &EntriesByKey) -> Vec<Entry> {
+        let lost = self.manifest.entries.iter().filter(|entry| {
+            entry.place != Place::Empty
+                && !findings.dropped.contains(entry)
+                && !next.contains_key(&entry.key())
+        });
+        lost.map(|entry| Entry { place: Place::Nowhere, ..entry.clone() }).collect()
+    }
+
+    /// Returns the variables that `disco secret set` cannot change after this apply, each with the
+    /// reason. An apply of all services finds them anew, and any other adds to the old ones.
+    fn next_obstacles(&self, findings: &Findings, applies_all: bool) -> BTreeMap<String, Obstacle> {
+        let mut obstacles = self.manifest.unreached.clone();
+        if applies_all {
+            // An apply that keeps stored values cannot see which variables those were built from.
+            let keeps_stored_values = !findings.names(Verdict::Kept).is_empty();
+            obstacles.retain(|_, obstacle| *obstacle == Obstacle::Nested && keeps_stored_values);
+        }
+        obstacles.extend(findings.unreached.iter().cloned());
+        obstacles
     }
 
     /// Detects a variable that may have moved into an optional `env_file` which this checkout
@@ -379,12 +395,11 @@ impl Known {
             .any(|new| new.stack == deployed.stack && new.name == deployed.name);
         let is_named_by_remove_var = self.flags.remove.contains(&deployed.name);
 
-        // If this checkout supplied the value, its user has removed the variable knowingly. That
-        // does not hold for deploys from git: they all share the checkout id `GIT`, and lack
-        // ignored files.
-        let supplying_checkout = &deployed.giver;
+        // A user who deployed the value from this folder knows that it is gone now. An automatic
+        // deploy from git has no such user, and never sees the files that git ignores.
+        let is_deploy_from_git = self.checkout_id == GIT;
         let came_from_elsewhere =
-            *supplying_checkout != self.checkout_id || self.checkout_id == GIT;
+            is_deploy_from_git || !deployed.was_deployed_by(&self.checkout_id);
 
         has_stored_value
             && was_in_use

@@ -154,6 +154,8 @@ impl Middlewares {
             .defined
             .get(name.to_ascii_lowercase().trim_end_matches("@docker"))
             .and_then(Option::as_ref);
+        // There are no settings if the middleware is undefined or its labels contradict each other.
+        // Too many steps mean a very long or cyclic chain. Either way, assume the worst.
         let settings = match settings {
             Some(settings) if effects.steps <= STEPS_MAX => settings,
             _ => return Err(format!("its middleware `{name}` may require a login")),
@@ -310,9 +312,8 @@ fn header(key: &str, value: &Text, settings: &Settings, options: &mut Json) -> O
     let (direction, name, text) = match key.split_once('.').unwrap_or((key, "")) {
         // Refuse a request header whose value comes from a Compose variable like `${TOKEN}`. It may
         // be confidential, and a route's options are printed in plain text before each deploy.
-        ("customrequestheaders", name) if !value.has_variable_values() => {
-            ("request", name, value.text.clone())
-        }
+        ("customrequestheaders", _) if value.has_variable_values() => return None,
+        ("customrequestheaders", name) => ("request", name, value.text.clone()),
         ("customresponseheaders", name) => ("response", name, value.text.clone()),
         ("stsseconds", _) if value.text != "0" => {
             let flag = |key, text| if is_true(setting(key)) { text } else { "" };
@@ -327,15 +328,10 @@ fn header(key: &str, value: &Text, settings: &Settings, options: &mut Json) -> O
                 format!("max-age={}{flags}", value.text.parse::<u64>().ok()?),
             )
         }
-        (
-            "stsseconds"
-            | "stsincludesubdomains"
-            | "stspreload"
-            | "forcestsheader"
-            | "sslredirect"
-            | "sslproxyheaders",
-            _,
-        ) => return Some(()),
+        // These only affect the header above.
+        ("stsseconds" | "stsincludesubdomains" | "stspreload", _) => return Some(()),
+        // These concern plain HTTP requests, which Disco redirects to HTTPS anyway.
+        ("forcestsheader" | "sslredirect" | "sslproxyheaders", _) => return Some(()),
         ("framedeny", _) if !setting("customframeoptionsvalue").is_empty() => return Some(()),
         _ => {
             // Each remaining setting stands for one response header. It either switches on a fixed

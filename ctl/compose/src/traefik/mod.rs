@@ -1,45 +1,9 @@
 //! Converts Traefik's labels (<https://doc.traefik.io/traefik/providers/docker/>) on Compose
-//! services into routes of Disco's ingress (its reverse proxy). A route's *name* is a host with a
-//! path prefix, like `example.org/api`.
+//! services into routes of Disco's ingress (its reverse proxy). One Traefik *router* can become
+//! several routes. A route's *name* is a host with a path prefix, like `example.org/api`.
 //!
-//! This fails closed. A middleware may be a login, and an entry point may be internal, so a router
-//! that is not fully understood is not published. Other routes that would then receive its
-//! requests, without its access checks, are not published either.
-//!
-//! The following list shows which option of a route each label becomes.
-//!
-//! - a router's `Host`, `PathPrefix` and `priority`: `names`. A prefix matches whole path segments:
-//!   `/admin` does not cover `/admin.php`.
-//! - `loadbalancer.server.port`, `.server.scheme`, `.sticky.cookie`: `port`, `protocol`, `sticky`.
-//! - no label for the port: the only port in `ports` and `expose`; without these fields, the lowest
-//!   `EXPOSE` of the image. If the image has none, the plan only warns, as with `if_exposed: true`
-//!   in `public`.
-//! - `stripprefix` with the rule's own prefix: `strip`.
-//! - `compress`: `compress`, without its settings.
-//! - `headers`: custom and security headers, but not CORS, or a request header from a variable:
-//!   `headers`.
-//! - `ipallowlist` or `ipwhitelist`, without `ipstrategy`: `allow`.
-//! - `forwardauth` to `http://SERVICE:PORT/…` in the same stack, with `authResponseHeaders`:
-//!   `auth`.
-//! - `redirectregex` that replaces a fixed beginning, like `^https?://www\.(.*)` by
-//!   `https://$${1}`: `redirect`, always permanent.
-//! - `basicauth.users`: `password`, with a secret that has the same hashes.
-//! - `chain`: its members.
-//! - `redirectscheme`, `retry`: nothing: the nodes do this anyway.
-//!
-//! Disco prints a warning and does not publish a route if the route:
-//!
-//! - has any other middleware or setting, such as `basicauth.usersfile`, `ratelimit`, `NAME@file`
-//!   or `tls.options`, because that setting may protect the site;
-//! - uses an entry point other than `web`, `websecure`, `http` or `https`, because that entry point
-//!   may be internal;
-//! - belongs to a service with `network_mode: service:NAME` (put the labels on `NAME` instead);
-//! - has any other rule, uses TCP or UDP, or has a name that another service of the stack uses;
-//! - would expose the paths of an unpublished route, as `/` would expose an unpublished `/admin`
-//!   that has a login.
-//!
-//! On the user's own machine, the labels of a service in a network with `external` or `name` are
-//! converted only if Disco has skipped a Traefik in the service's own stack.
+//! A router that is not fully understood might restrict access, so it is not published. Neither are
+//! the routes that would then receive its requests.
 
 mod middlewares;
 mod redirect;
@@ -62,6 +26,41 @@ use serde_json::Value as Json;
 use std::{cell::RefCell, collections::BTreeMap};
 
 /// What the whole stack says about routes.
+///
+/// Each label becomes the following option of a route:
+///
+/// - a router's `Host`, `PathPrefix` and `priority`: `names`. A prefix matches whole path segments:
+///   `/admin` does not cover `/admin.php`.
+/// - `loadbalancer.server.port`, `.server.scheme`, `.sticky.cookie`: `port`, `protocol`, `sticky`.
+/// - no label for the port: the only port in `ports` and `expose`; without these fields, the lowest
+///   `EXPOSE` of the image. If the image has none, the plan only warns, as with `if_exposed: true`
+///   in `public`.
+/// - `stripprefix` with the rule's own prefix: `strip`.
+/// - `compress`: `compress`, without its settings.
+/// - `headers`: custom and security headers, but not CORS, or a request header from a variable:
+///   `headers`.
+/// - `ipallowlist` or `ipwhitelist`, without `ipstrategy`: `allow`.
+/// - `forwardauth` to `http://SERVICE:PORT/…` in the same stack, with `authResponseHeaders`:
+///   `auth`.
+/// - `redirectregex` that replaces a fixed beginning, like `^https?://www\.(.*)` by
+///   `https://$${1}`: `redirect`, always permanent.
+/// - `basicauth.users`: `password`, with a secret that has the same hashes.
+/// - `chain`: its members.
+/// - `redirectscheme`, `retry`: nothing: the nodes do this anyway.
+///
+/// Disco prints a warning and does not publish a route if the route:
+///
+/// - has any other middleware or setting, such as `basicauth.usersfile`, `ratelimit`, `NAME@file`
+///   or `tls.options`, because that setting may protect the site;
+/// - uses an entry point other than `web`, `websecure`, `http` or `https`, because that entry point
+///   may be internal;
+/// - belongs to a service with `network_mode: service:NAME` (put the labels on `NAME` instead);
+/// - has any other rule, uses TCP or UDP, or has a name that another service of the stack uses;
+/// - would expose the paths of an unpublished route, as `/` would expose an unpublished `/admin`
+///   that has a login.
+///
+/// On the user's own machine, the labels of a service in a network with `external` or `name` are
+/// converted only if Disco has skipped a Traefik in the service's own stack.
 #[derive(Default)]
 pub(crate) struct Traefik {
     /// Why no label of this stack counts.
@@ -87,16 +86,28 @@ pub(crate) struct LabelledService<'a> {
     pub count_against_work_limit: &'a dyn Fn(usize) -> Result<(), String>,
 }
 
-/// A name, its entry of `routes`, and the router that gets its requests.
-type Chosen<'a> = (&'a PublicName, &'a Json, &'a Router<'a>);
+/// A route that is to be published.
+struct Route<'a> {
+    name: &'a PublicName,
+    /// The route's entry in the option `public.routes`.
+    options: &'a Json,
+    /// The Traefik router that the route was converted from.
+    router: &'a Router<'a>,
+}
+
+impl Route<'_> {
+    fn is_redirect(&self) -> bool {
+        self.options.get("redirect").is_some()
+    }
+}
 
 impl Traefik {
     /// Collects the settings that apply to the Traefik labels of all services in one Compose file
     /// (a stack). A project can have several stacks.
     ///
-    /// Disco has its own reverse proxy, so it normally skips a Traefik service. `left_out` are the
-    /// skipped services, and `retained` those that will run. `full_name` gives a service's
-    /// project-wide name.
+    /// Disco has its own reverse proxy, so it normally does not start a Compose service that runs
+    /// Traefik. `left_out` are the skipped services, and `retained` those that will run.
+    /// `full_name` gives a service's project-wide name.
     pub(crate) fn of(
         retained: &[&Entry],
         left_out: &[&Entry],
@@ -121,9 +132,10 @@ impl Traefik {
 
         // Ignore all labels if the user has not opted in, or if Traefik restricted access in a way
         // that the labels do not show.
+        let has_opted_in = reading.traefik;
         let reasons = [
             (
-                !reading.traefik,
+                !has_opted_in,
                 "add `labels: \"traefik\"` to the attributes of the import in cluster.js",
             ),
             (
@@ -186,24 +198,24 @@ impl Traefik {
         }
 
         let routers = self.routers(service, &labels)?;
-        if let Some(last) = routers.get(ROUTES_MAX) {
-            warn(last.place, format!("no route is published: there are more than {ROUTES_MAX}"));
+        if let Some(first_in_excess) = routers.get(ROUTES_MAX) {
+            warn(
+                first_in_excess.place,
+                format!("no route is published: there are more than {ROUTES_MAX}"),
+            );
             return Ok(Vec::new());
         }
 
-        // Select the routes that are safe to publish, and drop those that conflict with other
-        // services. Each result has the route's name, its JSON, and the Traefik router that it came
-        // from.
         let safe_routes = select_safe_routes(&routers, warn);
-        let published = self.reserve_names(safe_routes, warn);
-        warn_of_narrower_protection(&published, warn);
+        let published = self.reserve_or_drop_names(safe_routes, warn);
+        warn_of_paths_that_lose_protection(&published, warn);
 
         // Each route is valid alone, but the cluster might still refuse the combination.
-        let routes: Vec<Json> = published.iter().map(|(_, route, _)| (*route).clone()).collect();
-        if let Some((_, _, first_router)) = published.first()
+        let routes: Vec<Json> = published.iter().map(|route| route.options.clone()).collect();
+        if let Some(first) = published.first()
             && let Err(reason) = check(service.name, &routes)
         {
-            warn(first_router.place, format!("no route is published: {reason}"));
+            warn(first.router.place, format!("no route is published: {reason}"));
             return Ok(Vec::new());
         }
         Ok(routes)
@@ -223,8 +235,8 @@ impl Traefik {
         {
             let mut router =
                 Router::read(labels, name, position, &self.middlewares, service.only_port);
-            // Each route gets a copy of the middlewares' settings. Count these bytes against the
-            // memory limit for reading a Compose project.
+            // Each route gets a copy of the middlewares' settings. Fail before a crafted file can
+            // exhaust the memory that way.
             (service.count_against_work_limit)(router.cost)?;
 
             if let Ok(routes) = &router.routes
@@ -246,41 +258,40 @@ impl Traefik {
     /// The cluster would refuse the whole stack if a name belonged to two services, or redirected
     /// to another redirect. In these cases, all of the service's routes for that host are dropped
     /// with a warning. Dropping only one path could expose it through a route with a shorter path.
-    fn reserve_names<'a>(
+    fn reserve_or_drop_names<'a>(
         &self,
-        mut chosen: Vec<Chosen<'a>>,
+        mut chosen: Vec<Route<'a>>,
         warn: &dyn Fn(&FilePosition, String),
-    ) -> Vec<Chosen<'a>> {
+    ) -> Vec<Route<'a>> {
         let mut reserved = self.reserved_names.borrow_mut();
         while let Some((name, position, reason)) = first_conflict(&chosen, &reserved) {
             warn(
                 position,
                 format!("no route of this service for {} is published: {name} {reason}", name.host),
             );
-            chosen.retain(|(other, ..)| other.host != name.host);
+            chosen.retain(|route| route.name.host != name.host);
         }
 
         // Also record which names redirect, for checking the redirects of later services.
-        for (name, route, _) in &chosen {
-            let is_redirect = route.get("redirect").is_some();
-            reserved.insert((*name).clone(), is_redirect);
+        for route in &chosen {
+            reserved.insert(route.name.clone(), route.is_redirect());
         }
         chosen
     }
 }
 
-/// Selects the routes to publish from `routers`, which are sorted by precedence. Returns each
-/// route's name and JSON, with its router. Warns about routes that cannot be published safely.
+/// Selects the routes to publish from `routers`, which are sorted by precedence. Warns about routes
+/// that cannot be published safely.
 fn select_safe_routes<'a>(
     routers: &'a [Router<'a>],
     warn: &dyn Fn(&FilePosition, String),
-) -> Vec<Chosen<'a>> {
-    let mut chosen: Vec<Chosen> = Vec::new();
+) -> Vec<Route<'a>> {
+    let mut selected: Vec<Route> = Vec::new();
 
     // Skip the routers that only redirect HTTP to HTTPS, which Disco's ingress does anyway.
     for router in routers.iter().filter(|router| !router.only_redirects) {
-        let routes = match &router.routes {
-            Ok(routes) => routes,
+        let options_of_routes = match &router.routes {
+            Ok(options) => options,
             Err(reason) => {
                 warn(
                     router.place,
@@ -289,102 +300,103 @@ fn select_safe_routes<'a>(
                 continue;
             }
         };
-        for (name, route) in router.names.iter().flatten().zip(routes) {
-            // Skip a router that only redirects to the HTTPS router of the same host.
-            if routers.iter().any(|other| router.redirects_to_https_router(other, &name.host)) {
-                continue;
-            }
-
-            // Do not publish a route that could receive the requests of an unpublished router,
-            // because they would skip that router's access checks.
-            if let Some(bypassed) =
-                routers.iter().find(|other| other.could_be_bypassed_by(router, name))
-            {
-                warn(
-                    router.place,
-                    format!(
-                        "{name} is not published: clients could bypass the route `{}`",
-                        bypassed.name
-                    ),
-                );
-                continue;
-            }
-
-            // Add the route, replacing an earlier one with the same name.
-            if !is_shadowed_by_earlier_route(name, router, &chosen) {
-                chosen.retain(|(chosen_name, ..)| *chosen_name != name);
-                chosen.push((name, route, router));
+        let names_of_routes = router.names.iter().flatten();
+        for (name, options) in names_of_routes.zip(options_of_routes) {
+            let route = Route { name, options, router };
+            if is_needed_and_safe(&route, routers, warn) && !is_shadowed(&route, &selected) {
+                // The name can be taken only by a route without this one's access restriction.
+                selected.retain(|earlier| earlier.name != name);
+                selected.push(route);
             }
         }
     }
 
     // Put the shortest path first, because the first name is shown as the service's address.
-    chosen.sort_by_key(|(name, _, router)| (name.path.len(), router.place.line));
-    chosen
+    selected.sort_by_key(|route| (route.name.path.len(), route.router.place.line));
+    selected
 }
 
-/// Returns whether the route `name` of `router` must be omitted, because one of the `earlier`
-/// routes, which take precedence in Traefik, would get its requests.
+/// Checks `route` against all `routers` of its service. Warns if the route is unsafe.
+fn is_needed_and_safe(
+    route: &Route,
+    routers: &[Router],
+    warn: &dyn Fn(&FilePosition, String),
+) -> bool {
+    let Route { name, router, .. } = *route;
+    // The ingress itself redirects HTTP to HTTPS.
+    if routers.iter().any(|other| router.redirects_to_https_router(other, &name.host)) {
+        return false;
+    }
+    // A route that receives the requests of an unpublished router would skip its access checks.
+    if let Some(bypassed) = routers.iter().find(|other| other.could_be_bypassed_by(router, name)) {
+        warn(
+            router.place,
+            format!("{name} is not published: clients could bypass the route `{}`", bypassed.name),
+        );
+        return false;
+    }
+    true
+}
+
+/// Returns whether `route` must be omitted, because one of the `earlier` routes, which take
+/// precedence in Traefik, would get its requests.
 ///
 /// For example, if `/` has a higher priority than `/api`, Traefik never uses `/api`. Disco's
 /// ingress would use it, because it picks the longest matching path.
-fn is_shadowed_by_earlier_route(name: &PublicName, router: &Router, earlier: &[Chosen]) -> bool {
+fn is_shadowed(route: &Route, earlier: &[Route]) -> bool {
+    let matching = earlier.iter().filter(|other| matches_requests_of(other.name, route.name));
     // Names sort by host and then path, so the greatest match has the longest path.
-    let matching = earlier.iter().filter(|(earlier_name, ..)| includes(earlier_name, name));
-    let longest_match = matching.max_by_key(|(earlier_name, ..)| *earlier_name);
-    let Some((earlier_name, _, earlier_router)) = longest_match else { return false };
+    let Some(closest) = matching.max_by_key(|other| other.name) else { return false };
 
     // Within one router, omit only exact duplicates.
-    if earlier_router.name == router.name {
-        return *earlier_name == name;
+    if closest.router.name == route.router.name {
+        return closest.name == route.name;
     }
 
     // To be safe, keep a route that restricts access if the earlier one does not.
-    let adds_restriction = router.restricts_access && !earlier_router.restricts_access;
+    let adds_restriction = route.router.restricts_access && !closest.router.restricts_access;
     !adds_restriction
 }
 
-/// Finds the first of a service's `chosen` routes that the cluster would refuse. Returns its name,
-/// the position of its label, and the reason. `reserved` has the names of the other services'
-/// routes, each with whether it is a redirect.
+/// Finds the first of one service's `routes` that the cluster would refuse. Returns its name, the
+/// position of its label, and the reason. `is_redirect_by_name` has the other services' routes.
 fn first_conflict<'a>(
-    chosen: &[Chosen<'a>],
-    reserved: &BTreeMap<PublicName, bool>,
+    routes: &[Route<'a>],
+    is_redirect_by_name: &BTreeMap<PublicName, bool>,
 ) -> Option<(&'a PublicName, &'a FilePosition, &'static str)> {
-    for &(name, route, router) in chosen {
-        if reserved.contains_key(name) {
-            return Some((name, router.place, "belongs to another service"));
+    for route in routes {
+        let position = route.router.place;
+        if is_redirect_by_name.contains_key(route.name) {
+            return Some((route.name, position, "belongs to another service"));
         }
-        if let Some(target) = route["redirect"].as_str()
+        if let Some(target) = route.options["redirect"].as_str()
             && let Ok(target) = PublicName::parse(target)
-            && is_served_by_redirect(&target, chosen, reserved)
+            && is_served_by_redirect(&target, routes, is_redirect_by_name)
         {
-            return Some((name, router.place, "redirects to a name that redirects again"));
+            return Some((route.name, position, "redirects to a name that redirects again"));
         }
     }
     None
 }
 
 /// Returns whether the route that would serve `target` is a redirect. The candidates are this
-/// service's `chosen` routes, and the other services' `reserved` names, each with whether it is a
-/// redirect.
+/// service's `routes`, and the other services' routes in `is_redirect_by_name`.
 fn is_served_by_redirect(
     target: &PublicName,
-    chosen: &[Chosen],
-    reserved: &BTreeMap<PublicName, bool>,
+    routes: &[Route],
+    is_redirect_by_name: &BTreeMap<PublicName, bool>,
 ) -> bool {
     // Names sort by host and then path, so all prefixes of `target` lie in this range.
     let start_of_host = PublicName { host: target.host.clone(), path: String::new() };
-    let of_other_services = reserved
+    let of_other_services = is_redirect_by_name
         .range(start_of_host..=target.clone())
         .map(|(name, is_redirect)| (name, *is_redirect));
-    let of_this_service =
-        chosen.iter().map(|(name, route, _)| (*name, route.get("redirect").is_some()));
+    let of_this_service = routes.iter().map(|route| (route.name, route.is_redirect()));
 
-    // The ingress picks the longest matching path, which is the greatest in that order.
-    let matching =
-        of_other_services.chain(of_this_service).filter(|(name, _)| includes(name, target));
-    matching.max().is_some_and(|(_, is_redirect)| is_redirect)
+    // The ingress picks the longest matching path. That one sorts last, as `/a/b` does after `/a`.
+    let candidates = of_other_services.chain(of_this_service);
+    let longest_match = candidates.filter(|(name, _)| matches_requests_of(name, target)).max();
+    longest_match.is_some_and(|(_name, is_redirect)| is_redirect)
 }
 
 /// Validates each of a service's `routes` on its own, as the cluster would. Returns the first
@@ -397,18 +409,19 @@ fn check_each_route(service: &str, routes: &[Json]) -> Result<(), String> {
 ///
 /// Disco matches whole path segments, but Traefik matches any prefix. So with a protected `/admin`
 /// and an open `/`, Traefik protects `/admin.php`, whereas Disco serves it through the open route.
-fn warn_of_narrower_protection(published: &[Chosen], warn: &dyn Fn(&FilePosition, String)) {
-    for (name, _, router) in published.iter().filter(|(.., router)| router.restricts_access) {
-        let is_below_open_route = published
-            .iter()
-            .any(|(wider, _, other)| includes(wider, name) && !other.restricts_access);
-        if is_below_open_route {
-            let reason =
-                format!("unlike with Traefik, a path like {}.php is not protected", name.path);
+fn warn_of_paths_that_lose_protection(published: &[Route], warn: &dyn Fn(&FilePosition, String)) {
+    let is_protected = |route: &&Route| route.router.restricts_access;
+    for Route { name: host_and_path, router, .. } in published.iter().filter(is_protected) {
+        let mut open_routes = published.iter().filter(|route| !is_protected(route));
+        if open_routes.any(|open| matches_requests_of(open.name, host_and_path)) {
+            let reason = format!(
+                "unlike with Traefik, a path like {}.php is not protected",
+                host_and_path.path
+            );
             warn(
                 router.place,
                 format!(
-                    "the route `{}` protects only {name} and what is below it: {reason}",
+                    "the route `{}` protects only {host_and_path} and what is below it: {reason}",
                     router.name
                 ),
             );
@@ -416,7 +429,9 @@ fn warn_of_narrower_protection(published: &[Chosen], warn: &dyn Fn(&FilePosition
     }
 }
 
-fn includes(wider: &PublicName, name: &PublicName) -> bool {
+/// Returns whether a route called `wider` matches all requests for `name`, as `a.org/` does for
+/// `a.org/api`.
+fn matches_requests_of(wider: &PublicName, name: &PublicName) -> bool {
     wider.host == name.host && wider.covers(&name.path)
 }
 

@@ -12,25 +12,29 @@ pub(crate) struct Redirect {
 
 impl Redirect {
     /// Parses a `redirectregex` that replaces a literal beginning of the URL and keeps the rest,
-    /// like `^https?://www\.(.*)` with `https://${1}`. Returns `None` for any other form.
+    /// like `^https?://www\.(.*)` with `https://${1}`. The host may also begin with an optional
+    /// `www.`, written `(?:www\.)?`. Returns `None` for any other form.
     pub(crate) fn parse(regex: &str, replacement: &str) -> Option<Redirect> {
         let regex = regex
             .trim_start_matches('^')
             .trim_end_matches('$')
             .replace("\\.", ".")
             .replace("\\/", "/");
-        let from =
+        let after_scheme =
             ["https?://", "https://"].iter().find_map(|scheme| regex.strip_prefix(scheme))?;
-        let from = ["(.*)", "(.+)"].iter().find_map(|rest| from.strip_suffix(rest))?;
-        let without_www = from.strip_prefix("(?:www.)?");
-        let to = ["${1}", "$1"]
-            .iter()
-            .find_map(|rest| replacement.strip_prefix("https://")?.strip_suffix(rest))?;
-        let from = without_www.unwrap_or(from);
+        let prefix = ["(.*)", "(.+)"].iter().find_map(|group| after_scheme.strip_suffix(group))?;
+        let (from, has_optional_www) = match prefix.strip_prefix("(?:www.)?") {
+            Some(after_www) => (after_www, true),
+            None => (prefix, false),
+        };
+
+        let target = replacement.strip_prefix("https://")?;
+        let to = ["${1}", "$1"].iter().find_map(|group| target.strip_suffix(group))?;
+
         let is_literal =
             from.chars().chain(to.chars()).all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c));
         is_literal.then(|| Redirect {
-            skips_www: without_www.is_some(),
+            skips_www: has_optional_www,
             from: from.into(),
             to: to.into(),
         })

@@ -171,10 +171,11 @@ fn add_service(
     let service = service.trim_end_matches("@docker");
     let prefix = format!("traefik.http.services.{service}.loadbalancer.");
     let option = |option: &str| value(labels, &format!("{prefix}{option}")).map(str::trim);
-    if service.contains('@')
-        || option("server.url").is_some()
-        || !(services.is_empty() || services.contains_key(service))
-    {
+
+    // The Traefik service must stand for this container, unlike `api@internal`, for example.
+    let is_from_other_provider = service.contains('@');
+    let is_defined_elsewhere = !services.is_empty() && !services.contains_key(service);
+    if is_from_other_provider || is_defined_elsewhere || option("server.url").is_some() {
         return Err(format!("it leads to `{service}`, which is not a port of this container"));
     }
 

@@ -3,7 +3,7 @@
 //! The cluster never reveals its values, so a *placeholder* is used instead: a marker text that the
 //! cluster fills in. An *override* is a value that was set with `disco secret set`.
 
-use super::{COMPOSE_INTERPOLATION, PROJECT_NAME, VariableTracker};
+use super::{COMPOSE_INTERPOLATION, FileState, PROJECT_NAME, VariableTracker};
 use crate::stored::{Entry, Obstacle, Place, Verdict};
 use std::collections::BTreeMap;
 
@@ -25,13 +25,10 @@ impl VariableTracker {
             return local_value;
         }
         let Some(local_value) = local_value else {
-            // With this flag, a line that has vanished from an `env_file` can count as deleted by
-            // the user. It has no effect on a `${NAME}`.
-            let file_exists = true;
-            return self.resolve_without_local_value(file, name, file_exists);
+            return self.resolve_without_local_value(file, name, FileState::Present);
         };
         if self.is_overridden(file, name, local_value) {
-            return Some(self.use_secret_set_override(file, name, local_value));
+            return Some(self.use_override(file, name, local_value));
         }
         if self.is_local_value_outdated(file, name, local_value) {
             return self.use_newer_cluster_value(file, name);
@@ -46,26 +43,18 @@ impl VariableTracker {
     /// Suppose that `.env` has `PASSWORD=a`, and the override is `b`. This still returns `a`. The
     /// secret `db://app:a@db` is sent with the byte range of `PASSWORD`, and the cluster puts `b`
     /// there.
-    fn use_secret_set_override<'a>(
-        &'a self,
-        file: &str,
-        name: &str,
-        local_value: &'a str,
-    ) -> &'a str {
-        // Build the variable's entry for the cluster's list. The local value takes no effect, so
-        // the entry must not show a change. If the list already has an entry (`stored_to_replace`),
-        // keep its digest and the time of its last change (`given_ms`).
+    fn use_override<'a>(&'a self, file: &str, name: &str, local_value: &'a str) -> &'a str {
+        // The local value takes no effect, so the cluster's record of the variable keeps its digest
+        // and the time of its last change.
         let mut entry = self.entry_for_local_value(file, name, local_value);
-        if let Some((stored, _)) = self.stored_to_replace(file, name) {
-            entry.digest = stored.digest.clone();
-            entry.given_ms = stored.given_ms;
+        if let Some((previous, _placeholder)) = self.previous_entry(file, name) {
+            entry.digest = previous.digest.clone();
+            entry.given_ms = previous.given_ms;
         }
 
-        // An empty value would leave the cluster no text to replace, so insert the override's
-        // placeholder instead. It is found in the same way as that of a `${NAME}` in the Compose
-        // file.
-        let value = match self.stored(COMPOSE_INTERPOLATION, name) {
-            Some((_, placeholder)) if local_value.is_empty() => placeholder.as_str(),
+        // An empty value has no bytes that the cluster could replace, so send a placeholder.
+        let value = match self.placeholder_for(name) {
+            Some(placeholder) if local_value.is_empty() => placeholder,
             _ => local_value,
         };
         self.record_use(entry, value);
@@ -77,30 +66,28 @@ impl VariableTracker {
     /// cluster.
     fn use_newer_cluster_value(&self, file: &str, name: &str) -> Option<&str> {
         self.record_verdict(name, Verdict::LocalIsOutdated);
-        let (stored, placeholder) = self.stored_to_replace(file, name)?;
+        let (stored, placeholder) = self.previous_entry(file, name)?;
         self.record_use(Entry { file: file.into(), ..stored.clone() }, placeholder);
         Some(placeholder)
     }
 
-    /// Records that the local value of a variable is deployed, and whether the plan should report
-    /// the variable as replaced or added. Values are compared by their digests.
+    /// Records that the local value of a variable is deployed, and whether the user should be told
+    /// that it replaces the cluster's value or is new.
     fn use_local_value(&self, file: &str, name: &str, local_value: &str) {
         let mut entry = self.entry_for_local_value(file, name, local_value);
-        let replaces_secret_set_override = self.secret_set_override_ms(name).is_some();
-        let cluster_lists_variables = self.known.cluster.manifest.is_some();
-        // Compare with the entry that the cluster has for this variable so far, if any.
-        match self.stored_to_replace(file, name) {
-            _ if replaces_secret_set_override => self.record_verdict(name, Verdict::Replaces),
-            // Earlier releases have no digests. Then only the cluster can compare the values, and
-            // its plan names the changed secret.
-            Some((stored, _)) if stored.digest.is_none() || entry.digest.is_none() => {}
-            // An unchanged value keeps the time of its last change.
-            Some((stored, _)) if stored.digest == entry.digest => entry.given_ms = stored.given_ms,
-            Some(_) => self.record_verdict(name, Verdict::Replaces),
-            // The variable is not in the cluster's list, so it is new.
-            None if cluster_lists_variables => self.record_verdict(name, Verdict::Adds),
-            // The cluster has no list at all, so it is unknown whether the variable is new.
-            None => {}
+        if self.has_override(name) {
+            self.record_verdict(name, Verdict::Replaces);
+        } else if let Some((previous, _placeholder)) = self.previous_entry(file, name) {
+            match (&previous.digest, &entry.digest) {
+                // An unchanged value keeps the time of its last change.
+                (Some(old), Some(new)) if old == new => entry.given_ms = previous.given_ms,
+                (Some(_), Some(_)) => self.record_verdict(name, Verdict::Replaces),
+                // Earlier releases have no digests, so only the cluster can compare the values.
+                _ => {}
+            }
+        } else if self.known.cluster.manifest.is_some() {
+            // The cluster has a list of its variables, and this one is not in it.
+            self.record_verdict(name, Verdict::Adds);
         }
         self.record_use(entry, local_value);
     }
@@ -122,10 +109,7 @@ impl VariableTracker {
 
     /// Resolves a variable inside another value of an env file, like `$PASSWORD` in
     /// `URL=db://app:$PASSWORD@db`. Returns `local_value`, or a placeholder if the cluster's value
-    /// applies.
-    ///
-    /// `is_set_in_file` says that an earlier line of the same file sets `PASSWORD`. The cluster's
-    /// value is looked up as for a `${PASSWORD}` in the Compose file (`COMPOSE_INTERPOLATION`).
+    /// applies. `is_set_in_file` says that an earlier line of the same file sets `PASSWORD`.
     pub(crate) fn nested(
         &self,
         name: &str,
@@ -134,22 +118,16 @@ impl VariableTracker {
     ) -> Option<String> {
         let Some(local_value) = local_value else { return self.nested_without_local_value(name) };
 
-        // Register a variable from outside the file as used, so that the cluster stores it. That is
-        // a side effect of `value`, and the only purpose of this call.
+        // Record a variable from outside the file like a `${NAME}`, so that the cluster stores it.
         if !is_set_in_file {
-            self.value(COMPOSE_INTERPOLATION, name, Some(local_value));
+            _ = self.value(COMPOSE_INTERPOLATION, name, Some(local_value));
         }
-
-        // If `disco secret set` has already overridden the variable, use that value.
         if self.is_overridden(COMPOSE_INTERPOLATION, name, local_value) {
-            return self
-                .stored(COMPOSE_INTERPOLATION, name)
-                .map(|(_, placeholder)| placeholder.clone());
+            return self.placeholder_for(name).map(str::to_owned);
         }
 
-        // The password now becomes part of `URL`, and the cluster is not told which part. Record
-        // that as the reason (`Obstacle`) why a later `disco secret set PASSWORD` will not change
-        // `URL`.
+        // The cluster is not told which part of `URL` is the password. Record that a later
+        // `disco secret set PASSWORD` therefore cannot change `URL`.
         self.record_secret_set_obstacle(name, Obstacle::Nested);
 
         let newer_value = self.nested_placeholder_if_outdated(name, local_value);
@@ -161,9 +139,8 @@ impl VariableTracker {
     fn nested_without_local_value(&self, name: &str) -> Option<String> {
         // A name that the cluster does not know may be the rest of a password that contains `$`.
         // Return before it is recorded, so that no message prints it.
-        self.stored(COMPOSE_INTERPOLATION, name)?;
-        let file_exists = true;
-        self.resolve_without_local_value(COMPOSE_INTERPOLATION, name, file_exists)
+        self.placeholder_for(name)?;
+        self.resolve_without_local_value(COMPOSE_INTERPOLATION, name, FileState::Present)
             .map(str::to_owned)
     }
 
@@ -175,19 +152,18 @@ impl VariableTracker {
         if !self.is_local_value_outdated(COMPOSE_INTERPOLATION, name, local_value) {
             return None;
         }
-        let (_, placeholder) = self.stored(COMPOSE_INTERPOLATION, name)?;
-        // The cluster does reveal that a value is empty. Such a value has no marker text.
+        let placeholder = self.placeholder_for(name)?;
+        // A stored value that is empty has no placeholder text.
         if placeholder.is_empty() {
             return None;
         }
         self.record_verdict(name, Verdict::LocalIsOutdated);
 
-        // Edits to the line `URL` are detected by its digest, and inserting the placeholder must
-        // not look like an edit. So remember the local password, which is put back to compute that
-        // digest.
+        // The placeholder changes the text of `URL`, which must not count as an edit by the user.
+        // Remember the local password, so that the check for edits can restore the original text.
         self.local_values_by_placeholder
             .borrow_mut()
-            .insert(placeholder.clone(), local_value.into());
+            .insert(placeholder.to_owned(), local_value.into());
         Some(placeholder)
     }
 
@@ -199,13 +175,8 @@ impl VariableTracker {
         file: &str,
         local_lines: Option<Vec<(String, String)>>,
     ) -> Vec<(String, String)> {
-        // Record whether the file exists, so that the command can later detect that a missing file
-        // would make running services lose their variables.
-        let exists = local_lines.is_some();
-        self.findings.borrow_mut().env_files.insert((self.stack.clone(), file.into()), exists);
-        if !exists {
-            self.record_missing_locally(file);
-        }
+        let state = if local_lines.is_some() { FileState::Present } else { FileState::Missing };
+        self.record_env_file(file, state);
 
         // Choose a value for each local line. Of two lines with one name, the last one counts.
         let lines = local_lines.unwrap_or_default();
@@ -217,18 +188,27 @@ impl VariableTracker {
             }
         }
 
-        // Add the variables that the cluster has stored for this file, but the local file lacks.
-        // Those that the user is removing yield `None`.
+        // Add the variables that only the cluster has, unless the user is removing them.
         for (name, stored_by_file) in &self.stored {
             let is_only_in_cluster =
                 stored_by_file.contains_key(file) && !last_values.contains_key(name);
             if is_only_in_cluster
-                && let Some(placeholder) = self.resolve_without_local_value(file, name, exists)
+                && let Some(placeholder) = self.resolve_without_local_value(file, name, state)
             {
                 values.push((name.clone(), placeholder.into()));
             }
         }
         values
+    }
+
+    /// Records whether the `env_file` called `file` exists, so that the command can later detect
+    /// that a missing file would make running services lose their variables.
+    fn record_env_file(&self, file: &str, state: FileState) {
+        let exists = state == FileState::Present;
+        self.findings.borrow_mut().env_files.insert((self.stack.clone(), file.into()), exists);
+        if !exists {
+            self.record_missing_locally(file);
+        }
     }
 
     /// Returns placeholders, by variable name, for those variables of the env file `file` whose
@@ -251,7 +231,7 @@ impl VariableTracker {
             } else {
                 // A variable that is missing here keeps the value that another checkout supplied,
                 // unless `--remove-var` names it.
-                let is_from_other_checkout = entry.giver != self.known.checkout_id;
+                let is_from_other_checkout = !entry.was_deployed_by(&self.known.checkout_id);
                 if is_from_other_checkout && !self.known.flags.remove.contains(name) {
                     placeholders.insert(name.clone(), placeholder.clone());
                 }

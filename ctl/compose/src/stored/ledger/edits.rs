@@ -26,39 +26,39 @@ impl VariableTracker {
         name: &str,
         local_value: &str,
     ) -> bool {
-        let Known { manifest, flags, .. } = &self.known;
-
         // A cluster of an earlier release offers no digests by which to compare values.
         let Some(local_digest) = self.known.digest(name, local_value) else { return false };
 
-        // A value is never outdated if the user forces it with the flag `--send-var`, or sets it in
-        // the shell.
-        if flags.send.contains(name) || self.comes_from_shell(file, name, local_value) {
+        let is_forced_by_send_var = self.known.flags.send.contains(name);
+        if is_forced_by_send_var || self.comes_from_shell(file, name, local_value) {
             return false;
         }
-
-        // Tests whether the value is unedited, and was last in sync before the cluster's `change`.
-        let is_older_than = |change: &Entry| self.is_local_value_older(local_value, change);
-        // Find the cluster's entry that deploying the local value would overwrite.
-        let Some((stored, _placeholder)) = self.stored_to_replace(file, name) else {
-            // The cluster has no value. Check whether somebody has since removed the variable.
-            let key = (self.stack.as_str(), file, name);
-            return manifest
-                .removed
-                .iter()
-                .any(|removal| removal.key() == key && is_older_than(removal));
-        };
-        let differs = match &stored.digest {
-            Some(stored_digest) => *stored_digest != local_digest,
-            // An earlier release stored no digest, so the values cannot be compared. Assume that
-            // they differ if another checkout deployed the value and a placeholder can stand for it
-            // everywhere. Otherwise assume that they are equal, or the deploy would fail over an
-            // unusable placeholder.
-            None => self.can_reuse_value_of_other_checkout(name, stored),
+        let Some((stored, _placeholder)) = self.previous_entry(file, name) else {
+            return self.was_removed_meanwhile(file, name, local_value);
         };
 
         // If an empty local value would erase a stored one, the command asks the user instead.
-        differs && is_older_than(stored) && !self.clears(file, name, local_value)
+        self.differs_from_stored(name, &local_digest, stored)
+            && self.is_local_value_older(local_value, stored)
+            && !self.erases_stored_value(file, name, local_value)
+    }
+
+    /// Returns whether the variable was removed after this checkout last had `local_value` in sync.
+    fn was_removed_meanwhile(&self, file: &str, name: &str, local_value: &str) -> bool {
+        let key = (self.stack.as_str(), file, name);
+        let mut removals = self.known.manifest.removed.iter();
+        removals
+            .any(|removal| removal.key() == key && self.is_local_value_older(local_value, removal))
+    }
+
+    /// Returns whether the local value with `local_digest` differs from the cluster's value.
+    fn differs_from_stored(&self, name: &str, local_digest: &str, stored: &Entry) -> bool {
+        match &stored.digest {
+            Some(stored_digest) => stored_digest != local_digest,
+            // An earlier release stored no digest, so this is a guess. Answering "yes" can make the
+            // deploy use the stored value, so do that only if it is usable.
+            None => self.can_reuse_value_of_other_checkout(name, stored),
+        }
     }
 
     /// Returns whether `local_value` predates `change`, the cluster's latest update or removal of
@@ -90,7 +90,7 @@ impl VariableTracker {
 
     /// Returns whether `local_value` is empty and would erase a value that the cluster has in a
     /// secret.
-    fn clears(&self, file: &str, name: &str, local_value: &str) -> bool {
+    fn erases_stored_value(&self, file: &str, name: &str, local_value: &str) -> bool {
         local_value.is_empty()
             && self.stored(file, name).is_some_and(|(entry, _)| entry.secret().is_some())
     }
@@ -113,23 +113,13 @@ impl VariableTracker {
     }
 
     /// Returns whether an override takes precedence over `local_value`, and records the answer. An
-    /// override lasts until the user edits the local value, or forces it with the flag
-    /// `--send-var`.
+    /// override lasts until the user edits the local value, or sends that value with `--send-var`.
     pub(super) fn is_overridden(&self, file: &str, name: &str, local_value: &str) -> bool {
         let change = self.record_local_change(file, name, local_value);
-        let Some(override_ms) = self.secret_set_override_ms(name) else { return false };
+        let Some(override_ms) = self.override_set_ms(name) else { return false };
 
-        // Suppose that the user edits the value, the deploy fails, and they try again. The value no
-        // longer looks edited, but must still end the override. So each deploy saves the time of
-        // the override that it tries to end. Check whether that covers the current override. (If no
-        // time was saved, the comparison is false.)
-        let last_replaced_override_ms = self.known.memory.replaced.get(name);
-        let was_edited_earlier = last_replaced_override_ms >= Some(&override_ms);
-
-        // If the user has meanwhile gone back to the value from before the edit, the override
-        // stays.
-        let ends_override = (change.is_edited || was_edited_earlier) && !change.is_reverted;
-        if ends_override {
+        let is_edited = change.is_edited || self.has_tried_to_end_override(name, override_ms);
+        if is_edited && !change.is_reverted {
             self.findings.borrow_mut().ended_overrides.insert(name.into(), override_ms);
             return false;
         }
@@ -137,47 +127,65 @@ impl VariableTracker {
         true
     }
 
+    /// Returns whether an earlier deploy from this checkout has tried to end the override that was
+    /// set at `override_ms`. If that deploy failed, the value no longer looks edited at the next
+    /// attempt, but must still end the override.
+    fn has_tried_to_end_override(&self, name: &str, override_ms: u64) -> bool {
+        self.known.memory.replaced.get(name).is_some_and(|ended_ms| *ended_ms >= override_ms)
+    }
+
     /// Finds out whether the user has edited `local_value` since this checkout's last deploy, by
     /// comparing digests. Records the new digest for the next deploy.
-    ///
-    /// The answer matters because an edit ends an override, whereas undoing an edit does not.
     fn record_local_change(&self, file: &str, name: &str, local_value: &str) -> LocalChange {
-        let memory = &self.known.memory;
-        let digest = self.line_digest(local_value);
-        // The flag `--send-var NAME` makes a variable count as edited, whatever its digest.
-        let is_forced_by_send_var = self.known.flags.send.contains(name);
-        let override_ms = self.secret_set_override_ms(name);
-
         // Shell variables are remembered as `$NAME`, separately from the lines of env files.
         let is_from_shell = file == COMPOSE_INTERPOLATION && self.shell_names.contains(name);
         let key = if is_from_shell { format!("${name}") } else { name.to_owned() };
+        let digest = self.line_digest(local_value);
 
-        // This is true if the local value is empty, and the cluster has a real one.
-        let erases_stored_value = self.clears(file, name, local_value);
-        let is_changed = match memory.is_edited(&key, &digest) {
-            Some(is_changed) => is_changed,
-            // There is no earlier digest, as in a new checkout. Assume no edit, since even an empty
-            // `NAME=` usually comes from a copied sample file. The exception is a user who empties
-            // the variable in the shell, as in `NAME= disco up`.
-            None => erases_stored_value && is_from_shell,
-        };
-        let is_edited = is_forced_by_send_var || is_changed;
-
-        // Suppose that `disco secret set` overrides the local value `a`. The user changes it to
-        // `b`, that deploy fails, and the user goes back to `a`. That is an undo, and must not end
-        // the override as a new edit would.
-        let is_reverted = !is_forced_by_send_var
-            && override_ms.is_some_and(|ms| memory.is_undone(&key, &digest, ms));
+        // In a new checkout, an empty `NAME=` usually comes from a copied sample file. Only in the
+        // shell, as in `NAME= disco up`, is it clearly meant to erase the cluster's value.
+        let erases_stored_value = self.erases_stored_value(file, name, local_value);
+        let change = self.compare_with_last_deploy(
+            name,
+            &key,
+            &digest,
+            erases_stored_value && is_from_shell,
+        );
 
         let mut findings = self.findings.borrow_mut();
         findings.digests.insert((key, digest));
 
-        // An empty line that the user has not edited is about to erase the cluster's value. List it
-        // in `emptied`, so that the command asks first.
-        if erases_stored_value && !is_edited && !is_from_shell && override_ms.is_none() {
+        // Make the command ask before an empty line erases a value by accident.
+        let is_deliberate = change.is_edited || is_from_shell;
+        if erases_stored_value && !is_deliberate && !self.has_override(name) {
             findings.emptied.insert(name.into());
         }
-        LocalChange { is_edited, is_reverted }
+        change
+    }
+
+    /// Compares `digest`, that of the local value of `name`, with the digest that the last deploy
+    /// saved under `key`. If none was saved, the value counts as edited only if `is_edit_if_new`.
+    fn compare_with_last_deploy(
+        &self,
+        name: &str,
+        key: &str,
+        digest: &str,
+        is_edit_if_new: bool,
+    ) -> LocalChange {
+        let Known { memory, flags, .. } = &self.known;
+        let is_forced_by_send_var = flags.send.contains(name);
+        if is_forced_by_send_var {
+            return LocalChange { is_edited: true, is_reverted: false };
+        }
+
+        // Suppose that an override hides the local value `a`. The user changes it to `b`, that
+        // deploy fails, and the user goes back to `a`. That reverts the edit.
+        let is_reverted =
+            self.override_set_ms(name).is_some_and(|set_ms| memory.is_undone(key, digest, set_ms));
+        LocalChange {
+            is_edited: memory.is_edited(key, digest).unwrap_or(is_edit_if_new),
+            is_reverted,
+        }
     }
 
     /// Warns about each variable that the user has changed back to an outdated value.
@@ -193,7 +201,7 @@ impl VariableTracker {
             let replaces_cluster_value = findings.has(name, Verdict::Replaces);
             let is_forced_by_send_var = flags.send.contains(name);
             let is_back_at_outdated_value = match memory.before_edit.get(name) {
-                Some((outdated_digests, _)) => outdated_digests.contains(local_digest),
+                Some((outdated_digests, _superseded_ms)) => outdated_digests.contains(local_digest),
                 None => false,
             };
             if replaces_cluster_value && !is_forced_by_send_var && is_back_at_outdated_value {

@@ -1,45 +1,42 @@
 //! Decides what happens to a Compose variable that the cluster has stored, but that is not set
 //! locally. The stored value stays, unless the user has deleted the variable on purpose.
 
-use super::{COMPOSE_INTERPOLATION, VariableTracker};
+use super::{COMPOSE_INTERPOLATION, FileState, VariableTracker};
 use crate::stored::{Entry, Place, Verdict, memory::DELETED};
 
 impl VariableTracker {
-    /// Handles a variable that is not set locally. Returns the placeholder for the cluster's value,
-    /// or `None` if the variable is to be unset.
+    /// Handles a variable that is not set locally. Returns a marker text that the cluster replaces
+    /// with its stored value (a placeholder), or `None` if the variable is to be unset.
     ///
     /// If Bob has a fresh checkout without `.env`, he never had the variable, and Ann's value
-    /// stays. If Ann deletes the line from her own `.env`, she wants it gone, and the value is
-    /// removed. `file_exists` distinguishes a deleted line from an `env_file` that is missing
-    /// altogether.
+    /// stays. If Ann deletes the line from her own `.env`, she wants it gone, and it is removed.
     pub(super) fn resolve_without_local_value(
         &self,
         file: &str,
         name: &str,
-        file_exists: bool,
+        file_state: FileState,
     ) -> Option<&str> {
         let Some((entry, placeholder)) = self.stored(file, name) else {
-            // The cluster lists no value either. Its list may be incomplete, so note the name for a
+            // An earlier release may have stored a value without listing it. Note the name, for a
             // later check that the deploy loses no secret.
             self.record_missing_locally(name);
             return None;
         };
-        if self.known.flags.remove.contains(name) {
+        let is_named_by_remove_var = self.known.flags.remove.contains(name);
+        if is_named_by_remove_var {
             return None;
         }
 
-        // A value from `disco secret set` stays even if the user stops setting the variable
-        // locally.
-        let is_overridden = self.secret_set_override_ms(name).is_some();
-        if !is_overridden && self.remove_if_deleted_locally(file, name, entry, file_exists) {
+        // A value from `disco secret set` stays even if the user deletes the local line.
+        if !self.has_override(name) && self.remove_if_deleted_locally(file, name, entry, file_state)
+        {
             return None;
         }
 
-        // Let the plan report that the cluster's value stays.
+        // Tell the user that the stored value stays, unless that value is empty.
         if !placeholder.is_empty() {
             self.record_verdict(name, Verdict::Kept);
         }
-        // Keep the variable in the cluster's list.
         self.record_use(entry.clone(), placeholder);
         Some(placeholder)
     }
@@ -52,31 +49,38 @@ impl VariableTracker {
         file: &str,
         name: &str,
         stored: &Entry,
-        file_exists: bool,
+        file_state: FileState,
     ) -> bool {
-        // `giver` is the checkout that deployed the value. If that is this one, which no longer has
-        // the variable, then the user has deleted it.
-        let supplied_by_this_checkout = stored.giver == self.known.checkout_id;
-        let mut should_remove = supplied_by_this_checkout;
+        // A checkout can always take back a value that it deployed itself.
+        let mut is_deleted = stored.was_deployed_by(&self.known.checkout_id);
 
-        // Deleting a line from a service's `env_file` also removes another checkout's value.
-        let had_line_before = self.known.memory.digests.contains_key(name);
-        let is_in_env_file = file != COMPOSE_INTERPOLATION;
-        if had_line_before && is_in_env_file && file_exists {
-            // Suppose that Bob deletes the line and deploys, and Ann then sets the variable again.
-            // Bob's next deploy must not remove it a second time. So the deletion is saved like a
-            // value, with `DELETED` as its digest, and the usual test tells whether Ann's is newer.
-            self.findings.borrow_mut().digests.insert((name.into(), DELETED.into()));
-            let is_stored_value_newer = self.known.is_outdated(DELETED, stored);
-            should_remove |= !is_stored_value_newer;
+        // Deleting a line from a service's `env_file` also removes a teammate's value.
+        let had_line_at_last_deploy = self.known.memory.digests.contains_key(name);
+        let is_in_existing_env_file =
+            file != COMPOSE_INTERPOLATION && file_state == FileState::Present;
+        if had_line_at_last_deploy && is_in_existing_env_file {
+            self.record_deleted_line(name);
+            // If the teammate has set the variable again since the deletion, that value stays.
+            let was_set_again = self.known.is_outdated(DELETED, stored);
+            is_deleted |= !was_set_again;
+        }
+        if !is_deleted {
+            return false;
         }
 
-        if should_remove {
-            // If there was a line, the removal is deliberate, and other checkouts must not undo it.
-            // Otherwise the value merely came from the shell of one earlier command.
-            self.record_removal(stored, had_line_before);
+        if had_line_at_last_deploy {
+            self.record_permanent_removal(stored);
+        } else {
+            // The value came from the shell, as in `KEY=x disco up`.
+            self.drop_stored_value(stored);
         }
-        should_remove
+        true
+    }
+
+    /// Saves the deletion of a line as if it were a value. The next deploy can then tell that the
+    /// deletion is not new.
+    fn record_deleted_line(&self, name: &str) {
+        self.findings.borrow_mut().digests.insert((name.into(), DELETED.into()));
     }
 
     /// Handles the flag `--remove-var name`, with which the user deletes a variable from the
@@ -84,39 +88,32 @@ impl VariableTracker {
     pub(super) fn apply_remove_var(&self, name: &str) {
         if let Some(stored_by_file) = self.stored.get(name) {
             for (entry, _placeholder) in stored_by_file.values() {
-                // A deliberate removal is remembered with its time, so that an outdated `.env` in
-                // another checkout cannot bring the variable back.
-                let is_deliberate = true;
-                self.record_removal(entry, is_deliberate);
+                self.record_permanent_removal(entry);
             }
         }
 
-        // The cluster also lists the variables that earlier deploys have removed. Report those as
-        // removed again, so that repeating the command is not refused for naming an unknown
-        // variable.
+        // The flag is refused if it removes nothing. So that the command can be repeated, also
+        // count a removal by an earlier deploy.
         let earlier = self.known.manifest.removed.iter().filter(|entry| entry.name == name);
         self.findings.borrow_mut().removed.extend(earlier.cloned());
 
         // A value from `disco secret set` stops applying too.
-        if let Some(set_ms) = self.secret_set_override_ms(name) {
+        if let Some(set_ms) = self.override_set_ms(name) {
             self.findings.borrow_mut().ended_overrides.insert(name.into(), set_ms);
         }
     }
 
-    /// Drops a stored variable. If `is_deliberate`, also records the time of the removal, so that
-    /// an outdated line in another checkout cannot bring the variable back. It is not deliberate if
-    /// the shell merely supplied the value for one earlier command.
-    fn record_removal(&self, entry: &Entry, is_deliberate: bool) {
-        let mut findings = self.findings.borrow_mut();
-        findings.dropped.push(entry.clone());
-        if is_deliberate {
-            let given_ms = self.known.given_ms();
-            findings.removed.push(Entry {
-                place: Place::Nowhere,
-                digest: None,
-                given_ms,
-                ..entry.clone()
-            });
-        }
+    /// Drops a stored variable. Another checkout that still has the variable may deploy it again.
+    fn drop_stored_value(&self, entry: &Entry) {
+        self.findings.borrow_mut().dropped.push(entry.clone());
+    }
+
+    /// Drops a stored variable, and records the time of the removal, so that an outdated line in
+    /// another checkout cannot bring the variable back.
+    fn record_permanent_removal(&self, entry: &Entry) {
+        self.drop_stored_value(entry);
+        let given_ms = self.known.given_ms();
+        let removal = Entry { place: Place::Nowhere, digest: None, given_ms, ..entry.clone() };
+        self.findings.borrow_mut().removed.push(removal);
     }
 }

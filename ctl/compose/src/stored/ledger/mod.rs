@@ -29,10 +29,15 @@ const CLOSE: char = '\u{fdd1}';
 
 type ByNameAndFile = BTreeMap<String, BTreeMap<String, (Entry, String)>>;
 
-/// Resolves the variables of one stack against those that the cluster stores, and records how they
-/// are used.
+/// Resolves the variables of one stack (the services of one Compose file) against those that the
+/// cluster stores, and records how they are used.
+///
+/// Variables are keyed by name and `env_file`, which is `COMPOSE_INTERPOLATION` for a `${NAME}` in
+/// the Compose file. The cluster fills in placeholders only inside secrets, so elsewhere a
+/// placeholder is an error.
 #[derive(Debug, Default)]
 pub(crate) struct VariableTracker {
+    /// The input: the cluster's list of variables, and this checkout's record of its last deploy.
     known: Known,
     stack: String,
     shell_names: BTreeSet<String>,
@@ -46,19 +51,31 @@ pub(crate) struct VariableTracker {
     unrecoverable_names: RefCell<BTreeSet<String>>,
     /// The placeholders that stand for held-back values inside other lines, with those values.
     local_values_by_placeholder: RefCell<BTreeMap<String, String>>,
+    /// The output, which goes into the plan that the user sees.
     findings: RefCell<Findings>,
 }
+
+/// Whether an `env_file` exists in this checkout. A variable that an existing file lacks may have
+/// been deleted on purpose, whereas a missing file says nothing about its variables.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileState {
+    Present,
+    Missing,
+}
+
+/// The secret that holds each value, by the variable's name and that value.
+type SecretsByNameAndValue = BTreeMap<(String, String), Place>;
 
 pub(crate) fn has_placeholder(text: &str) -> bool {
     text.contains(OPEN)
 }
 
 impl VariableTracker {
-    /// Creates the tracker for one stack, with a placeholder for each variable that the cluster
-    /// stores for it.
+    /// Creates the tracker for one stack (the services of one Compose file), with a placeholder for
+    /// each variable that the cluster stores for that stack.
     ///
-    /// `stack` is the stack's name, or its file's if the user has given it none. `shell_names`
-    /// lists the variables of the user's shell.
+    /// `known` has the cluster's list of variables. `stack` is the stack's name; an unnamed stack
+    /// goes by its file name. `shell_names` lists the variables of the user's shell.
     pub(crate) fn new(
         known: &Known,
         stack: &str,
@@ -71,7 +88,7 @@ impl VariableTracker {
             ..VariableTracker::default()
         };
 
-        // Overrides are available as `${NAME}` in every stack.
+        // Values from `disco secret set` are available as `${NAME}` in every stack.
         let overrides = tracker.override_entries();
 
         // Earlier deploys have stored these variables for this stack.
@@ -94,28 +111,23 @@ impl VariableTracker {
     fn override_entries(&self) -> Vec<Entry> {
         let names = self.known.cluster.by_hand.keys();
         names
-            .filter(|name| self.secret_set_override_ms(name).is_some())
+            .filter(|name| self.has_override(name))
             .map(|name| Entry { stack: self.stack.clone(), name: name.clone(), ..Entry::default() })
             .collect()
     }
 
-    /// Assigns a placeholder to each of the cluster's variables in `entries`, and saves both in
-    /// `self.stored`, by variable name and env file. A later entry replaces an earlier one there.
+    /// Assigns a placeholder to each of the cluster's variables in `entries`, and adds it to
+    /// `self.stored`. If two entries have the same name and env file, the later one wins.
     fn assign_placeholders<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
-        // Placeholders are numbered. Suppose that two env files set `PASSWORD`, and the cluster
-        // keeps both values in the same secret. They then get the same number, and so still share a
-        // secret.
+        // Placeholders are numbered. Variables with the same name and secret share a number.
         let mut numbers = BTreeMap::new();
         for entry in entries {
             let name_and_secret = (&entry.name, entry.secret());
             let number =
                 *numbers.entry(name_and_secret).or_insert_with(|| self.add_placeholder(entry));
 
-            // The cluster does reveal that a deployed value is empty (`Place::Empty`). Such a value
-            // needs no placeholder, unless it has an override. (`secret_set_override_ms` returns
-            // the time of the override, if there is one.)
-            let is_empty =
-                entry.place == Place::Empty && self.secret_set_override_ms(&entry.name).is_none();
+            // An empty value needs no placeholder, unless `disco secret set` has overridden it.
+            let is_empty = entry.place == Place::Empty && !self.has_override(&entry.name);
             let text = if is_empty { String::new() } else { format!("{OPEN}{number}{CLOSE}") };
             let by_file = self.stored.entry(entry.name.clone()).or_default();
             by_file.insert(entry.file.clone(), (entry.clone(), text));
@@ -187,51 +199,44 @@ impl VariableTracker {
         Ok(())
     }
 
-    /// Returns the tracker's output, completed with the list of all variables that the Compose file
-    /// uses. Call this after the whole file has been read.
-    ///
-    /// By then, the values have been put into secrets. `locations` says into which: for example, it
-    /// maps `("PASSWORD", "abc")` to the secret that holds the URL with this password.
-    pub(crate) fn finish(&self, locations: &BTreeMap<(String, String), Place>) -> Findings {
-        // Delete the stored variables that the user has named with the flag `--remove-var`.
-        for name in &self.known.flags.remove {
+    /// Returns the report on all variables that the Compose file uses. Call this after the whole
+    /// file has been read, and the values have been put into `secrets`.
+    pub(crate) fn finish(&self, secrets: &SecretsByNameAndValue) -> Findings {
+        let named_by_remove_var = &self.known.flags.remove;
+        for name in named_by_remove_var {
             self.apply_remove_var(name);
         }
 
         // List each used variable with the secret that holds it, so that a checkout which lacks the
-        // value can reuse it later.
+        // value can reuse it later. An empty value needs no secret.
         let mut findings = self.findings.borrow().clone();
-        // `used_values` is a map by name of maps by file. Flatten it.
-        let used_variables = self.used_values.take().into_values().flat_map(BTreeMap::into_values);
-        for (mut entry, value) in used_variables {
-            // An empty value needs no secret.
-            let is_empty = entry.place == Place::Empty;
-            if !is_empty {
-                entry.place = self.location_of(&entry, value, locations);
+        for values_by_file in self.used_values.take().into_values() {
+            for (mut entry, value) in values_by_file.into_values() {
+                if entry.place != Place::Empty {
+                    entry.place = self.place_of_value(&entry, value, secrets);
+                }
+                findings.entries.push(entry);
             }
-            findings.entries.push(entry);
         }
         findings
     }
 
-    /// Returns which secret holds this `value` of the variable `entry`, according to `locations`.
-    /// If a later deploy lacks the variable, the cluster reads the value back from that secret.
-    /// Returns `Place::Nowhere` if that will not be possible.
-    fn location_of(
+    /// Returns which of the `secrets` holds this `value` of the variable `entry`. If a later deploy
+    /// lacks the variable, the cluster reads the value back from that secret. Returns
+    /// `Place::Nowhere` if that will not be possible.
+    fn place_of_value(
         &self,
         entry: &Entry,
         value: String,
-        locations: &BTreeMap<(String, String), Place>,
+        secrets: &SecretsByNameAndValue,
     ) -> Place {
-        // Some uses of `${NAME}` in the Compose file leave no single value to read back. For
-        // example, `run $ARGS` with `ARGS="-a -b"` becomes separate words, none of which holds the
-        // whole value. A variable may also have different values in different included files.
-        if entry.file == COMPOSE_INTERPOLATION
-            && self.unrecoverable_names.borrow().contains(&entry.name)
-        {
+        // Some uses of `${NAME}` leave no single value to read back. For example, `run $ARGS` with
+        // `ARGS="-a -b"` becomes separate words.
+        let is_used_in_compose_file = entry.file == COMPOSE_INTERPOLATION;
+        if is_used_in_compose_file && self.unrecoverable_names.borrow().contains(&entry.name) {
             return Place::Nowhere;
         }
-        locations.get(&(entry.name.clone(), value)).cloned().unwrap_or(Place::Nowhere)
+        secrets.get(&(entry.name.clone(), value)).cloned().unwrap_or(Place::Nowhere)
     }
 
     fn record_verdict(&self, name: &str, verdict: Verdict) {
@@ -276,17 +281,29 @@ impl VariableTracker {
     /// Returns the stored entry that a local value would replace, with its placeholder. A variable
     /// of `.env` also matches the entry for `${NAME}`, so that it keeps its history when `.env`
     /// becomes an `env_file`.
-    fn stored_to_replace(&self, file: &str, name: &str) -> Option<&(Entry, String)> {
+    fn previous_entry(&self, file: &str, name: &str) -> Option<&(Entry, String)> {
         match self.stored(file, name) {
             None if file == ".env" => self.stored(COMPOSE_INTERPOLATION, name),
             stored => stored,
         }
     }
 
-    /// When `disco secret set` has set the variable, unless a folder has replaced that value.
-    fn secret_set_override_ms(&self, name: &str) -> Option<u64> {
+    /// Returns when `disco secret set` set the variable, unless a deploy has replaced that value.
+    fn override_set_ms(&self, name: &str) -> Option<u64> {
         let set_ms = self.known.cluster.by_hand.get(name)?;
         (self.known.manifest.replaced.get(name) < Some(set_ms)).then_some(*set_ms)
+    }
+
+    /// Returns whether the variable currently has a value from `disco secret set`.
+    fn has_override(&self, name: &str) -> bool {
+        self.override_set_ms(name).is_some()
+    }
+
+    /// Returns the placeholder that stands for `${name}` in the Compose file, if the cluster has a
+    /// value for that variable. The placeholder is empty if the value is.
+    fn placeholder_for(&self, name: &str) -> Option<&str> {
+        let (_entry, placeholder) = self.stored(COMPOSE_INTERPOLATION, name)?;
+        Some(placeholder)
     }
 
     fn stored(&self, file: &str, name: &str) -> Option<&(Entry, String)> {

@@ -20,23 +20,21 @@ impl VariableTracker {
             ..VariableUse::default()
         };
 
-        // Add the placeholders. `kept` tells the cluster which of its stored values belongs there.
+        // Add the placeholders, each with the secret from which the cluster takes the value.
         let mut uses = Vec::new();
         for (bytes, (name, stored_value)) in self.placeholders_in(&text.text) {
             uses.push(VariableUse { kept: Some(stored_value.clone()), ..use_at(name, bytes) });
         }
 
-        // Add the local values. Skip a range that does not hold a variable's whole local value,
-        // since an override could not replace it.
+        // Add the local values that `disco secret set` could replace later.
         for part in &text.variable_parts {
             if self.check_replaceable(&part.variable, &text.text[part.bytes.clone()]) {
                 uses.push(use_at(&part.variable, part.bytes.clone()));
             }
         }
 
-        // Give each unset variable an empty range, where an override can be inserted later.
-        // Projects from earlier releases do without this: it would turn their plain values into
-        // secrets, and that change would restart their services.
+        // Give each unset variable an empty range, where a value can be inserted later. This is off
+        // for projects from earlier releases, because the new ranges would restart their services.
         if self.can_fill_unset_later() {
             for (name, offset) in text.unset_positions() {
                 // Skip a position that lies within the range of another variable.
@@ -50,35 +48,31 @@ impl VariableTracker {
     }
 
     /// Returns whether `value`, a substring of a secret that came from the variable `name`, is that
-    /// variable's whole local value. Only then can an override replace the substring later.
+    /// variable's whole local value. Only then can `disco secret set` replace the substring later.
     ///
-    /// If no override can ever apply here, records that for a message to the user. The reason
-    /// `Obstacle::NoSecret` means that no secret holds the variable in a replaceable form.
+    /// If that command can never apply here, records an obstacle, for a message to the user.
     fn check_replaceable(&self, name: &str, value: &str) -> bool {
         let used_values = self.used_values.borrow();
+        // A variable that is not tracked, like `COMPOSE_PROJECT_NAME`, needs no message.
         let Some(values_by_file) = used_values.get(name) else { return false };
 
         // A substring with a placeholder is not a local value.
-        if let Some((_bytes, (placeholder_name, _stored_value))) =
-            self.placeholders_in(value).next()
-        {
-            // Suppose that an env file has `URL=db://$PASSWORD@db`, and `name` is `URL`. The
-            // placeholder is then that of `PASSWORD`, and `URL` cannot be replaced as a whole.
-            if placeholder_name != name {
+        if let Some((_range, (variable_of_placeholder, _))) = self.placeholders_in(value).next() {
+            // With `URL=db://$PASSWORD@db`, the value of `URL` may hold the placeholder of
+            // `PASSWORD`. `URL` then cannot be replaced as a whole.
+            if variable_of_placeholder != name {
                 self.record_secret_set_obstacle(name, Obstacle::NoSecret);
             }
             return false;
         }
 
-        // With `ARGS="-a -b"`, the command `run $ARGS` is split into words. `value` is then only
-        // `-a`.
-        let is_complete = values_by_file.values().any(|(_entry, whole_value)| whole_value == value);
-        if !is_complete {
-            // No secret holds the whole value, so the cluster cannot supply it to a checkout that
-            // lacks the variable.
+        // With `ARGS="-a -b"`, `run $ARGS` is split into words, so `value` is only `-a`.
+        let is_whole_value = values_by_file.values().any(|(_entry, whole)| whole == value);
+        if !is_whole_value {
+            // The cluster cannot supply such a value to a checkout that lacks the variable either.
             self.unrecoverable_names.borrow_mut().insert(name.to_owned());
             self.record_secret_set_obstacle(name, Obstacle::NoSecret);
         }
-        is_complete
+        is_whole_value
     }
 }
