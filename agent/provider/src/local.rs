@@ -55,7 +55,7 @@ pub struct LocalProvider {
     cluster_name: String,
     program: PathBuf,
     /// The `discod` that is run to stop the tasks of an instance.
-    newest: PathBuf,
+    cleanup_program: PathBuf,
     /// In a daemon: the inode of `root` at its start.
     root_inode: Option<u64>,
 }
@@ -89,9 +89,9 @@ impl LocalProvider {
             root,
             cluster,
             cluster_name,
-            // The executable that cleans up after an instance's tasks.
-            newest: program.clone(),
-            // Only a provider that runs inside a daemon records the inode of `root`.
+
+            cleanup_program: program.clone(),
+            // A daemon sets this later, to notice when `root` is moved or replaced.
             root_inode: None,
             program,
         }
@@ -100,7 +100,11 @@ impl LocalProvider {
     /// Adapts the provider for use inside `discod`, which may run a newer program than it gives to
     /// new instances. Also remembers the inode of `root`, to notice if the folder is moved.
     pub fn in_daemon(self) -> LocalProvider {
-        LocalProvider { newest: "/proc/self/exe".into(), root_inode: inode(&self.root), ..self }
+        LocalProvider {
+            cleanup_program: "/proc/self/exe".into(),
+            root_inode: inode(&self.root),
+            ..self
+        }
     }
 
     /// Lists the instances that were started under an earlier path of `root`, which no longer
@@ -168,13 +172,13 @@ impl LocalProvider {
 
     /// Stops the instance's daemon and its tasks, because stopping a real machine would also stop
     /// both.
-    fn end(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
+    fn stop_daemon_and_tasks(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let this_process = process.as_ref().filter(|process| process.is_ours());
+        let other_process = process.as_ref().filter(|_| this_process.is_none());
 
-        // Stop the daemon first, so that it cannot start a task while we stop the tasks. If we are
-        // that daemon, we stop ourselves last.
-        if let (Some(process), None) = (&process, this_process) {
+        // Stop the daemon and wait for its exit, so that it cannot start another task.
+        if let Some(process) = other_process {
             process.end(STOP_TIMEOUT).map_err(|source| ProviderError::End {
                 id: folder.id.clone(),
                 pid: process.pid,
@@ -184,9 +188,10 @@ impl LocalProvider {
 
         let tasks = folder.tasks();
         if tasks.exists() {
-            self.ask_runner(folder, "--end", &tasks).map_err(file("stop the tasks of", tasks))?;
+            self.run_cleanup(folder, "--end", &tasks).map_err(file("stop the tasks of", tasks))?;
         }
 
+        // If we are that daemon ourselves, send SIGTERM last, and do not wait.
         match this_process {
             Some(process) => process.ask_to_end().map_err(|source| ProviderError::End {
                 id: folder.id.clone(),
@@ -202,7 +207,7 @@ impl LocalProvider {
     fn remove(&self, folder: &InstanceFolder) -> Result<(), ProviderError> {
         let volumes = folder.tasks().join(VOLUMES);
         if disco_os::folder::is_mount_point(&volumes).map_err(file("look at", &volumes))? {
-            self.ask_runner(folder, "--release", &volumes)
+            self.run_cleanup(folder, "--release", &volumes)
                 .map_err(file("empty and unmount", volumes))?;
         }
         self.instances.remove(folder)
@@ -214,10 +219,14 @@ impl LocalProvider {
     ///
     /// The runner is the part of the daemon that starts tasks, so only it knows what they hold on
     /// the machine.
-    fn ask_runner(&self, folder: &InstanceFolder, flag: &str, path: &Path) -> io::Result<()> {
+    fn run_cleanup(&self, folder: &InstanceFolder, flag: &str, path: &Path) -> io::Result<()> {
         // Prefer the newest daemon executable. An upgrade does not replace the one with which the
         // instance was created, so that one may be too old for the runner's current state files.
-        let program = if self.newest.is_file() { self.newest.clone() } else { folder.program() };
+        let program = if self.cleanup_program.is_file() {
+            self.cleanup_program.clone()
+        } else {
+            folder.program()
+        };
         let mut command = Command::new(program);
         command
             .args(["runner", flag])
@@ -226,13 +235,12 @@ impl LocalProvider {
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
 
+        // `spawn_new` retries while a newly written executable is still busy (ETXTBSY).
         let output = probe::spawn_new(&mut command)?.wait_with_output()?;
         if output.status.success() {
             return Ok(());
         }
         // The daemon's executable may be outdated, so tell the user how to supply a current one.
-        // The message names two programs: first the daemon, and then the command-line client, in
-        // whose folder the daemon is looked for.
         Err(io::Error::other(format!(
             "`discod runner {flag}` failed ({}): {}; put the `discod` of this release next to \
              `disco`, or pass its path with --discod",
@@ -326,7 +334,7 @@ impl Provider for LocalProvider {
 
         // If the folder was moved, stop the processes that still use its old path.
         if self.instances.is_moved(id) {
-            self.end(&folder)?;
+            self.stop_daemon_and_tasks(&folder)?;
         }
 
         // If the daemon is running already, keep it, unless it hangs.
@@ -360,7 +368,7 @@ impl Provider for LocalProvider {
     fn stop(&self, id: &str) -> Result<(), ProviderError> {
         let folder =
             self.instances.open(id)?.ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
-        self.end(&folder)?;
+        self.stop_daemon_and_tasks(&folder)?;
         if self.instances.is_moved(id) { folder.note_path() } else { Ok(()) }
     }
 
@@ -372,12 +380,13 @@ impl Provider for LocalProvider {
         // First record the termination in a file beside the folder, so that a repeated launch is
         // refused even if this process dies now.
         self.instances.mark_terminated(&folder)?;
-        if self.process_of(&folder)?.is_some_and(|process| process.is_ours()) {
-            // A daemon cannot wait for its own exit, so it only sends itself SIGTERM. The next
-            // leader repeats this call from another process, and then removes the folder.
-            return self.end(&folder);
+        let is_this_process = self.process_of(&folder)?.is_some_and(|process| process.is_ours());
+        self.stop_daemon_and_tasks(&folder)?;
+        if is_this_process {
+            // The cluster's leader is terminating itself, and cannot wait for its own exit. The
+            // node that becomes leader next repeats this call, and removes the folder.
+            return Ok(());
         }
-        self.end(&folder)?;
         self.remove(&folder)?;
         self.instances.sweep(id)
     }

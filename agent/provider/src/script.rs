@@ -140,10 +140,7 @@ impl ScriptProvider {
 
     /// Builds the part of a new machine's boot script (user data) that finds the machine's own IP
     /// address. It sets the shell variable `address`, and retries until there is one.
-    ///
-    /// The variables `instance` and `zone` stay empty, because the cluster knows from the launch
-    /// which machine this is.
-    fn identify(&self, request: &LaunchRequest) -> Result<String, ProviderError> {
+    fn address_script(&self, request: &LaunchRequest) -> Result<String, ProviderError> {
         // The provider script may export a function that returns a shell command for this.
         let no_arguments = Vec::new();
         let command = match self.call_if_exported("address_command", no_arguments)? {
@@ -163,10 +160,17 @@ impl ScriptProvider {
             }
         };
 
+        // The rest of the boot script defines `say`, which logs a line. It also expects `instance`
+        // and `zone`. Those can be empty, because the cluster knows them from the launch.
         Ok(format!(
-            "own_address() (\n{command}\n)\nuntil address=$(own_address) && [ -n \"$address\" ]; \
-             do say 'no address yet'; sleep 2; done\ncase $address in *:*) address=[$address] ;; \
-             esac\naddress=$address:{PORT}\ninstance=\nzone="
+            r#"own_address() (
+{command}
+)
+until address=$(own_address) && [ -n "$address" ]; do say 'no address yet'; sleep 2; done
+case $address in *:*) address=[$address] ;; esac
+address=$address:{PORT}
+instance=
+zone="#
         ))
     }
 }
@@ -190,7 +194,7 @@ impl Provider for ScriptProvider {
 
     fn launch(&self, request: &LaunchRequest) -> Result<LaunchedInstance, ProviderError> {
         let user_data =
-            || aws::of_any_cloud(self.cluster, request, section(), &self.identify(request)?);
+            || aws::of_any_cloud(self.cluster, request, section(), &self.address_script(request)?);
         self.find_or_launch(request.operation, &request.parameters, user_data)
     }
 

@@ -1,15 +1,8 @@
-//! Everything that is installed to turn a machine into a node: a user, folders, a configuration and
-//! two systemd units.
+//! Generates the shell scripts, the configuration and the systemd units that turn a machine into a
+//! node. The scripts run as root, over SSH or at the first boot of a cloud machine.
 //!
-//! `disco` uses these scripts over SSH, and the startup script (user data) of a launched cloud
-//! machine contains them. The installer puts the program at [`PROGRAM_NEW`] and the configuration
-//! at [`CONFIG_NEW`] (owned by root, mode 0600), and runs [`setup`] as root. That script checks
-//! which steps are already done, so it is safe to interrupt it anywhere and run it again.
-//!
-//! **Root never works below [`DATA_DIR`].** That folder belongs to the user that runs the daemon.
-//! This user can put links there, and root would follow them, for example into /etc. Work in that
-//! folder is done as this user, with [`AS_NODE`]. Root's own files are in folders that only root
-//! can write to.
+//! Root never works below [`DATA_DIR`], because the daemon's user could put a link to /etc there.
+//! The scripts use [`AS_NODE`] to act as that user, and keep root's files in root's own folders.
 
 use disco_model::base::ids::ClusterId;
 use disco_os::digest::Digest;
@@ -148,6 +141,10 @@ WantedBy=multi-user.target
 
 /// The setup script, for a POSIX shell. Its output is meant for the user, and its exit code says
 /// whether the setup succeeded.
+///
+/// The caller first puts the program at [`PROGRAM_NEW`] and the configuration at [`CONFIG_NEW`]
+/// (owned by root, mode 0600), and then runs this script as root. The script checks which steps are
+/// already done, so it is safe to interrupt it anywhere and run it again.
 pub fn setup() -> String {
     SETUP.replace("@UNIT@", UNIT_TEXT).replace("@RUNNER_UNIT@", RUNNER_UNIT_TEXT)
 }
@@ -220,9 +217,11 @@ if [ -n "$changed" ]; then systemctl --no-block restart disco-runner.service; el
 if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else systemctl --no-block start disco.service; fi
 "#;
 
-/// Wraps the user's script (the option `setup`) for root's shell, so that the script is not run
-/// again on a machine once it has succeeded. The output goes to a file, because a process that the
-/// script leaves behind would keep an SSH session open.
+/// Wraps the user's own setup `script` for root's shell, so that it is not run again on a machine
+/// once it has succeeded.
+///
+/// The output goes to a log file, because a process that the script leaves behind would keep an SSH
+/// session open. `umask 077` makes that log private. The script itself gets the usual `umask 022`.
 pub fn once(script: &str) -> String {
     // Choose a here-document delimiter that does not occur in the script.
     let delimiter = (0..=script.len())
@@ -386,13 +385,13 @@ impl NodeConfig<'_> {
         if !self.instance.is_empty() {
             table.insert("instance".into(), self.instance.into());
         }
-        // Machines with loopback addresses share one network, so each must listen on its own
-        // address.
+        // Nodes at 127.0.0.2 and 127.0.0.3 share one host, so neither may listen on all addresses.
         if is_loopback(self.address) {
             table.insert("listen".into(), self.address.into());
         }
 
         match &self.beginning {
+            // The first node creates ("originates") the cluster. All others join it.
             JoinMethod::Originate => {
                 table.insert("originate".into(), true.into());
             }
@@ -417,8 +416,8 @@ impl NodeConfig<'_> {
 pub fn moved(text: &str, address: &str, seeds: &[String]) -> Result<String, toml::de::Error> {
     let mut table: toml::Table = text.parse()?;
     let old_address = table.insert("advertise".into(), address.into());
-    // If the node was bound to its old IP address, it would be unreachable at the new one. A new
-    // host name may still resolve to the old IP address, so it leaves `listen` alone.
+    // A node that listens only on its old IP address would be unreachable at a new one. If the new
+    // address is a host name, keep `listen`, because the name may resolve to the old IP address.
     let is_ip_address = host(address).parse::<IpAddr>().is_ok();
     let was_bound_to_old_address =
         old_address.is_some() && table.get("listen") == old_address.as_ref();

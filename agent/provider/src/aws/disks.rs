@@ -25,8 +25,12 @@ impl AwsProvider {
             DiskCall::Create { number, name, gib, zone } => {
                 self.create_disk(*number, name, *gib, zone)
             }
-            DiskCall::Attach { id, at } => self.attach_disk(id, at),
-            DiskCall::Detach { id, at, is_closed } => self.detach_disk(id, at, *is_closed),
+            DiskCall::Attach { id, at: attachment } => self.attach_disk(id, attachment),
+            // `is_closed` says that the node no longer uses the disk. Without that assurance, the
+            // disk is detached only from a stopped or terminated machine.
+            DiskCall::Detach { id, at: attachment, is_closed } => {
+                self.detach_disk(id, attachment, *is_closed)
+            }
             DiskCall::Delete { number } => self.delete_disk(*number),
             DiskCall::List => {
                 let with_volume_number =
@@ -95,10 +99,13 @@ impl AwsProvider {
             )));
         };
 
-        Ok(match (place_of(&disk), state_of(&disk)) {
+        Ok(match (attachment_of(&disk), state_of(&disk)) {
+            // The disk is attached elsewhere, so the leader must change its record.
             (Some(attachment), _) if attachment != *target => {
                 DiskAnswer::Changed(DiskChange::Found(attachment))
             }
+            // The disk's hardware has failed, whatever the state of its attachment. The answer's
+            // text tells the user to restore a backup.
             (_, state) if disk.state == FAILED => waits(&disk, state),
             (Some(_), "attached") => DiskAnswer::Changed(DiskChange::Attached),
             (None, "available") => {
@@ -125,7 +132,8 @@ impl AwsProvider {
         is_closed: bool,
     ) -> Result<DiskAnswer, ProviderError> {
         let disk = self.disks(Filter::new("volume-id", [id]))?.pop();
-        let Some((attachment, disk)) = disk.and_then(|disk| Some((place_of(&disk)?, disk))) else {
+        let Some((attachment, disk)) = disk.and_then(|disk| Some((attachment_of(&disk)?, disk)))
+        else {
             return Ok(DiskAnswer::Changed(DiskChange::Detached));
         };
 
@@ -160,7 +168,7 @@ impl AwsProvider {
     /// the attachment instead.
     fn delete_disk(&self, number: u64) -> Result<DiskAnswer, ProviderError> {
         for disk in self.disks(Filter::tag(tags::VOLUME, number.to_string()))? {
-            if let Some(attachment) = place_of(&disk) {
+            if let Some(attachment) = attachment_of(&disk) {
                 return Ok(DiskAnswer::Changed(DiskChange::Found(attachment)));
             }
             self.client.delete_volume(&disk.id).map_err(|e| aws_error(DELETE_DISK, e))?;
@@ -170,7 +178,7 @@ impl AwsProvider {
 }
 
 /// Returns the machine and device to which the disk is attached, if any.
-fn place_of(disk: &Volume) -> Option<DiskAttachment> {
+fn attachment_of(disk: &Volume) -> Option<DiskAttachment> {
     disk.attachment.as_ref().map(|attachment| DiskAttachment {
         machine: attachment.instance.clone(),
         device: attachment.device.clone(),

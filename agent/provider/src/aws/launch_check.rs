@@ -16,29 +16,35 @@ const IMAGE_UNCHECKED: &str = "the leader cannot check that the machines' image 
                                because the nodes' role lacks ec2:DescribeImages; `disco bootstrap` \
                                adds it, unless client.js sets its own `role`";
 
+/// Builds the request for a dry run. It describes the cluster's first machine, without user data.
+///
+/// EC2 recognizes a repeated launch by a token, which includes the parameter `LAUNCH_ATTEMPT`. This
+/// sets that parameter to a value that no real launch has.
+fn dry_run_request(
+    provider: &AwsProvider,
+    parameters: &mut BTreeMap<String, String>,
+) -> Result<sigv4_ec2::RunInstances, ProviderError> {
+    parameters.insert(parameter::LAUNCH_ATTEMPT.into(), "dry".into());
+    let launch_id = first_operation(provider.cluster);
+    launch::request(launch_id, 1, &provider.cluster_name, parameters, String::new())
+}
+
 /// Checks whether EC2 would launch a machine with these `parameters`, without launching one, so
 /// that a problem shows before a lost node must be replaced. Looks up the image and makes a dry run
 /// of the launch. Both are needed, because EC2 promises only that a dry run checks permissions.
 ///
-/// Returns `Refused` if a launch would fail, and `Incomplete` if the node may not look up the
-/// image. An error means that the check itself has failed, and says nothing about the launch.
+/// Returns `Refused` if a launch would fail, and `Incomplete` if our AWS credentials may not look
+/// up the image. An error means that the check itself has failed, and says nothing about a launch.
 pub(super) fn run(
     provider: &AwsProvider,
     parameters: &BTreeMap<String, String>,
 ) -> Result<LaunchCheck, ProviderError> {
     let provider = provider.with_time_limit(CALL_MAX);
     let mut parameters = parameters.clone();
-
-    // Give the dry run a client token that no real launch has.
-    parameters.insert(parameter::LAUNCH_ATTEMPT.into(), "dry".into());
-    // Build the request as for the cluster's first machine: with that launch's id (`operation`),
-    // the machine number 1, and empty user data.
-    let operation = first_operation(provider.cluster);
-    let request =
-        match launch::request(operation, 1, &provider.cluster_name, &parameters, String::new()) {
-            Ok(request) => request,
-            Err(error) => return Ok(LaunchCheck::Refused(error.to_string())),
-        };
+    let request = match dry_run_request(&provider, &mut parameters) {
+        Ok(request) => request,
+        Err(error) => return Ok(LaunchCheck::Refused(error.to_string())),
+    };
 
     let result_if_accepted = match provider.available_image(&request.image) {
         Ok(Some(_)) => LaunchCheck::Passed,

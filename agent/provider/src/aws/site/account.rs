@@ -95,26 +95,7 @@ impl AwsProvider {
             dry_client.create_security_group(&self.name(), "Dry run", vpc, &self.own_tags()).err(),
         );
 
-        // Try a launch without the group, the key pair and the role, which may not exist yet.
-        let mut parameters = parameters.clone();
-        parameters.retain(|name, _| {
-            ![parameter::GROUP, parameter::KEY_NAME, parameter::INSTANCE_PROFILE, SPOT]
-                .contains(&name.as_str())
-        });
-        parameters.insert(parameter::LAUNCH_ATTEMPT.into(), "dry".into());
-        if let Ok(request) = launch::request(
-            first_operation(self.cluster),
-            1,
-            &self.cluster_name,
-            &parameters,
-            String::new(),
-        ) {
-            record_refusal(
-                "ec2:RunInstances",
-                false,
-                launch::run(&dry_client, request, super::cpu_credits(&parameters)).err(),
-            );
-        }
+        record_refusal("ec2:RunInstances", false, self.try_launch(&dry_client, parameters));
 
         record_refusal(
             "ec2:TerminateInstances",
@@ -146,6 +127,26 @@ impl AwsProvider {
         }
 
         refusals
+    }
+
+    /// Makes a dry run of a launch, and returns EC2's error, if any. Leaves out the security group,
+    /// the key pair and the role, which may not exist yet. Skips the call if `parameters` are
+    /// invalid.
+    fn try_launch(
+        &self,
+        dry_client: &sigv4_ec2::Client,
+        parameters: &BTreeMap<String, String>,
+    ) -> Option<Error> {
+        let mut parameters = parameters.clone();
+        parameters.retain(|name, _| {
+            ![parameter::GROUP, parameter::KEY_NAME, parameter::INSTANCE_PROFILE, SPOT]
+                .contains(&name.as_str())
+        });
+        parameters.insert(parameter::LAUNCH_ATTEMPT.into(), "dry".into());
+        let launch_id = first_operation(self.cluster);
+        let request =
+            launch::request(launch_id, 1, &self.cluster_name, &parameters, String::new()).ok()?;
+        launch::run(dry_client, request, super::cpu_credits(&parameters)).err()
     }
 
     /// Returns the account's vCPU quotas that limit how many machines of `instance_type` the

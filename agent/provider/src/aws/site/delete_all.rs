@@ -106,8 +106,10 @@ impl AwsProvider {
     }
 
     /// Deletes the SSH key pair and the IAM role that Disco has created for the cluster, and passes
-    /// a message for each to `report`. `has_custom_role` means that the user has configured an
-    /// existing role for the nodes. The user's credentials then need no permission for roles.
+    /// a message for each to `report`.
+    ///
+    /// `has_custom_role` means that the user has configured an existing role for the nodes. This
+    /// still tries to delete Disco's own role then, but ignores an "access denied".
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
@@ -124,7 +126,7 @@ impl AwsProvider {
                 _ => report(format!("deleted key pair {}", pair.name)),
             }
         }
-        if self.remove_own_profile(has_custom_role)? {
+        if self.remove_role_and_profile(has_custom_role)? {
             report(format!("deleted role {}", self.name()));
         }
         Ok(())
@@ -188,7 +190,7 @@ impl AwsProvider {
     /// Even if the user has configured another role (`has_custom_role`), Disco may have created its
     /// own earlier. But credentials that are denied access cannot have created one, so that error
     /// is then ignored.
-    fn remove_own_profile(&self, has_custom_role: bool) -> Result<bool, ProviderError> {
+    fn remove_role_and_profile(&self, has_custom_role: bool) -> Result<bool, ProviderError> {
         match self.remove_profile() {
             Err(error) if has_custom_role && error::is_denied(&error) => Ok(false),
             removed => removed,

@@ -15,7 +15,7 @@ const PREFIX: &str = "disco-disks-";
 
 /// Returns the upper limits for an IAM condition: the IOPS and MiB/s that are included in the price
 /// of a gp3 volume. More speed costs extra (EBS User Guide, "General Purpose SSD (gp3) volumes").
-pub(super) fn included_speed() -> serde_json::Value {
+pub(super) fn free_speed_limits() -> serde_json::Value {
     serde_json::json!({ "ec2:VolumeIops": "3000", "ec2:VolumeThroughput": "125" })
 }
 
@@ -46,8 +46,8 @@ impl AwsProvider {
                 .map_err(to_error)?;
         }
 
-        // Delete the policies with other limits. IAM may not know a new policy yet, and then it
-        // deletes nothing. So repeat until the list shows only the wanted limit.
+        // Delete the policies with other limits. IAM is eventually consistent, so deleting a recent
+        // policy may have no effect. Repeat until IAM lists only the new limit, or none for 0.
         let delete_others = || {
             let limits = self.disk_limits()?;
             let mut outdated = limits.iter().filter(|limit| **limit != gib);
@@ -56,7 +56,8 @@ impl AwsProvider {
             })?;
             Ok(limits)
         };
-        until_listed(delete_others, |limits| limits.iter().eq((gib > 0).then_some(&gib))).map(drop)
+        let expected_limits: &[u32] = if gib > 0 { &[gib] } else { &[] };
+        until_listed(delete_others, |limits| limits.iter().eq(expected_limits)).map(drop)
     }
 
     /// Returns the size limit of each of the role's disk policies. An interrupted change leaves two
@@ -78,14 +79,13 @@ impl AwsProvider {
         let cluster = self.cluster.to_string();
         let [volumes, instances] =
             ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
-        let [request_tag, resource_tag] = ["Request", "Resource"]
-            .map(|tag_source| move |tag: &str| format!("aws:{tag_source}Tag/{tag}"));
+        let request_tag = |tag: &str| format!("aws:RequestTag/{tag}");
+        let resource_tag = |tag: &str| format!("aws:ResourceTag/{tag}");
 
         let policy = serde_json::json!({
             "Version": "2012-10-17",
             "Statement": [
-                // The role's main policy lacks this permission if an earlier release has written
-                // it, and taking over a cluster does not rewrite that policy.
+                // The role's main policy also grants this, unless an earlier release wrote it.
                 { "Effect": "Allow", "Action": "ec2:DescribeVolumes", "Resource": "*" },
                 {
                     "Effect": "Allow",
@@ -95,7 +95,7 @@ impl AwsProvider {
                         "StringEquals": { request_tag(tags::CLUSTER): cluster, "ec2:VolumeType": "gp3" },
                         "Null": { request_tag(tags::VOLUME): "false", "ec2:ParentSnapshot": "true" },
                         "NumericLessThanEquals": { "ec2:VolumeSize": gib.to_string() },
-                        "NumericLessThanEqualsIfExists": included_speed(),
+                        "NumericLessThanEqualsIfExists": free_speed_limits(),
                     },
                 },
                 {

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{Drift, ProviderError};
 use disco_model::{cluster::node::PORT, machines::instance::parameter::ADDRESS};
-use sigv4_ec2::{Peer, Rule};
+use sigv4_ec2::{Peer, Rule, SecurityGroup};
 use std::collections::BTreeMap;
 
 /// One way in which a resource has changed since it was created, and how to repair it.
@@ -68,85 +68,93 @@ fn changes(
     parameters: &BTreeMap<String, String>,
 ) -> Result<Vec<Change>, ProviderError> {
     let value_of = |name: &str| parameters.get(name).map(String::as_str).unwrap_or_default();
-    let mut differences = Vec::new();
+    let (group_id, address) = (value_of(parameter::GROUP), value_of(ADDRESS));
+    let mut changes = Vec::new();
     let mut add = |what: String, detail: String, repair| {
-        differences.push(Change { drift: Drift { what, detail }, repair })
+        changes.push(Change { drift: Drift { what, detail }, repair })
     };
 
-    // The security group must exist, let the nodes reach each other, and have no unexpected rule.
-    let group = provider.group()?;
-    match &group {
+    match provider.group()? {
+        Some(group) => check_rules(&group, &mut add),
         None => add(
-            format!("security group {}", value_of(parameter::GROUP)),
+            format!("security group {group_id}"),
             "does not exist any more".into(),
             Repair::None,
         ),
-        Some(group) => {
-            let what = || format!("security group {}", group.id);
-            let node_to_node_rule = Rule::tcp(PORT, Peer::Group(group.id.clone()));
-            if !group.ingress.contains(&node_to_node_rule) {
-                add(
-                    what(),
-                    format!("does not let nodes reach each other at port {PORT}"),
-                    Repair::OpenBetweenNodes(group.id.clone()),
-                );
-            }
-
-            // A rule is accepted if it admits only specific sources and leaves SSH closed, if it
-            // opens just the nodes' port, or if it opens a single port to everybody, as services
-            // need. `change_ports` closes such a port when no service needs it.
-            let is_accepted = |rule: &Rule| {
-                let is_restricted = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
-                is_restricted
-                    || *rule == Rule::tcp(PORT, rule.peer.clone())
-                    || service_port(rule).is_some()
-            };
-            for rule in group.ingress.iter().filter(|rule| !is_accepted(rule)) {
-                let detail = if rule.lets_in_tcp(SSH) {
-                    format!("has port {SSH} open")
-                } else {
-                    "has an open port that no node needs".into()
-                };
-                add(what(), detail, Repair::Close(group.id.clone(), rule.clone()));
-            }
-        }
     }
-
-    // The public address must exist and point to an instance.
-    let address = value_of(ADDRESS);
     if !address.is_empty() {
-        match provider.addresses()?.iter().find(|listed| listed.allocation == address) {
-            None => add(
-                format!("public address {address}"),
-                "does not exist any more".into(),
-                Repair::None,
-            ),
-            Some(listed) if listed.instance.is_none() => {
-                add(
-                    format!("public address {}", listed.public),
-                    "points to no instance; the leader will attach it again".into(),
-                    Repair::None,
-                );
-            }
-            Some(_) => {}
-        }
+        check_address(provider, address, &mut add)?;
     }
+    check_instances(provider, group_id, &mut add)?;
+    Ok(changes)
+}
 
-    // Each instance must be in the security group, require IMDSv2, and have its Name tag.
+/// Checks that the security group lets the nodes reach each other, and has no unexpected rule.
+/// Calls `add` with the resource, the problem and the repair for each difference.
+fn check_rules(group: &SecurityGroup, add: &mut impl FnMut(String, String, Repair)) {
+    let what = || format!("security group {}", group.id);
+    let node_to_node_rule = Rule::tcp(PORT, Peer::Group(group.id.clone()));
+    if !group.ingress.contains(&node_to_node_rule) {
+        add(
+            what(),
+            format!("does not let nodes reach each other at port {PORT}"),
+            Repair::OpenBetweenNodes(group.id.clone()),
+        );
+    }
+    for rule in group.ingress.iter().filter(|rule| !is_accepted(rule)) {
+        let detail = if rule.lets_in_tcp(SSH) {
+            format!("has port {SSH} open")
+        } else {
+            "has an open port that no node needs".into()
+        };
+        add(what(), detail, Repair::Close(group.id.clone(), rule.clone()));
+    }
+}
+
+/// Returns whether an inbound rule may stay in the cluster's security group.
+fn is_accepted(rule: &Rule) -> bool {
+    let is_restricted = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
+    let opens_only_node_port = || *rule == Rule::tcp(PORT, rule.peer.clone());
+    // A single port may be open to everybody. `change_ports` closes it when no service needs it.
+    is_restricted || opens_only_node_port() || service_port(rule).is_some()
+}
+
+/// Checks that the Elastic IP with the allocation id `address` exists and points to an instance.
+/// Otherwise calls `add` with the resource, the problem and the repair.
+fn check_address(
+    provider: &AwsProvider,
+    address: &str,
+    add: &mut impl FnMut(String, String, Repair),
+) -> Result<(), ProviderError> {
+    match provider.addresses()?.iter().find(|listed| listed.allocation == address) {
+        None => {
+            add(format!("public address {address}"), "does not exist any more".into(), Repair::None)
+        }
+        Some(listed) if listed.instance.is_none() => add(
+            format!("public address {}", listed.public),
+            "points to no instance; the leader will attach it again".into(),
+            Repair::None,
+        ),
+        Some(_) => {}
+    }
+    Ok(())
+}
+
+/// Checks that each instance is in the security group `group_id`, requires IMDSv2, and has its Name
+/// tag. Calls `add` with the resource, the problem and the repair for each difference.
+fn check_instances(
+    provider: &AwsProvider,
+    group_id: &str,
+    add: &mut impl FnMut(String, String, Repair),
+) -> Result<(), ProviderError> {
     let instances = provider
         .client
         .describe_instances(&[], &[provider.cluster_filter()])
         .map_err(|e| aws_error("list the instances", e))?;
     for instance in instances.iter().filter(|instance| !instance.state.is_gone()) {
         let what = || format!("instance {}", instance.id);
-        if !value_of(parameter::GROUP).is_empty()
-            && !instance.security_groups.iter().any(|id| id == value_of(parameter::GROUP))
-        {
-            add(
-                what(),
-                format!("is not in security group {}", value_of(parameter::GROUP)),
-                Repair::None,
-            );
+        if !group_id.is_empty() && !instance.security_groups.iter().any(|id| id == group_id) {
+            add(what(), format!("is not in security group {group_id}"), Repair::None);
         }
         if !instance.needs_metadata_token {
             add(what(), "answers metadata requests without a token (IMDSv1)".into(), Repair::None);
@@ -157,6 +165,5 @@ fn changes(
             add(what(), "has lost its Name tag".into(), Repair::Tag(instance.id.clone(), name));
         }
     }
-
-    Ok(differences)
+    Ok(())
 }

@@ -3,7 +3,7 @@
 
 use super::{
     super::{AwsProvider, error::aws_error, parameter, tags},
-    disk_policy::included_speed,
+    disk_policy::free_speed_limits,
     propagation::{repeat, until_known, until_listed},
 };
 use crate::ProviderError;
@@ -78,6 +78,7 @@ impl AwsProvider {
             }
         }
 
+        // IAM is eventually consistent, so `until_known` retries while it answers "not found".
         until_known(|| self.client.put_role_policy(&name, POLICY, &self.policy(launch_parameters)))
             .map_err(to_error)?;
 
@@ -217,39 +218,8 @@ impl AwsProvider {
                 .collect::<Vec<_>>()
         };
 
-        // A parameter that is not set allows any value.
-        let value_of = |name: &str| {
-            launch_parameters
-                .get(name)
-                .map(String::as_str)
-                .filter(|value| !value.is_empty())
-                .unwrap_or("*")
-        };
-
-        let allowed_inputs = [
-            format!("arn:{partition}:ec2:*::image/{}", value_of(parameter::IMAGE)),
-            format!("arn:{partition}:ec2:*:*:security-group/{}", value_of(parameter::GROUP)),
-            format!("arn:{partition}:ec2:*:*:subnet/{}", value_of(parameter::SUBNET)),
-            format!("arn:{partition}:ec2:*:*:key-pair/{}", self.name()),
-            format!("arn:{partition}:ec2:*:*:network-interface/*"),
-        ];
-
-        // The conditions on a launched instance and on its disks.
-        let mut instance_condition =
-            serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
-        let mut volume_condition = instance_condition.clone();
-        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2
-        // gives no value for the key (IAM User Guide, "Condition operators").
-        volume_condition["StringNotEquals"] =
-            serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
-        volume_condition["NumericLessThanEqualsIfExists"] = included_speed();
-        if let Some(kind) = launch_parameters.get(parameter::INSTANCE_TYPE) {
-            instance_condition["StringEquals"]["ec2:InstanceType"] = kind.as_str().into();
-        }
-        if let Some(size) = launch_parameters.get(parameter::DISK) {
-            volume_condition["NumericLessThanEquals"] =
-                serde_json::json!({ "ec2:VolumeSize": size });
-        }
+        let allowed_inputs = self.launch_input_arns(launch_parameters);
+        let (instance_condition, volume_condition) = self.launch_conditions(launch_parameters);
 
         let policy = serde_json::json!({
             "Version": "2012-10-17",
@@ -305,6 +275,53 @@ impl AwsProvider {
             ],
         });
         policy.to_string()
+    }
+
+    /// Returns the ARNs of the image, security group, subnet, key pair and network interfaces that
+    /// a node may use in a launch.
+    fn launch_input_arns(&self, launch_parameters: &BTreeMap<String, String>) -> [String; 5] {
+        let partition = self.client.partition();
+        // A parameter that is not set allows any value.
+        let value_of = |name: &str| {
+            launch_parameters
+                .get(name)
+                .map(String::as_str)
+                .filter(|value| !value.is_empty())
+                .unwrap_or("*")
+        };
+
+        [
+            format!("arn:{partition}:ec2:*::image/{}", value_of(parameter::IMAGE)),
+            format!("arn:{partition}:ec2:*:*:security-group/{}", value_of(parameter::GROUP)),
+            format!("arn:{partition}:ec2:*:*:subnet/{}", value_of(parameter::SUBNET)),
+            format!("arn:{partition}:ec2:*:*:key-pair/{}", self.name()),
+            format!("arn:{partition}:ec2:*:*:network-interface/*"),
+        ]
+    }
+
+    /// Returns the IAM conditions on an instance that a node launches, and on its disks.
+    fn launch_conditions(
+        &self,
+        launch_parameters: &BTreeMap<String, String>,
+    ) -> (serde_json::Value, serde_json::Value) {
+        let cluster = self.cluster.to_string();
+        let tag = tags::CLUSTER;
+        let mut instance_condition =
+            serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
+        let mut volume_condition = instance_condition.clone();
+        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2
+        // gives no value for the key (IAM User Guide, "Condition operators").
+        volume_condition["StringNotEquals"] =
+            serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
+        volume_condition["NumericLessThanEqualsIfExists"] = free_speed_limits();
+        if let Some(kind) = launch_parameters.get(parameter::INSTANCE_TYPE) {
+            instance_condition["StringEquals"]["ec2:InstanceType"] = kind.as_str().into();
+        }
+        if let Some(size) = launch_parameters.get(parameter::DISK) {
+            volume_condition["NumericLessThanEquals"] =
+                serde_json::json!({ "ec2:VolumeSize": size });
+        }
+        (instance_condition, volume_condition)
     }
 }
 

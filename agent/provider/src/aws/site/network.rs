@@ -35,20 +35,21 @@ impl PortChanges {
     /// Compares the service ports that `group` opens to all addresses with the `desired` ports.
     fn new(group: &SecurityGroup, desired: &BTreeSet<OpenPort>) -> PortChanges {
         let is_open = |port: &&OpenPort| {
-            for_everybody(**port).iter().all(|rule| group.ingress.contains(rule))
+            rules_for_everybody(**port).iter().all(|rule| group.ingress.contains(rule))
         };
-        let open = desired
+        // `is_for_services` excludes the ports of SSH and of the nodes themselves.
+        let to_open = desired
             .iter()
             .filter(|port| port.is_for_services() && !is_open(port))
             .copied()
             .collect();
-        let close = group
+        let to_close = group
             .ingress
             .iter()
             .filter_map(service_port)
             .filter(|port| !desired.contains(port))
             .collect();
-        PortChanges { open, close }
+        PortChanges { open: to_open, close: to_close }
     }
 }
 
@@ -133,7 +134,7 @@ impl AwsProvider {
         let Some(group) = self.group()? else { return Ok(PortChanges::default()) };
         let changes = PortChanges::new(&group, desired);
         let rules = |ports: &BTreeSet<OpenPort>| {
-            ports.iter().copied().flat_map(for_everybody).collect::<Vec<_>>()
+            ports.iter().copied().flat_map(rules_for_everybody).collect::<Vec<_>>()
         };
 
         self.client
@@ -292,7 +293,7 @@ impl AwsProvider {
 const EVERYBODY: [&str; 2] = ["0.0.0.0/0", "::/0"];
 
 /// The rules that let everybody reach a port, by IPv4 and IPv6.
-fn for_everybody(OpenPort { port, udp }: OpenPort) -> [Rule; 2] {
+fn rules_for_everybody(OpenPort { port, udp }: OpenPort) -> [Rule; 2] {
     let protocol = if udp { "udp" } else { "tcp" };
     EVERYBODY
         .map(|everybody| Rule { protocol: protocol.into(), ..Rule::tcp(port, peer(everybody)) })
@@ -310,7 +311,7 @@ pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
         return None;
     }
     let port = OpenPort { port: u16::try_from(port).ok()?, udp: rule.protocol == "udp" };
-    (port.is_for_services() && for_everybody(port).contains(rule)).then_some(port)
+    (port.is_for_services() && rules_for_everybody(port).contains(rule)).then_some(port)
 }
 
 fn ssh_rules(from: &[String]) -> Vec<Rule> {

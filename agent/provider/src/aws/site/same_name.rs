@@ -19,13 +19,14 @@ impl AwsProvider {
     pub fn others_with_this_name(&self) -> Result<Vec<ClusterId>, ProviderError> {
         let to_error = |error| aws_error("look for clusters with the same name", error);
 
-        // Find the clusters whose security group has the name that a cluster with our name would
-        // give it.
+        // A cluster's security group is called `disco-NAME-ID`. Look for groups with our NAME and
+        // the ID of another cluster.
         let tag_filter = [Filter::new("tag-key", [tags::CLUSTER])];
         let cluster_of = |group: &SecurityGroup| {
             let cluster =
                 tags::cluster_of(&group.tags).filter(|cluster| *cluster != self.cluster)?;
-            (AwsProvider { cluster, ..self.clone() }.name() == group.name).then_some(cluster)
+            let our_name_with_other_id = AwsProvider { cluster, ..self.clone() }.name();
+            (group.name == our_name_with_other_id).then_some(cluster)
         };
         let same_name: BTreeSet<ClusterId> = self
             .client

@@ -1,9 +1,7 @@
-//! Disks that have outlived their machines, and the temporary machine through which `disco` reads
-//! such a disk.
+//! Reads disks that have outlived their machines.
 //!
-//! A disk can be attached only in its own zone, where a new cluster may have no node. The temporary
-//! machine, called the reader, has the cluster's tag, so `disco destroy` terminates it. It has no
-//! operation tag, so the leader ignores it.
+//! A disk can be attached only in its own zone, where a new cluster may have no node. So `disco`
+//! launches a temporary machine there, called the *reader*.
 
 use super::super::{AwsProvider, error::aws_error, launch, parameter, tags};
 use crate::{Provider as _, ProviderError, first_operation};
@@ -83,17 +81,19 @@ impl AwsProvider {
         parameters.insert(ZONE.into(), disk.zone.clone());
         parameters.insert(parameter::LAUNCH_ATTEMPT.into(), format!("r{attempt}"));
 
-        let operation = first_operation(self.cluster);
+        // A request needs a launch id and a node number. The reader is no node, so borrow the id of
+        // the cluster's first launch, and use the number 0.
+        let launch_id = first_operation(self.cluster);
         let mut request =
-            launch::request(operation, 0, &self.cluster_name, &parameters, user_data)?;
+            launch::request(launch_id, 0, &self.cluster_name, &parameters, user_data)?;
 
-        // Drop the tag of the launch operation, so that the leader does not take the machine for
-        // one of its own.
+        // Replace the tags. With the cluster's tag, `disco destroy` terminates the reader. Without
+        // the tag for the launch id, the leader does not mistake the reader for a node.
         request.tags =
             tags::of_cluster(self.cluster, &format!("{} reads {}", self.cluster_name, disk.id));
         request.tags.insert(READS_DISK.into(), disk.id.clone());
 
-        let launched = launch::run(&self.client, request, None);
+        let launched = launch::run(&self.client, request, None::<sigv4_ec2::CpuCredits>);
         let instance = launched.map_err(|e| aws_error("launch an instance", e))?.pop();
         instance.map(|instance| instance.id).ok_or_else(|| ProviderError::Answer {
             what: "EC2 launched no instance and gave no reason".into(),
