@@ -140,12 +140,13 @@ impl Builder {
             ));
         }
 
-        // Find and validate the custom endpoints.
+        // Find the custom endpoints, in the builder or in `AWS_ENDPOINT_URL_<SERVICE>`. A custom
+        // EC2 endpoint in the builder can also serve IAM and Instance Connect.
         let variable = |service| self.environment.endpoint(service).map(str::to_owned);
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
         let ec2 = self.ec2.or_else(|| variable("EC2"));
-        // Amazon's own tools use the same name for this variable.
+
         let route53 = variable("ROUTE_53");
         for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
@@ -164,17 +165,17 @@ impl Builder {
                 let roots_setting = format!("AWS_CA_BUNDLE={path}");
                 (
                     roots_setting.clone(),
-                    Some(fs::read(path).map_err(|source| setting(roots_setting, source))?),
+                    Some(fs::read(path).map_err(|error| setting(roots_setting, error))?),
                 )
             }
             (roots, _) => ("the trusted roots".to_owned(), roots),
         };
         let agent = http::agent(roots.as_deref(), self.time_limit)
-            .map_err(|source| setting(roots_setting, source))?;
+            .map_err(|error| setting(roots_setting, error))?;
 
         let chain =
             || Box::new(Chain::new(self.environment, self.profile, Arc::clone(&self.clock)));
-        let source = self.source.unwrap_or_else(|| chain());
+        let credentials_source = self.source.unwrap_or_else(|| chain());
         let shared = ClientState {
             agent,
             ec2: endpoint::ec2(&self.region, ec2.as_deref()),
@@ -184,7 +185,7 @@ impl Builder {
             ecr,
             is_custom: ec2.is_some(),
             region: self.region,
-            source,
+            source: credentials_source,
             cached: Mutex::new(None),
             clock: self.clock,
             skew_secs: AtomicI64::new(0),

@@ -366,19 +366,16 @@ impl ErrorCode {
 
     /// The credentials are invalid, or the account does not allow them to do this.
     pub fn is_denied(&self) -> bool {
-        use ErrorCode::{
-            AccessDenied, AuthFailure, InvalidClientTokenId, OptInRequired, SignatureDoesNotMatch,
-            UnauthorizedOperation,
-        };
-        let known = matches!(
+        matches!(
             self,
-            AuthFailure
-                | InvalidClientTokenId
-                | SignatureDoesNotMatch
-                | UnauthorizedOperation
-                | AccessDenied
-        );
-        known || matches!(self, OptInRequired | ErrorCode::AccessDeniedException)
+            Self::AuthFailure
+                | Self::InvalidClientTokenId
+                | Self::SignatureDoesNotMatch
+                | Self::UnauthorizedOperation
+                | Self::AccessDenied
+                | Self::AccessDeniedException
+                | Self::OptInRequired
+        )
     }
 
     /// The credentials are unknown, wrong or expired.

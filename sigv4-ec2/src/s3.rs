@@ -246,8 +246,7 @@ impl S3 {
             let is_transient =
                 matches!(answer, Ok((408 | 500.., _))) || TRANSIENT_CODES.contains(&&*code);
 
-            // Return the result, unless it is an error that is worth a retry.
-            let error = match answer {
+            let retryable_error = match answer {
                 // Status 200 instead of 206 means that the server has ignored the range, so the
                 // bytes would begin at the wrong offset.
                 Ok((200, _)) if call.range.is_some_and(|(from, _)| from > 0) => {
@@ -260,24 +259,23 @@ impl S3 {
                 // The range begins after the end of the object.
                 Ok((416, _)) if call.range.is_some() => return Ok(Vec::new()),
                 Ok((status, text)) if is_throttled || is_transient => self.refusal(status, &text),
-                // Retry with temporary credentials, because a role gets a new permission only after
-                // some seconds.
-                Ok((403, text))
-                    if self
-                        .credentials
-                        .credentials()
-                        .is_ok_and(|credentials| credentials.expires.is_some()) =>
-                {
-                    self.refusal(403, &text)
-                }
+                // Temporary credentials belong to a role, whose new permissions take some seconds
+                // to apply. So a denial is worth a retry.
+                Ok((403, text)) if self.has_temporary_credentials() => self.refusal(403, &text),
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
 
-            let Some(pause) = waits.after_failure(is_throttled) else { return Err(error) };
-            (self.on_retry)(&error, pause);
+            let Some(pause) = waits.after_failure(is_throttled) else {
+                return Err(retryable_error);
+            };
+            (self.on_retry)(&retryable_error, pause);
             std::thread::sleep(pause);
         }
+    }
+
+    fn has_temporary_credentials(&self) -> bool {
+        self.credentials.credentials().is_ok_and(|credentials| credentials.expires.is_some())
     }
 
     /// Signs and sends a call once. Returns the status and the body of the answer.

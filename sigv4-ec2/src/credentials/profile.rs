@@ -14,10 +14,10 @@ use std::{
 /// The largest file that is read. A longer one cannot be a profile file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Settings that take precedence over all keys of the profile.
-const BEFORE_KEYS: [&str; 4] =
+const SETTINGS_ABOVE_ALL_KEYS: [&str; 4] =
     ["role_arn", "web_identity_token_file", "sso_role_name", "sso_account_id"];
 /// Settings that take precedence over the keys in `config`, but not over the keys in `credentials`.
-const BETWEEN_KEYS: [&str; 2] = ["login_session", "credential_process"];
+const SETTINGS_ABOVE_CONFIG_KEYS: [&str; 2] = ["login_session", "credential_process"];
 
 type Values = BTreeMap<String, String>;
 
@@ -87,13 +87,12 @@ impl Profile {
         name: &str,
     ) -> Result<Option<CredentialsOrigin>, CredentialsError> {
         let describe = |key: &str| format!("{key} of profile `{name}`");
-        let command = |keys: &[&str]| {
-            keys.iter()
-                .find(|key| self.value(key).is_some())
-                .map(|key| Ok(CredentialsOrigin::Command(describe(key))))
+        let command_if_any_set = |settings: &[&str]| {
+            let setting = settings.iter().find(|setting| self.value(setting).is_some())?;
+            Some(Ok(CredentialsOrigin::Command(describe(setting))))
         };
 
-        let keys = |values: &Values| {
+        let access_keys_in = |values: &Values| {
             let token =
                 value(values, "aws_security_token").or_else(|| value(values, "aws_session_token"));
             let key = value(values, "aws_access_key_id")?;
@@ -111,10 +110,11 @@ impl Profile {
         };
 
         // This is the order of precedence in botocore, which the `aws` command uses.
-        let origin = command(&BEFORE_KEYS)
-            .or_else(|| keys(&self.credentials))
-            .or_else(|| command(&BETWEEN_KEYS));
-        origin.or_else(|| keys(&self.config)).transpose()
+        command_if_any_set(&SETTINGS_ABOVE_ALL_KEYS)
+            .or_else(|| access_keys_in(&self.credentials))
+            .or_else(|| command_if_any_set(&SETTINGS_ABOVE_CONFIG_KEYS))
+            .or_else(|| access_keys_in(&self.config))
+            .transpose()
     }
 }
 

@@ -19,6 +19,7 @@ impl Client {
     pub fn caller(&self) -> Result<Caller, Error> {
         let endpoint = self.regional("sts");
         let form = Form::new("GetCallerIdentity", "2011-06-15");
+        // The call only reads. `NotIdempotent` serves to turn off retries after a lost answer.
         let text = self.call(
             &endpoint,
             &Message::form(&endpoint, &form),
