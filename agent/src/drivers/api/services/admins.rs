@@ -161,7 +161,7 @@ fn check_scope_is_supported(
     let is_supported = match scope {
         AdminScope::Admin => true,
         // Earlier releases know deploy certificates too. Without the permissions feature, such a
-        // certificate may deploy only ordinary containers in its project.
+        // certificate has all permissions.
         AdminScope::Deploy(..) => has_admin_list,
         // Read-only certificates were introduced together with permissions.
         AdminScope::Read => has_admin_list && supports_permissions,

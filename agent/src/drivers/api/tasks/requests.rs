@@ -135,7 +135,7 @@ impl Reading {
     fn line(&self, request: RequestRecord, missed: u64) -> v1::LogLine {
         // `asked` has the form `GET /index.html`.
         let (method, path) = request.asked.split_once(' ').unwrap_or_default();
-        // `wanted` is the client's query.
+        // `filter` is the client's query.
         let service = &self.filter.service;
         v1::LogLine {
             at_ms: request.at_ms,
