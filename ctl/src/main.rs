@@ -1,10 +1,9 @@
 //! `disco`: the command-line tool for managing a cluster.
 //!
-//! A command goes through these folders: `args` parses the command line into a `Command`, `folder`
-//! finds out which cluster is meant, `cluster` sends the requests, and `render` shows the answer.
-//! `disco` stores its state between commands in the project folder's `.disco/`. `bootstrap` and
-//! `destroy` also run the folder's client.js in a child process (`script`), and so does `plan`
-//! before the first bootstrap.
+//! The module `args` parses the command line, `folder` finds the cluster, `cluster` sends the
+//! requests, and `render` shows the answer. `script` runs the user's client.js in a child process,
+//! for `bootstrap`, `destroy`, and a `plan` before the first bootstrap. State between commands is
+//! stored in the project's `.disco/` directory.
 
 mod args;
 mod backups;
@@ -35,12 +34,14 @@ fn main() -> ExitCode {
     match std::env::args_os().nth(1).as_deref().and_then(OsStr::to_str) {
         // To run a script, `disco` re-executes itself as a child process with this argument.
         Some("__script") => disco_script::child_main(),
-        // These internal commands run on nodes, which have little memory. They bypass
-        // `commands::run`, which needs a large call stack. `__deploy` is the service that deploys a
-        // project from git, and `__follow` its child that polls the repository. Both return only
-        // with an error, which `end_with` reports. `__dockerfile` adapts a Dockerfile for Buildah.
+        // The next three commands run on nodes, which have little memory. So they bypass
+        // `commands::run`, which needs a large call stack.
+        //
+        // The service that deploys a project from git. It returns only with an error.
         Some("__deploy") => return end_with(deploy::wait::run()),
+        // That service's child, which polls the repository. It returns only with an error, too.
         Some("__follow") => return end_with(deploy::task::run()),
+        // Adapts a Dockerfile for Buildah.
         Some("__dockerfile") => return buildah::main(),
         _ => {}
     }

@@ -34,12 +34,12 @@ pub(super) fn sets_secret(spec: Option<&Spec>) -> bool {
 /// Builds the error for an unknown flag, `flag_text`, with the most helpful hint. `spec` is the
 /// command, if it has been recognized yet.
 ///
-/// A secret value may begin with a dash and be mistaken for a flag. So the text is quoted only if
-/// it is unlikely to be one.
+/// A secret that begins with a dash also arrives here. So the error omits text that may be secret.
 pub(super) fn unknown_flag(flag_text: &str, spec: Option<&'static Spec>) -> Failure {
     let words = spec.map_or(&[][..], |spec| spec.words);
     let command = [&["disco"], words].concat().join(" ");
     let failure = Failure::error(format!("`{command}` has no flag `{flag_text}`"));
+    // The flag may come from another tool, such as Docker. If so, say what to type instead.
     if let Some(hint) = habits::hint(&[words, &[flag_text]].concat().join(" ")) {
         return failure.hint(hint);
     }
@@ -52,21 +52,27 @@ pub(super) fn unknown_flag(flag_text: &str, spec: Option<&'static Spec>) -> Fail
     }
 
     let suggestion = nearest(flag_text, table::flags(spec).map(|flag| format!("--{}", flag.long)));
-    let takes_value = spec.is_some_and(|spec| spec.operands.iter().any(|it| it.name == "VALUE"));
-    match suggestion {
-        Some(suggestion) if is_like_flag(flag_text) => {
-            failure.hint(format!("did you mean `{suggestion}`?"))
-        }
-        _ if sets_secret(spec) => table::secret_on_command_line(),
-        _ if is_like_flag(flag_text) && !takes_value => {
-            failure.hint(format!("see `{command} --help`"))
-        }
-        _ => {
-            Failure::error(format!("an argument begins with a dash, but is no flag of `{command}`"))
-                .because("it is not shown, because it may be a secret")
-                .hint(format!("such a value goes after `--`; see `{command} --help`"))
-        }
+    if let Some(suggestion) = suggestion
+        && is_like_flag(flag_text)
+    {
+        return failure.hint(format!("did you mean `{suggestion}`?"));
     }
+
+    // The text is no misspelled flag. Decide whether it is safe to quote.
+    if sets_secret(spec) {
+        return table::secret_on_command_line();
+    }
+    let has_value_operand =
+        spec.is_some_and(|spec| spec.operands.iter().any(|it| it.name == "VALUE"));
+    let may_be_secret = has_value_operand || !is_like_flag(flag_text);
+    if may_be_secret {
+        return Failure::error(format!(
+            "an argument begins with a dash, but is no flag of `{command}`"
+        ))
+        .because("it is not shown, because it may be a secret")
+        .hint(format!("such a value goes after `--`; see `{command} --help`"));
+    }
+    failure.hint(format!("see `{command} --help`"))
 }
 
 /// Whether `word` could be the name of some program's flag.

@@ -133,120 +133,124 @@ fn expected_for(name: &str) -> Expected {
 fn parse_words(arguments: &[OsString], redactor: &mut Redactor) -> Result<Invocation, Failure> {
     use lexopt::Arg::{Long, Short, Value};
     let mut parser = lexopt::Parser::from_args(arguments);
-    let mut command_words: Vec<String> = Vec::new();
-    let mut spec: Option<&'static Spec> = None;
-    let mut parsed = ParsedArguments::default();
-    let mut compose_flags = ParsedArguments::default();
-    let mut help = false;
-    let mut version = false;
+    let mut line = PartialCommandLine::default();
     loop {
         // A secret like `-hunter2` must not count as `-h` and further letters.
-        if sets_secret(spec) && is_at_short_flags(&mut parser) {
+        if sets_secret(line.spec) && is_at_short_flags(&mut parser) {
             return Err(table::secret_on_command_line());
         }
-        let Some(argument) = parser.next().map_err(usage)? else { break };
+        let Some(argument) = parser.next().map_err(usage)? else { return line.finish() };
 
         // `disco link -t …` is short for `disco link add -t …`.
-        if command_words == ["link"]
+        if line.command_words == ["link"]
             && matches!(argument, Short('t' | 'i' | 'n') | Long("to" | "image" | "name"))
         {
-            command_words.push("add".into());
-            spec = table::find(&command_words);
+            line.command_words.push("add".into());
+            line.spec = table::find(&line.command_words);
         }
 
-        // Compose's own flags, like `-f`, are valid only before the command.
-        let is_before_command = command_words.is_empty();
-        let find = |predicate: &dyn Fn(&spec::Flag) -> bool| {
-            table::COMPOSE
-                .iter()
-                .find(|flag| is_before_command && predicate(flag))
-                .or_else(|| table::flag(spec, predicate))
-        };
-
-        // A plain word extends the command until that is complete, and is an operand after that.
         let (flag_text, flag) = match argument {
             Value(word) => {
-                let word = word.into_string().map_err(|w| {
-                    Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy()))
-                })?;
-                match spec {
-                    Some(command_spec) => {
-                        let operand = command_spec.operands.get(parsed.operands.len());
-                        if let Some(operand) = operand {
-                            // If `$NAME` is unset in `secret set $NAME "$VALUE"`, the secret itself
-                            // arrives as the name.
-                            let expected = if sets_secret(spec) {
-                                Expected::Unknown
-                            } else {
-                                expected_for(operand.name)
-                            };
-                            redactor.hide_if_secret(&word, expected);
-                        }
-                        parsed.operands.push(word);
-                        let next = command_spec.operands.get(parsed.operands.len());
-                        if next.is_some_and(|next| next.takes_rest)
-                            || command_spec.words == ["add"]
-                                && table::is_docker_line(&parsed.operands)
-                        {
-                            take_rest(&mut parsed, &mut parser)?;
-                        }
-                    }
-                    None => {
-                        command_words.push(word);
-                        spec = table::find(&command_words);
-                        if spec.is_none() && !help && !table::is_group(&command_words) {
-                            return Err(table::unknown_command(&command_words));
-                        }
-                    }
-                }
+                line.add_word(into_utf8(word)?, &mut parser, redactor)?;
                 continue;
             }
             Long("help") | Short('h') => {
-                help = true;
+                line.wants_help = true;
                 continue;
             }
 
             // `-V` means `--version`, unless the command has its own `-V`, as `up` does.
-            Short('V') if find(&|f| f.short == Some('V')).is_some() => {
-                ("-V".into(), find(&|f| f.short == Some('V')))
+            Short('V') if line.find_flag(&|f| f.short == Some('V')).is_some() => {
+                ("-V".into(), line.find_flag(&|f| f.short == Some('V')))
             }
             Long("version") | Short('V') => {
-                version = true;
+                line.wants_version = true;
                 continue;
             }
-            Long(name) => (format!("--{name}"), find(&|f| f.long == name)),
-            Short(letter) => (format!("-{letter}"), find(&|f| f.short == Some(letter))),
+            Long(name) => (format!("--{name}"), line.find_flag(&|f| f.long == name)),
+            Short(letter) => (format!("-{letter}"), line.find_flag(&|f| f.short == Some(letter))),
+        };
+        match flag {
+            Some(flag) => {
+                let value = read_flag_value(flag, &flag_text, &mut parser, redactor)?;
+                line.add_flag(flag, &flag_text, value)?;
+            }
+            None if line.wants_help => {}
+            None => return Err(unknown_flag(&flag_text, line.spec)),
+        }
+    }
+}
+
+/// The part of a command line that has been parsed so far.
+#[derive(Default)]
+struct PartialCommandLine {
+    /// The words that name the command, like `node` and `ls`.
+    command_words: Vec<String>,
+    /// The command's entry in the table, once its name is complete.
+    spec: Option<&'static Spec>,
+    arguments: ParsedArguments,
+    /// Compose's flags are stored separately, because a command may have a flag of the same name.
+    compose_flags: ParsedArguments,
+    wants_help: bool,
+    wants_version: bool,
+}
+
+impl PartialCommandLine {
+    /// Finds a flag that is valid at this position. Compose's flags, like `-f`, are valid only
+    /// before the command.
+    fn find_flag(&self, predicate: &dyn Fn(&spec::Flag) -> bool) -> Option<&'static spec::Flag> {
+        let is_before_command = self.command_words.is_empty();
+        table::COMPOSE
+            .iter()
+            .find(|flag| is_before_command && predicate(flag))
+            .or_else(|| table::flag(self.spec, predicate))
+    }
+
+    /// Adds a word that is no flag. The word extends the command's name until that is complete.
+    /// All later words are operands.
+    fn add_word(
+        &mut self,
+        word: String,
+        parser: &mut lexopt::Parser,
+        redactor: &mut Redactor,
+    ) -> Result<(), Failure> {
+        let Some(spec) = self.spec else {
+            self.command_words.push(word);
+            self.spec = table::find(&self.command_words);
+            if self.spec.is_none() && !self.wants_help && !table::is_group(&self.command_words) {
+                return Err(table::unknown_command(&self.command_words));
+            }
+            return Ok(());
         };
 
-        // The argument is a flag. Store Compose's flags separately, because a command may have a
-        // flag of the same name.
-        let parsed = if flag.is_some_and(|flag| {
-            command_words.is_empty()
-                && table::COMPOSE.iter().any(|compose_flag| compose_flag.long == flag.long)
-        }) {
-            &mut compose_flags
-        } else {
-            &mut parsed
-        };
-        let Some(flag) = flag else {
-            return if help { continue } else { Err(unknown_flag(&flag_text, spec)) };
-        };
-        let value = match flag.value {
-            None => String::new(),
-            Some(name) => {
-                let value = parser.value().map_err(|_| {
-                    Failure::error(format!("`{flag_text}` needs a value: {flag_text} {name}"))
-                })?;
-                redactor.hide_if_secret(&value.to_string_lossy(), expected_for(name));
-                value.into_string().map_err(|v| {
-                    Failure::error(format!("`{}` is not UTF-8", v.to_string_lossy()))
-                })?
-            }
-        };
-        if !flag.choices.is_empty() && !flag.choices.contains(&value.as_str()) {
-            return Err(Failure::error(format!("`{flag_text}` cannot be `{value}`"))
-                .hint(format!("it is one of: {}", flag.choices.join(", "))));
+        if let Some(operand) = spec.operands.get(self.arguments.operands.len()) {
+            // If `$NAME` is unset in `secret set $NAME "$VALUE"`, the secret arrives as the name.
+            let expected =
+                if sets_secret(self.spec) { Expected::Unknown } else { expected_for(operand.name) };
+            redactor.hide_if_secret(&word, expected);
         }
+        self.arguments.operands.push(word);
+
+        // A nested command line, as in `disco exec`, has flags that `disco` must not parse.
+        let next = spec.operands.get(self.arguments.operands.len());
+        if next.is_some_and(|next| next.takes_rest)
+            || (spec.words == ["add"] && table::is_docker_line(&self.arguments.operands))
+        {
+            take_rest(&mut self.arguments, parser)?;
+        }
+        Ok(())
+    }
+
+    /// Stores the `value` of a flag, which the user has spelled `flag_text`.
+    fn add_flag(
+        &mut self,
+        flag: &spec::Flag,
+        flag_text: &str,
+        value: String,
+    ) -> Result<(), Failure> {
+        let is_compose_flag =
+            self.command_words.is_empty() && table::COMPOSE.iter().any(|it| it.long == flag.long);
+        let parsed = if is_compose_flag { &mut self.compose_flags } else { &mut self.arguments };
 
         // A flag may be repeated if its value's name ends with `...`, or if it has no value.
         if flag.value.is_some_and(|name| name.ends_with("...")) {
@@ -254,22 +258,57 @@ fn parse_words(arguments: &[OsString], redactor: &mut Redactor) -> Result<Invoca
         } else if parsed.flags.insert(flag.long, value).is_some() && flag.value.is_some() {
             return Err(Failure::error(format!("`{flag_text}` is given twice")));
         }
+        Ok(())
     }
 
-    // An incomplete command, like `disco node`, shows its help.
-    let command = match spec {
-        None if help && !command_words.is_empty() && !table::is_group(&command_words) => {
-            return Err(table::unknown_command(&command_words));
+    /// Builds the command after the last argument. An incomplete command, like `disco node`, shows
+    /// its help.
+    fn finish(self) -> Result<Invocation, Failure> {
+        let words = self.command_words;
+        let command = match self.spec {
+            None if self.wants_help && !words.is_empty() && !table::is_group(&words) => {
+                return Err(table::unknown_command(&words));
+            }
+            _ if self.wants_help => Command::Help(words),
+            _ if self.wants_version => Command::Version,
+            Some(spec) => {
+                check_operands(spec, &self.arguments)?;
+                (spec.parse)(&self.arguments)?
+            }
+            None => Command::Help(words),
+        };
+        Ok(Invocation { global: global(&self.arguments, &self.compose_flags), command })
+    }
+}
+
+/// Reads and validates the value of `flag`, which the user has spelled `flag_text`. The value is
+/// empty if the flag takes none.
+fn read_flag_value(
+    flag: &spec::Flag,
+    flag_text: &str,
+    parser: &mut lexopt::Parser,
+    redactor: &mut Redactor,
+) -> Result<String, Failure> {
+    let value = match flag.value {
+        None => String::new(),
+        Some(name) => {
+            let value = parser.value().map_err(|_| {
+                Failure::error(format!("`{flag_text}` needs a value: {flag_text} {name}"))
+            })?;
+            redactor.hide_if_secret(&value.to_string_lossy(), expected_for(name));
+            into_utf8(value)?
         }
-        _ if help => Command::Help(command_words),
-        _ if version => Command::Version,
-        Some(spec) => {
-            check_operands(spec, &parsed)?;
-            (spec.parse)(&parsed)?
-        }
-        None => Command::Help(command_words),
     };
-    Ok(Invocation { global: global(&parsed, &compose_flags), command })
+    if !flag.choices.is_empty() && !flag.choices.contains(&value.as_str()) {
+        return Err(Failure::error(format!("`{flag_text}` cannot be `{value}`"))
+            .hint(format!("it is one of: {}", flag.choices.join(", "))));
+    }
+    Ok(value)
+}
+
+fn into_utf8(word: OsString) -> Result<String, Failure> {
+    word.into_string()
+        .map_err(|word| Failure::error(format!("`{}` is not UTF-8", word.to_string_lossy())))
 }
 
 /// Whether the next word has one dash and several letters.
@@ -344,6 +383,8 @@ fn check_operands(spec: &Spec, parsed: &ParsedArguments) -> Result<(), Failure> 
             return Err(table::secret_on_command_line());
         }
         let extra = without_value(extra);
+        // The words may be a command of another tool, such as Docker. If so, the hint says what to
+        // type instead.
         let habit_hint = habits::hint(&format!("{name} {}", parsed.operands[0]));
         return Err(Failure::error(format!("`disco {name}` does not take `{extra}`")).hint(
             habit_hint.map_or_else(|| format!("usage: {}", help::usage(spec)), str::to_owned),

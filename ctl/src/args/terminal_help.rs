@@ -1,5 +1,6 @@
-//! `--help` for a terminal: wrapped to its width, with the flags in groups. A pipe gets the lines of
-//! `help.rs`, in which `grep` finds a flag with all of its text.
+//! Formats `--help` for a terminal: wrapped to its width, with the flags in groups.
+//!
+//! Piped output is formatted by `help.rs` instead. It is not wrapped, so that `grep` works on it.
 
 use super::{
     help::{self, EXIT, PURPOSE, explained, groups, sentence, spelled, with_operands},
@@ -100,8 +101,8 @@ impl Page {
         );
         for (title, mut specs) in groups() {
             specs.dedup_by_key(|spec| spec.words[0]);
-            let firsts = specs.iter().map(|spec| spec.words[0]);
-            self.list(title, firsts.map(|first| (format!("{first:11}"), summary(first).into())));
+            let commands = specs.iter().map(|spec| spec.words[0]);
+            self.list(title, commands.map(|name| (format!("{name:11}"), summary(name).into())));
         }
     }
 
@@ -134,7 +135,7 @@ impl Page {
                 .copied()
                 .partition(|flag| names.split(' ').any(|name| name == flag.long));
 
-            // Require two members for a group. A lone flag may mean something else in this command.
+            // Groups match flags only by name, so a single match may be a coincidence.
             if spec.flags.len() > UNGROUPED_MAX && members.len() > 1 {
                 groups.push((title, members));
                 ungrouped = others;

@@ -450,13 +450,13 @@ pub(super) fn compose_files_in_arguments(
     let mut all = operand.map(str::to_owned).into_iter().chain(flagged.iter().cloned());
     ComposeFiles {
         first: all.next().unwrap_or_default(),
-        // As in Docker Compose, `-f` gives the complete list of files. Without it (`None`),
-        // defaults like `compose.override.yaml` are merged in.
-        merge: (!flagged.is_empty()).then(|| all.collect()),
+        // The further files to merge. As in Docker Compose, `-f` gives the complete list. `None`
+        // selects the defaults, like `compose.override.yaml`.
+        merge: if flagged.is_empty() { None } else { Some(all.collect()) },
         env_files,
         // `disco up` sets this later, if it deploys to a node on this machine.
         at_localhost: false,
-        // The names come from the command line, not from `COMPOSE_FILE` in `.env`.
+        // This is true only for files that the variable `COMPOSE_FILE` in `.env` names.
         is_of_env_file: false,
     }
 }

@@ -130,6 +130,8 @@ fn change(words: &ParsedArguments, links: Vec<LinkChange>) -> Result<Command, Fa
     }
 }
 
+/// Parses a link, `[NAME=]TARGET[:PORT]`. The name defaults to the target. If the target has a
+/// slash, as in `shop/db`, the default is the part after the last slash.
 fn link(text: &str) -> Result<LinkChange, Failure> {
     let wrong = || {
         Failure::error(format!("`{text}` is not a link"))

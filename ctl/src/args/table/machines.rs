@@ -529,12 +529,15 @@ joined with the old token stay in the cluster.",
     },
 ];
 
+/// Parses the arguments of `disco upgrade`, which takes up to two binaries, or `--back`, or
+/// `--finish`. `--within` is how long a node tries the new binary before it reverts to the old one.
 fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
     let back = words.switch("back");
     let finish = words.switch("finish");
     let binaries: Vec<String> =
         (0..2).filter_map(|index| words.operand(index)).map(str::to_owned).collect();
-    if back && finish || (back || finish) && !binaries.is_empty() {
+    let modes_chosen = [back, finish, !binaries.is_empty()].into_iter().filter(|it| *it).count();
+    if modes_chosen > 1 {
         return Err(Failure::error(
             "`disco upgrade` takes BINARY, --back or --finish, not two of them",
         ));
