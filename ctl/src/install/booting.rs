@@ -37,8 +37,8 @@ impl server::Handler for Login {
     }
 }
 
-/// Connects to a server that treats one login after the other in these ways. Returns the client's
-/// error.
+/// Starts a local SSH server, connects to it, and returns the client's error. The server handles
+/// its first connection as `logins[0]` says, its second as `logins[1]` says, and so on.
 fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
     let key = HostKey::new();
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -57,6 +57,7 @@ fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
             for login in logins {
                 let (stream, _) = listener.accept().await.expect("a client connects");
                 if matches!(login, Login::RefuseSlowly) {
+                    // Simulate a busy machine, which accepts the connection but greets late.
                     tokio::time::sleep(Duration::from_secs(7)).await;
                 }
                 tokio::spawn(

@@ -51,15 +51,16 @@ impl HostKey {
 
 /// A shell script that creates the new key beside the current key, unless the new key exists
 /// already. The script prints the new public key.
-const MAKE: &str = "key=/etc/ssh/.disco_host_key; [ -f $key ] || ssh-keygen -q -t ed25519 -N '' \
-                    -C '' -f $key; cat $key.pub";
+const CREATE_KEY_SCRIPT: &str = "key=/etc/ssh/.disco_host_key; [ -f $key ] || \
+                                 ssh-keygen -q -t ed25519 -N '' -C '' -f $key; cat $key.pub";
 
 /// A shell script that replaces the current key with the new one, and makes sshd reload its keys.
-const TAKE: &str = "key=/etc/ssh/.disco_host_key; [ ! -f $key ] || { mv -f $key.pub \
-                    /etc/ssh/ssh_host_ed25519_key.pub && mv -f $key \
-                    /etc/ssh/ssh_host_ed25519_key; }; systemctl reload ssh.service 2>/dev/null || \
-                    systemctl reload sshd.service 2>/dev/null || kill -HUP \"$(cat \
-                    /run/sshd.pid)\"";
+const SWITCH_KEY_SCRIPT: &str = "key=/etc/ssh/.disco_host_key; [ ! -f $key ] || { mv -f $key.pub \
+                                 /etc/ssh/ssh_host_ed25519_key.pub && mv -f $key \
+                                 /etc/ssh/ssh_host_ed25519_key; }; \
+                                 systemctl reload ssh.service 2>/dev/null || \
+                                 systemctl reload sshd.service 2>/dev/null || kill -HUP \"$(cat \
+                                 /run/sshd.pid)\"";
 
 impl Machine {
     /// Creates a new host key on the machine, makes the machine use it, and returns the public key.
@@ -74,13 +75,13 @@ impl Machine {
     ) -> Result<String, Failure> {
         let to_failure = |e: SshError| e.failure("cannot replace the SSH host key");
         let public_key = self
-            .as_root("create an SSH host key", MAKE, Vec::new(), QUICK)
+            .as_root("create an SSH host key", CREATE_KEY_SCRIPT, Vec::new(), QUICK)
             .await
             .map_err(to_failure)?
             .trim()
             .to_owned();
         record_key(&public_key)?;
-        self.as_root("replace the SSH host key", TAKE, Vec::new(), QUICK)
+        self.as_root("replace the SSH host key", SWITCH_KEY_SCRIPT, Vec::new(), QUICK)
             .await
             .map_err(to_failure)?;
         Ok(public_key)

@@ -211,13 +211,14 @@ pub async fn check_pair(
     public: &str,
     agent: Option<PathBuf>,
 ) -> Result<(), UnusableKey> {
-    // Find the public key that belongs to the key file, and ask the agent for only (`true`) that
-    // key. So any identity that the agent returns is the right one.
-    let named = Vec::from_iter(public_half(private));
+    // Ask the agent for the key in the file. The final `true` omits all other keys of the agent.
+    let key_of_file = Vec::from_iter(public_half(private));
     let agent_identities = match agent {
         Some(socket) => {
             on_tokio(async move {
-                timeout(AGENT_MAX, agent_keys(&socket, &named, true)).await.unwrap_or_default()
+                timeout(AGENT_MAX, agent_keys(&socket, &key_of_file, true))
+                    .await
+                    .unwrap_or_default()
             })
             .await
         }

@@ -325,26 +325,25 @@ impl Machine {
 
     /// Stores `program`, a `discod` binary for another CPU architecture, on the node. New machines
     /// of that architecture download it from there. Does nothing if an intact copy exists.
-    pub async fn keep(&self, program: &Program) -> Result<(), SshError> {
+    pub async fn store_binary(&self, program: &Program) -> Result<(), SshError> {
         let sha256 = &program.sha256;
         let check_command = format!(
             "cd {} && [ ! -L artifacts ] && [ -f artifacts/{sha256} ] && echo \"{sha256}  \
              artifacts/{sha256}\" | timeout 10 sha256sum -c >/dev/null 2>&1 && echo there || true",
             unit::DATA_DIR
         );
-        // `as_node` runs a command as the node's user. Its parameters are a description for errors,
-        // the command, its `$1`, its standard input, and a timeout.
-        if self
-            .as_node("check for a stored discod binary", &check_command, "", Vec::new(), QUICK)
-            .await?
-            .trim()
-            != "there"
-        {
-            // Send the binary on standard input, into the shell script that stores it.
-            let (unpack_command, packed) = self.packed(program.bytes.clone()).await?;
-            let command = format!("{unpack_command} | (\n{})", unit::KEEP_PROGRAM);
-            self.as_node("store a discod binary", &command, sha256, packed, UPLOAD_MAX).await?;
+        // Both commands run as the node's user (`as_node`), not as root.
+        let check =
+            self.as_node("check for a stored discod binary", &check_command, "", Vec::new(), QUICK);
+        if check.await?.trim() == "there" {
+            return Ok(());
         }
+
+        // Send the compressed binary on standard input. The machine unpacks it, and pipes it into
+        // the shell script `KEEP_PROGRAM`, which stores it.
+        let (unpack_command, stdin) = self.packed(program.bytes.clone()).await?;
+        let command = format!("{unpack_command} | (\n{})", unit::KEEP_PROGRAM);
+        self.as_node("store a discod binary", &command, sha256, stdin, UPLOAD_MAX).await?;
         Ok(())
     }
 

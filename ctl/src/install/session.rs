@@ -266,15 +266,9 @@ impl Session {
     }
 }
 
-/// Connects with the built-in SSH client, directly or through a proxy command, verifies the host
-/// key, and logs in. The handshake and the login may each take `step_timeout`.
-pub(super) async fn connect(
-    target: SshTarget,
-    step_timeout: Duration,
-) -> Result<Session, SshError> {
-    let machine = target.shown();
-    let expected = target.expected_keys()?;
-    let config = client::Config {
+/// Returns the built-in client's settings, with the host key algorithms for the `expected` keys.
+fn client_config(expected: &ExpectedHostKeys) -> client::Config {
+    client::Config {
         keepalive_interval: Some(KEEPALIVE_EVERY),
         keepalive_max: (ANSWER_MAX.as_secs() / KEEPALIVE_EVERY.as_secs()) as usize,
         inactivity_timeout: Some(Duration::from_secs(300)),
@@ -285,7 +279,30 @@ pub(super) async fn connect(
             ..Preferred::DEFAULT
         },
         ..client::Config::default()
-    };
+    }
+}
+
+/// Returns the error that explains why the host `key` of `machine` was rejected.
+fn host_key_error(machine: String, key: &PublicKey, expected: &ExpectedHostKeys) -> SshError {
+    let shown = fingerprint(key);
+    if expected.is_revoked(key) {
+        SshError::RevokedKey { machine, shown }
+    } else if expected.is_empty() {
+        SshError::UnknownKey { machine, shown }
+    } else {
+        SshError::WrongKey { machine, shown, expected: expected.shown() }
+    }
+}
+
+/// Connects with the built-in SSH client, directly or through a proxy command, verifies the host
+/// key, and logs in. The handshake and the login may each take `step_timeout`.
+pub(super) async fn connect(
+    target: SshTarget,
+    step_timeout: Duration,
+) -> Result<Session, SshError> {
+    let machine = target.shown();
+    let expected = target.expected_keys()?;
+    let config = client_config(&expected);
 
     let rejected_key = Arc::new(Mutex::new(None));
     let check = HostKeyCheck {
@@ -317,17 +334,7 @@ pub(super) async fn connect(
         // If our check has rejected the host key, report that instead of a protocol error.
         connected.map_err(|source| {
             match rejected_key.lock().expect("no thread panics with this lock").take() {
-                Some(key) if expected.is_revoked(&key) => {
-                    SshError::RevokedKey { machine: machine.clone(), shown: fingerprint(&key) }
-                }
-                Some(key) if expected.is_empty() => {
-                    SshError::UnknownKey { machine: machine.clone(), shown: fingerprint(&key) }
-                }
-                Some(key) => SshError::WrongKey {
-                    machine: machine.clone(),
-                    shown: fingerprint(&key),
-                    expected: expected.shown(),
-                },
+                Some(key) => host_key_error(machine.clone(), &key, &expected),
                 None => SshError::Protocol { machine: machine.clone(), source },
             }
         })

@@ -44,8 +44,9 @@ impl HostConfig {
     /// `ssh` finds a mistake in the configuration, or the `ProxyCommand` contains a token that
     /// the built-in client does not support.
     pub fn of(address: &str, user: Option<&str>, port: Option<u16>) -> Result<HostConfig, Failure> {
-        let own_files = own_files();
-        let mut arguments = own_files.clone();
+        // Make `ssh` read the configuration in $HOME, even if /etc/passwd names another home.
+        let config_arguments = home_config_arguments();
+        let mut arguments = config_arguments.clone();
         if let Some(user) = user {
             arguments.extend(["-l".into(), user.into()]);
         }
@@ -57,9 +58,15 @@ impl HostConfig {
         let error_title = || format!("cannot read the SSH configuration for host {address}");
         match Command::new("ssh").arg("-G").args(&arguments).stdin(Stdio::null()).output() {
             Ok(output) if output.status.success() => {
-                let for_system_ssh = IS_SSH_RECENT.then_some(arguments);
-                parse(&String::from_utf8_lossy(&output.stdout), address, &own_files, for_system_ssh)
-                    .map_err(|reason| Failure::error(error_title()).because(reason))
+                // A recent `ssh` will also make the connection, with the same arguments.
+                let connect_arguments = if *IS_SSH_RECENT { Some(arguments) } else { None };
+                parse(
+                    &String::from_utf8_lossy(&output.stdout),
+                    address,
+                    &config_arguments,
+                    connect_arguments,
+                )
+                .map_err(|reason| Failure::error(error_title()).because(reason))
             }
             Ok(output) => Err(Failure::error(error_title())
                 .because(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
@@ -112,7 +119,7 @@ impl HostConfig {
 /// Returns the arguments that make `ssh` read only the configuration in $HOME. They are needed if
 /// $HOME differs from the home folder in /etc/passwd, because `ssh` uses /etc/passwd, while other
 /// programs use $HOME.
-fn own_files() -> Vec<String> {
+fn home_config_arguments() -> Vec<String> {
     let uid = disco_os::syscall::effective_uid().to_string();
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let is_this_user = |line: &&str| line.split(':').nth(2) == Some(uid.as_str());

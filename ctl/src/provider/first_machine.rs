@@ -44,15 +44,15 @@ pub struct Login {
 }
 
 impl Login {
-    /// Connects to the machine. A machine with its initial host key may still be booting, so a
-    /// refused login is repeated there. `turned_away` is called for the first such refusal.
+    /// Logs in to the machine over SSH. If it still has its initial host key, it may be booting, so
+    /// this function retries after a refused login. It calls `on_first_refusal` for the first one.
     ///
     /// # Errors
     /// No login has succeeded within `time_limit`. `explain` can add a cause or a hint.
     pub async fn connect(
         self,
         time_limit: Duration,
-        turned_away: impl FnOnce(&SshError),
+        on_first_refusal: impl FnOnce(&SshError),
         explain: impl FnOnce(Failure, &SshError) -> Failure,
     ) -> Result<Machine, Failure> {
         let target = SshTarget {
@@ -66,7 +66,7 @@ impl Login {
         let what = format!("cannot log in to {}", target.shown());
 
         let connected = if self.has_initial_key {
-            Machine::connect_to_new(target, time_limit, turned_away).await
+            Machine::connect_to_new(target, time_limit, on_first_refusal).await
         } else {
             Machine::connect(target, time_limit).await
         };

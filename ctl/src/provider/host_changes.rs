@@ -29,15 +29,17 @@ pub async fn warn(context: &Context, out: Out, nodes: &[v1::Node]) {
 fn changes(listed: &[String], installed: &[String], nodes: &[v1::Node]) -> Vec<String> {
     let mut changes = Vec::new();
 
-    // hosts.js may use aliases from `~/.ssh/config`, which a colleague's machine cannot resolve, so
-    // they would match no node. In such a checkout, report changes only if there are more hosts
-    // than nodes.
-    let may_be_aliases = installed.is_empty() && listed.len() <= nodes.len();
-    if listed.is_empty() || nodes.is_empty() || may_be_aliases {
+    if listed.is_empty() || nodes.is_empty() {
         return changes;
     }
-    let folder_note =
-        if installed.is_empty() { " in the folder that made the cluster" } else { "" };
+    // hosts.js may use SSH aliases that only its author can resolve, so for a colleague the hosts
+    // may match no node. A new host is then certain only if there are more hosts than nodes.
+    let is_other_checkout = installed.is_empty();
+    if is_other_checkout && listed.len() <= nodes.len() {
+        return changes;
+    }
+
+    let folder_note = if is_other_checkout { " in the folder that made the cluster" } else { "" };
     for address in listed {
         if nodes.iter().all(|node| node.address != *address) {
             changes.push(format!(

@@ -79,32 +79,33 @@ impl Inventory {
     /// Updates the inventory to match the hosts in client.js, including their order. If client.js
     /// no longer lists a machine, its entry is kept for as long as something might still be
     /// installed on the machine.
-    pub fn take(&mut self, listed: &[HostOption]) {
+    pub fn update_hosts(&mut self, listed: &[HostOption]) {
         self.hosts.iter_mut().for_each(|entry| entry.listed = false);
         for host in listed {
             let position = self.hosts.iter().position(|entry| entry.address == host.address);
-            let ordinal = self.hosts.iter().map(|entry| entry.ordinal).max().unwrap_or(0) + 1;
+            let old_entry = position.map(|index| &self.hosts[index]);
+            let ordinal = match old_entry {
+                Some(old_entry) => old_entry.ordinal,
+                None => self.hosts.iter().map(|entry| entry.ordinal).max().unwrap_or(0) + 1,
+            };
 
             // Keep each earlier label with the value `None`, so that it is removed from the node.
             // The labels that are still listed overwrite these.
-            let old_labels = position
-                .into_iter()
-                .flat_map(|index| self.hosts[index].labels.keys())
-                .map(|key| (key.clone(), None));
+            let old_keys = old_entry.into_iter().flat_map(|entry| entry.labels.keys());
+            let old_labels = old_keys.map(|key| (key.clone(), None));
+            let new_labels =
+                host.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone())));
             let entry = Entry {
-                labels: old_labels
-                    .chain(
-                        host.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))),
-                    )
-                    .collect(),
-                ordinal: position.map_or(ordinal, |index| self.hosts[index].ordinal),
+                labels: old_labels.chain(new_labels).collect(),
+                ordinal,
                 address: host.address.clone(),
                 host_name: host.host_name.clone(),
                 user: host.user.clone(),
                 port: host.port,
                 host_key: host.host_key.clone(),
                 listed: true,
-                touched: position.is_some_and(|index| self.hosts[index].touched),
+                // Whether something may be installed on the machine.
+                touched: old_entry.is_some_and(|entry| entry.touched),
             };
             match position {
                 Some(index) => self.hosts[index] = entry,
@@ -208,9 +209,9 @@ mod tests {
     #[test]
     fn a_host_keeps_its_ordinal_and_one_with_a_node_is_not_forgotten() {
         let mut inventory = Inventory::default();
-        inventory.take(&listed(&["a", "b", "c"]));
+        inventory.update_hosts(&listed(&["a", "b", "c"]));
         inventory.hosts[1].touched = true;
-        inventory.take(&listed(&["c", "d"]));
+        inventory.update_hosts(&listed(&["c", "d"]));
         let seen: Vec<_> =
             inventory.hosts.iter().map(|e| (e.address.as_str(), e.ordinal, e.listed)).collect();
         assert_eq!(seen, [("c", 3, true), ("d", 4, true), ("b", 2, false)]);
@@ -218,11 +219,11 @@ mod tests {
             inventory.provider_hosts(),
             [Host { id: "i-2".into(), address: "b:5080".into() }]
         );
-        inventory.take(&listed(&["e", "d", "c"]));
+        inventory.update_hosts(&listed(&["e", "d", "c"]));
         let order: Vec<_> =
             inventory.listed().into_iter().map(|entry| (entry.address, entry.ordinal)).collect();
         assert_eq!(order, [("e".into(), 5), ("d".into(), 4), ("c".into(), 3)]);
-        inventory.take(&listed(&["b"]));
+        inventory.update_hosts(&listed(&["b"]));
         assert_eq!(inventory.listed().len(), 1);
         assert_eq!(inventory.listed()[0].ordinal, 2);
     }
@@ -230,9 +231,9 @@ mod tests {
     #[test]
     fn a_host_at_a_new_address_keeps_its_ordinal() {
         let mut inventory = Inventory::default();
-        inventory.take(&listed(&["a", "b"]));
+        inventory.update_hosts(&listed(&["a", "b"]));
         inventory.hosts.iter_mut().for_each(|entry| entry.touched = true);
-        inventory.take(&listed(&["a", "c"]));
+        inventory.update_hosts(&listed(&["a", "c"]));
         inventory.follow(3, "b:5080");
         let seen: Vec<_> = inventory
             .hosts
@@ -256,7 +257,7 @@ mod tests {
     #[test]
     fn an_ipv6_address_is_put_in_brackets() {
         let mut inventory = Inventory::default();
-        inventory.take(&listed(&["fd00::1"]));
+        inventory.update_hosts(&listed(&["fd00::1"]));
         assert_eq!(inventory.hosts[0].node_address(), "[fd00::1]:5080");
         inventory.hosts[0].host_name = Some("10.0.0.1".into());
         assert_eq!(inventory.hosts[0].node_address(), "10.0.0.1:5080");

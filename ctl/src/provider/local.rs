@@ -156,7 +156,8 @@ pub fn check_containers() -> Result<(), Failure> {
     #[cfg(target_os = "linux")]
     {
         use disco_os::{syscall, user_namespace};
-        // Both reasons name the command that helps.
+        // Rootless containers need user namespaces, and subordinate user ids. If either is missing,
+        // `reason` is a message that says how to fix that.
         let reason = user_namespace::forbidden()
             .or_else(|| user_namespace::IdRanges::find().err().map(String::from));
         if let Some(reason) = reason
@@ -208,7 +209,8 @@ async fn start_first(project: &mut Project) -> Result<InstanceObservation, Failu
                 host_of(&launched.address)
             ));
         }
-        // `Terminated`: the first instance was ended later, and the cluster runs on the others.
+        // The first instance was already running. Or it has been terminated, and the cluster runs
+        // on other instances.
         Ok(_) | Err(ProviderError::Terminated { .. }) => {}
         Err(error) => {
             return Err(Failure::error("cannot start the first instance").caused_by(&error));
@@ -360,8 +362,8 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
             return Ok(());
         }
 
-        // Terminating a node is mostly waiting, so work in at most eight batches, and terminate
-        // each batch's instances in parallel.
+        // Terminating an instance is mostly waiting, so terminate an eighth of them at a time.
+        let batch_size = instances.len().div_ceil(8);
         let provider = &*project.settled()?.provider;
         let terminate_batch = |batch: &[InstanceObservation]| {
             std::thread::scope(|scope| {
@@ -375,16 +377,16 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
                     .collect::<Vec<_>>()
             })
         };
-        for (instance, ended) in instances
-            .iter()
-            .zip(instances.chunks(instances.len().div_ceil(8)).flat_map(terminate_batch))
-        {
-            ended.map_err(|e| {
-                Failure::error(format!("cannot terminate instance {}", instance.id))
-                    .caused_by(&e)
-                    .hint("run `disco destroy` again")
-            })?;
-            progress.line(format!("deleted instance {}", instance.id));
+        for batch in instances.chunks(batch_size) {
+            let results = terminate_batch(batch);
+            for (instance, result) in batch.iter().zip(results) {
+                result.map_err(|e| {
+                    Failure::error(format!("cannot terminate instance {}", instance.id))
+                        .caused_by(&e)
+                        .hint("run `disco destroy` again")
+                })?;
+                progress.line(format!("deleted instance {}", instance.id));
+            }
         }
     }
 }

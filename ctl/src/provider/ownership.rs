@@ -1,12 +1,5 @@
-//! Checks a listed host before `disco` installs a node on it, which may delete data. The host must
-//! be neither a node of another cluster nor a node that this cluster knows under a different
-//! address. The hosts are listed in the user's setup script, client.js. Without that script, a
-//! folder runs on the user's own machine.
-//!
-//! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches
-//! hosts to nodes by address. Without these checks, the renamed machine would look like a new host
-//! with an unknown node on it, and `disco` would delete the data of a working node. With the
-//! checks, `disco` gives the node the newly listed address instead (`hosts/address_change.rs`).
+//! Checks a host from the user's setup script, client.js, before `disco` installs a node on it.
+//! An installation may delete data, so the host must not already run a node that is still needed.
 
 use crate::{
     install::machine::ExistingInstall, provider::inventory::Entry, terminal::message::Failure,
@@ -17,10 +10,10 @@ use disco_provider::unit;
 use proto::{states::NodeState, v1};
 use std::net::ToSocketAddrs as _;
 
-/// Checks that the machine is not a node of another cluster, which `disco` must leave alone.
+/// Checks that the node `installed` on the host `entry`, if any, belongs to `cluster`.
 ///
 /// # Errors
-/// The machine is a node of another cluster.
+/// The host is a node of another cluster, which `disco` must leave alone.
 pub fn check_owner(
     entry: &Entry,
     installed: &ExistingInstall,
@@ -92,6 +85,9 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
 /// Returns the node that is installed on this machine, if the cluster lists that node under an
 /// address other than the entry's address. Nodes are normally matched by id. A joining node that
 /// has not stored its id yet is matched by the address in its configuration.
+///
+/// Hosts are matched to nodes by address. Without this check, a renamed host would look like a new
+/// one, and its data would be deleted. Instead, `hosts/address_change.rs` updates the address.
 pub fn known_elsewhere<'a>(
     nodes: &'a [v1::Node],
     entry: &Entry,

@@ -13,7 +13,7 @@ use disco_model::machines::instance::{InstanceObservation, InstanceState};
 use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.
-const ASK: TimeLimits =
+const PROBE_LIMITS: TimeLimits =
     TimeLimits { if_reachable: Duration::from_secs(4), if_unreachable: Duration::from_millis(300) };
 /// The provider-specific settings for [`run`].
 pub struct ReviveOptions {
@@ -24,7 +24,7 @@ pub struct ReviveOptions {
 }
 
 /// How long to wait for a leader's answer if no instance had to be started.
-const VOTE_MAX: Duration = Duration::from_secs(20);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// If some instances are not running and no leader answers, starts them with `start`, and waits for
 /// a leader. Instances that an administrator has stopped on purpose are started only if the others
@@ -43,11 +43,14 @@ pub async fn run(
     if instances.iter().all(|i| i.state == InstanceState::Running) || project.client()?.is_none() {
         return Ok(());
     }
-    // Ask whether there is a leader. `ASK` waits long enough for an election. If no instance runs,
-    // only a node that the user added by hand could answer, so try just once.
+    // Ask whether there is a leader. Even if no instance runs, the cluster may have nodes outside
+    // of this provider. In that case, try just once.
     let runs_any = instances.iter().any(|i| i.state == InstanceState::Running);
-    let probe_limits =
-        if runs_any { ASK } else { TimeLimits { if_unreachable: Duration::ZERO, ..ASK } };
+    let probe_limits = if runs_any {
+        PROBE_LIMITS
+    } else {
+        TimeLimits { if_unreachable: Duration::ZERO, ..PROBE_LIMITS }
+    };
     if project.status(probe_limits).await?.is_some() {
         return Ok(());
     }
@@ -59,8 +62,8 @@ pub async fn run(
     for round in [should_run, stopped_on_purpose] {
         start(project, &round).await?;
         // Instances that were just started need time to boot. If there were none, wait only for an
-        // election (`VOTE_MAX`).
-        let time_limits = if round.is_empty() { VOTE_MAX } else { options.answers_within };
+        // election.
+        let time_limits = if round.is_empty() { ELECTION_TIMEOUT } else { options.answers_within };
         if let Some(status) = project.status(TimeLimits::both(time_limits)).await? {
             let leader =
                 status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
@@ -68,6 +71,7 @@ pub async fn run(
             return project.save_manager_addresses(&status);
         }
     }
+    // `silence_hint` uses this advice only if no node appears to be running.
     let if_lost = format!("{}; {}", options.hint, all_lost_hint(&project.context));
     Err(Failure::negative("the instances run, but the cluster does not answer")
         .because("timed out waiting for a leader")

@@ -125,7 +125,7 @@ fn explain(target: &SshTarget, presented: Option<String>, log: &str) -> SshError
         plain(&lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("; ")).to_string();
     let Some(fingerprint) = presented else {
         // A firewall refuses the connection, and sshd closes it if a client has made too many.
-        // UNKNOWN is a proxy, which closes its connection after any failure.
+        // But "closed by UNKNOWN" is no refusal: `ssh` logs that whenever a proxy command fails.
         let refusals = ["Connection refused", "Connection reset by", "Connection closed by"];
         let is_refused =
             refusals.iter().any(|words| log.contains(words)) && !log.contains("by UNKNOWN");
@@ -143,6 +143,7 @@ fn explain(target: &SshTarget, presented: Option<String>, log: &str) -> SshError
     } else if !expected.is_empty() {
         SshError::WrongKey { machine, shown: fingerprint, expected }
     } else if log.contains("host key is known for") {
+        // The whole message reads "No … host key is known for HOST".
         SshError::UnknownKey { machine, shown: fingerprint }
     } else {
         SshError::WrongKey {

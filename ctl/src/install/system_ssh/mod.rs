@@ -1,8 +1,8 @@
-//! Reaches the user's own servers with the system's `ssh`, so that every login of `ssh` works.
+//! Connects to the user's servers with the system's `ssh`, to support all of its login methods.
 //!
-//! A command of `disco` logs in once for each server (`master`). That `ssh` stays in the background,
-//! and further `ssh` processes run commands and tunnels through its control socket. They read no
-//! configuration, and cannot connect by themselves.
+//! One `ssh` process for each server logs in and stays in the background (OpenSSH's control
+//! master). Further `ssh` processes run commands and tunnels through its control socket. They read
+//! no configuration, and cannot connect by themselves.
 
 mod master;
 mod options;
@@ -42,7 +42,7 @@ const CLEAN_UP: &str = r#"read -r line; ssh -F /dev/null -S "$1/$2" -O exit serv
 /// The connections of this process, by all settings of their login.
 static OPEN: Mutex<BTreeMap<String, Arc<SharedConnection>>> = Mutex::new(BTreeMap::new());
 
-fn open() -> MutexGuard<'static, BTreeMap<String, Arc<SharedConnection>>> {
+fn connection_cache() -> MutexGuard<'static, BTreeMap<String, Arc<SharedConnection>>> {
     OPEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -67,7 +67,7 @@ impl SharedConnection {
         silence_max: Duration,
     ) -> Result<Arc<SharedConnection>, SshError> {
         let login = format!("{target:?}");
-        let cached = open().get(&login).cloned();
+        let cached = connection_cache().get(&login).cloned();
         if let Some(connection) = cached
             && !connection.is_silent.load(Ordering::Relaxed)
             && connection.is_open().await
@@ -79,13 +79,13 @@ impl SharedConnection {
         master::log_in(target, ssh, &connection.folder, silence_max).await?;
         // The replaced connection stays until `disco` exits, because it may recover, and closing
         // it would kill a program that runs through it.
-        std::mem::forget(open().insert(login, Arc::clone(&connection)));
+        std::mem::forget(connection_cache().insert(login, Arc::clone(&connection)));
         Ok(connection)
     }
 
     /// Whether this process has logged in to the target before.
     pub fn was_made(target: &SshTarget) -> bool {
-        open().contains_key(&format!("{target:?}"))
+        connection_cache().contains_key(&format!("{target:?}"))
     }
 
     fn prepare() -> io::Result<SharedConnection> {

@@ -85,16 +85,21 @@ pub(super) fn known_keys(
 ) -> io::Result<Vec<String>> {
     let mut quoted = Vec::new();
     for file in files.iter().filter(|file| file.is_absolute()) {
-        quoted.push(format!("\"{}\"", paths::of_known_hosts(file, folder)?.display()));
+        // `ssh` would expand characters like `%`, so such a path is replaced by a symbolic link.
+        let literal_path = paths::of_known_hosts(file, folder)?;
+        quoted.push(format!("\"{}\"", literal_path.display()));
     }
     let mut options = vec![format!("-oGlobalKnownHostsFile={}", quoted.join(" "))];
-    // Error messages should show the fingerprint that the server presented. To get it, install a
-    // `KnownHostsCommand` that writes it to a file in `folder`, unless the user has their own. The
-    // empty list means that this command accepts no additional keys.
     if !ssh.has_known_hosts_command {
-        options.push(look_up_command(&[], folder)?);
+        options.push(record_fingerprint_option(folder)?);
     }
     Ok(options)
+}
+
+/// Returns a `KnownHostsCommand` option that writes the server's fingerprint into `folder`, for
+/// error messages. The command accepts no key by itself.
+fn record_fingerprint_option(folder: &Path) -> io::Result<String> {
+    look_up_command(&[], folder)
 }
 
 /// Writes the script `LOOK_UP` into `folder`, and returns the option that makes `ssh` run it. The

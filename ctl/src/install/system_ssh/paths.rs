@@ -29,9 +29,9 @@ pub(super) fn of_config(file: &Path, folder: &Path) -> io::Result<PathBuf> {
 }
 
 /// Returns a path to `file` that `ssh` takes literally: `file` itself if it has no special
-/// character, and otherwise a new symbolic link below `folder`. One link is created for each of the
-/// `suffixes`, such as `.pub`. The link keeps the file's name as far as possible, because `ssh`
-/// shows it in prompts.
+/// character, and otherwise a new symbolic link below `folder`.
+///
+/// `suffixes` selects the files to link: `["", ".pub"]` links `file` itself and its public key.
 fn literal(
     file: &Path,
     folder: &Path,
@@ -42,11 +42,13 @@ fn literal(
         return Ok(file.to_owned());
     }
 
+    // Give each call a new numbered subfolder, so that equal file names do not collide.
     let links = folder.join(LINKS);
     fs::create_dir_all(&links)?;
     let parent = links.join(fs::read_dir(&links)?.count().to_string());
     fs::create_dir(&parent)?;
 
+    // Keep the harmless characters of the name, because `ssh` shows the name in prompts.
     let name = file.file_name().unwrap_or(file.as_os_str()).to_string_lossy();
     let link = parent.join(name.replace(|c| !is_plain(c), "_"));
     for suffix in suffixes {

@@ -1,11 +1,8 @@
 //! Manages the security group rules that let users reach the nodes' API port.
 //!
-//! The option `allow` in client.js lists the permitted address ranges. Without it, `disco
-//! bootstrap` adds a rule for the address of the machine on which it runs. Such rules accumulate,
-//! because only the user can tell which old addresses are still in use.
-//!
-//! Disco marks the rules that it adds, and leaves other rules alone. Earlier releases marked none,
-//! so the project folder's `AwsRecord` also remembers the ranges that were removed from `allow`.
+//! The option `allow` in client.js lists the permitted address ranges. Without it, each `disco
+//! bootstrap` adds a rule for the user's current address. Such rules accumulate, because only the
+//! user can tell which old addresses are still in use.
 
 use super::{AwsRecord, allowed_ranges, failed, notes::AwsOptions, of_folder, provider};
 use crate::{
@@ -76,9 +73,10 @@ pub(super) fn plan(context: &Context, options: &Options) -> Result<AccessChanges
 }
 
 /// Compares the security group's rules for the nodes' port with the option `allow` in `record`.
-/// Returns the group's id and the differences. Returns `None` if there is nothing to compare: the
-/// group does not exist yet, or `allow` is unset and no ranges of an earlier `allow` remain to be
-/// closed.
+/// Returns the group's id and the differences, or `None` if there is nothing to compare.
+///
+/// `record.former_allow` has the ranges that the user has removed from `allow`, and whose rules may
+/// still exist. That list is needed because earlier releases did not mark their rules.
 fn changes(
     aws: &AwsProvider,
     record: &AwsRecord,
@@ -94,15 +92,18 @@ fn changes(
             .hint("use the credentials of the cluster's account; if the group is new, try again")
     })?;
 
-    // Disco may remove a rule that an earlier `allow` named. While `allow` is set, it may also
-    // remove any rule that it has marked as its own.
-    let (mut removable, mut fixed) = (Vec::new(), Vec::new());
+    // Sort the currently open ranges by whether Disco may close them.
+    let (mut removable, mut unmanaged) = (Vec::new(), Vec::new());
     for rule in access.admitted {
-        let is_removable =
-            has_range(&record.former_allow, &rule.source) || (has_allow && rule.origin.is_some());
-        if is_removable { removable.push(rule.source) } else { fixed.push(rule.source) }
+        let is_marked_by_disco = rule.origin.is_some();
+        let was_removed_from_allow = has_range(&record.former_allow, &rule.source);
+        if was_removed_from_allow || (has_allow && is_marked_by_disco) {
+            removable.push(rule.source);
+        } else {
+            unmanaged.push(rule.source);
+        }
     }
-    let mut changes = AccessChanges::new(&allowed_ranges(aws, record)?, &removable, &fixed)?;
+    let mut changes = AccessChanges::new(&allowed_ranges(aws, record)?, &removable, &unmanaged)?;
     // The user is warned about rules that `allow` does not name and Disco may not remove. Without
     // `allow`, there is no list that such rules could violate.
     if !has_allow {
@@ -114,17 +115,19 @@ fn changes(
 /// Makes the security group's rules for the nodes' port match `allow` in client.js. `previous` is
 /// the folder's record from before this command. It is restored if the needed changes cannot be
 /// determined, or if the user declines to be locked out.
-pub(super) async fn follow_allow(
+pub(super) async fn reconcile_firewall(
     project: &mut Project,
     previous: &AwsRecord,
 ) -> Result<(), Failure> {
     let aws = provider(project)?;
     let context = project.context.clone();
     let record = AwsRecord::read(&context)?;
-    let roll_back = |failure: Failure| previous.write(&context).err().unwrap_or(failure);
+    let roll_back = |failure: Failure| match previous.write(&context) {
+        Ok(()) => failure,
+        Err(write_failure) => write_failure,
+    };
     let Some((group, changes)) = changes(&aws, &record).map_err(roll_back)? else { return Ok(()) };
-    // `caller` is this machine's public address. If the changes would lock it out, `confirm` asks
-    // the user, and puts its ranges into `project.ranges_to_close_at_end`.
+    // Ask for confirmation if the changes would lock out `caller`, the user's public address.
     let caller = if changes.close.is_empty() { None } else { aws.own_address().ok() };
     changes.confirm(project, caller.as_deref()).await.map_err(roll_back)?;
 
@@ -138,8 +141,8 @@ pub(super) async fn follow_allow(
     report(project, "open", &changes.open);
     changes.warning_about_unmanaged_rules().inspect(|warning| project.progress.line(warning));
 
-    // If the user has agreed to lock this machine out, its ranges must stay open for the rest of
-    // the bootstrap, which closes them at its end.
+    // If the user has agreed to be locked out, `confirm` has scheduled the user's ranges to be
+    // closed at the end of the bootstrap, which still needs them.
     let is_closing_postponed = !project.ranges_to_close_at_end.is_empty();
     if is_closing_postponed {
         return Ok(());

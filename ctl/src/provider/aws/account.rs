@@ -41,7 +41,7 @@ pub(super) async fn examine(
 ) -> PreflightReport {
     let mut report = PreflightReport::default();
     if !intent.instance_args.is_null() {
-        report.findings = preconditions::foreseen(
+        report.findings = preconditions::predict_missing(
             context,
             &machine_choice(&intent.instance_args),
             intent.key_pair.as_ref(),
@@ -224,6 +224,7 @@ fn quotas(
     let instance_type = launch.get(parameter::INSTANCE_TYPE).map_or("", String::as_str);
     let cpu_quotas =
         aws.cpu_quotas(instance_type, launch.get(SPOT).is_some_and(|spot| spot == "true"))?;
+    // `Quota::room` is the number of machines that fit: free vCPUs divided by `each` machine's.
     let machines_allowed = cpu_quotas.iter().map(Quota::room).sum::<u64>();
     let nodes = u64::from(intent.nodes.max(1));
     if let Some(first) = cpu_quotas.first()
@@ -244,17 +245,16 @@ fn quotas(
         ));
     }
 
-    if let Some(full) = intent
-        .has_address
-        .then(|| aws.address_quota())
-        .transpose()?
-        .filter(|quota| quota.room() == 0)
-    {
+    if !intent.has_address {
+        return Ok(findings);
+    }
+    let address_quota = aws.address_quota()?;
+    if address_quota.room() == 0 {
         let failure = Failure::error("the account's quota allows no more public addresses")
-            .because(describe_usage(&full, "addresses"));
+            .because(describe_usage(&address_quota, "addresses"));
         findings.push(Finding::stop(
             "aws_quota",
-            failure.hint(format!("release an address, or {}", raise_advice(&full))),
+            failure.hint(format!("release an address, or {}", raise_advice(&address_quota))),
         ));
     }
     Ok(findings)

@@ -23,9 +23,9 @@ use disco_provider::{AwsProvider, aws::parameter};
 pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<String>, Failure> {
     let setup_failure = || failed(format!("cannot set up bucket {}", plain(name)));
 
-    // `None` means that the bucket does not exist.
-    let keeps_versions = aws.bucket_keeps_versions(name).map_err(setup_failure())?;
-    let is_missing = keeps_versions.is_none();
+    let versioning = aws.bucket_keeps_versions(name).map_err(setup_failure())?;
+    let is_missing = versioning.is_none();
+    let is_versioned = versioning == Some(true);
 
     // Record whether Disco creates the bucket, so that an interrupted run can finish setting it up.
     let record = AwsRecord::change(context, |record| {
@@ -38,20 +38,22 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
 
     // Leave the settings of a bucket that somebody else has created, because they may protect other
     // data.
-    let mut messages = vec![match keeps_versions {
-        Some(true) => format!("bucket {name} exists, and keeps its settings"),
-        _ if is_created_by_disco => {
-            aws.make_bucket(name).map_err(setup_failure())?;
-            format!(
-                "made the private bucket {name}; it keeps deleted files for {OLD_VERSIONS_DAYS} \
+    let message = if is_versioned {
+        format!("bucket {name} exists, and keeps its settings")
+    } else if is_created_by_disco {
+        aws.make_bucket(name).map_err(setup_failure())?;
+        format!(
+            "made the private bucket {name}; it keeps deleted files for {OLD_VERSIONS_DAYS} \
                  days"
-            )
-        }
-        _ => format!(
+        )
+    } else {
+        format!(
             "warning: bucket {name} exists and keeps no versions, so any node can delete the \
              backups for good"
-        ),
-    }];
+        )
+    };
+
+    let mut messages = vec![message];
     if is_role_managed_by_disco(aws, &record) {
         aws.permit_bucket(name).map_err(setup_failure())?;
     } else {
@@ -99,6 +101,8 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
     if project.drill.is_some() {
         return Ok(());
     }
+
+    // Find the bucket that Disco set up for the old cluster. A bucket's `path` is its name.
     let Some(old_bucket) = backup.own_buckets().next() else { return Ok(()) };
     // A default bucket name ends with the cluster's id, so the new cluster gets a new default name.
     // A name that the user has chosen stays.
@@ -112,14 +116,15 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
     Ok(())
 }
 
-/// Returns a message for each backup bucket that `disco destroy` leaves behind. Call this before
-/// the nodes' role is deleted, because the buckets' names may have to be read from its policies.
-pub fn kept(project: &mut Project) -> Result<Vec<String>, Failure> {
+/// Records the backup buckets that `disco destroy` leaves behind, and returns a message for each.
+/// Call this before the nodes' role is deleted, because its policies may be the only list of them.
+pub fn record_remaining(project: &mut Project) -> Result<Vec<String>, Failure> {
     let aws = provider(project)?;
     let record = AwsRecord::read(&project.context)?;
     // If this project folder replaces a lost one (a takeover), it has no record of the buckets that
-    // the lost folder created. The first flag is set after a takeover, and the second during one.
-    let replaces_lost_folder = record.keeps_role || record.taking_over;
+    // the lost folder created. So ask which buckets the role may use.
+    let is_after_takeover = record.keeps_role;
+    let replaces_lost_folder = is_after_takeover || record.taking_over;
     let permitted =
         if replaces_lost_folder { aws.permitted_buckets().unwrap_or_default() } else { Vec::new() };
     let record = AwsRecord::change(&project.context, |record| {

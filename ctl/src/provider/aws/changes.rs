@@ -32,19 +32,16 @@ pub fn drift(context: &Context) -> Result<Vec<String>, Failure> {
 pub fn repair(context: &Context, status: &v1::Status) -> Result<Vec<String>, Failure> {
     let Some((aws, record)) = of_folder(context)? else { return Ok(Vec::new()) };
     let error_title = "cannot repair what others have changed in AWS";
-    // Rewrite the role's policy, which may come from an earlier release. The policy allows
-    // launching only the instance type, image and disk in this folder's record. So skip this if the
-    // cluster now launches other machines, because the policy would forbid those.
+    // Rewrite the role's policy, which may come from an earlier release. The policy allows only the
+    // instance type, image and disk in the record, so the record must match the cluster's settings.
+    let is_record_outdated = || launches_other_machines(status, &record);
     let mut fixed_problems = Vec::new();
-    if may_set_role_policy(&record) && !launches_other_machines(status, &record) {
+    if may_set_role_policy(&record) && !is_record_outdated() {
         aws.limit_role(&record.parameters).map_err(failed(error_title))?;
-        // The new policy has all permissions. So those that the record lists as missing have just
-        // been added.
         fixed_problems = missing_role_permissions(&record);
     }
-    // `missing_role_permissions` knows just one permission, that to pull images from ECR. Record
-    // that the role now has it, so that it is not reported again.
     if !fixed_problems.is_empty() {
+        // The only permission that an old policy can lack is to pull images from ECR.
         AwsRecord::change(context, |record| record.pulls_images = true)?;
     }
     // Now undo the outside changes to the resources that the cluster's machines share (its "site").
@@ -131,9 +128,10 @@ pub fn disks(
 ) -> Result<Option<v1::PlannedChange>, Failure> {
     let Some((aws, record)) = of_folder(context)? else { return Ok(None) };
     let gib = required.largest_gib;
-    // Disco never changes a role that the user has supplied. Its own role is safe to change from
-    // any folder, because the disk policy does not depend on the recorded launch parameters.
-    let has_custom_role = record.parameters.get(parameter::INSTANCE_PROFILE) != Some(&aws.name());
+    // Disco never changes a role that the user has supplied.
+    let default_profile = aws.name();
+    let has_custom_role =
+        record.parameters.get(parameter::INSTANCE_PROFILE) != Some(&default_profile);
     if has_custom_role {
         let advice = format!(
             "the nodes have a custom IAM role: allow it to create and move disks of up to {gib} \

@@ -1,11 +1,5 @@
-//! Deletes all AWS resources of a cluster. The resources are found only by their tags.
-//!
-//! With another account's credentials or another endpoint, AWS shows no resources, as if all were
-//! gone. Then `disco` would forget machines that still cost money, or launch them a second time. So
-//! if this folder has created resources, AWS must show at least one of them before `disco` does
-//! anything. `disco` ends the machines first and deletes their security group last. Because of this
-//! order, the check also passes after an interrupted `disco destroy`: AWS still shows a machine or
-//! the security group.
+//! Deletes all AWS resources of a cluster, for `disco destroy`. The resources are found only by
+//! their tags. The user's `AwsRecord` stores the progress, so an interrupted run can be repeated.
 
 use super::{AwsRecord, account::ADVICE_MAX, bucket, failed, pause, provider, surviving_disks};
 use crate::{folder::context::Context, project::Project, terminal::message::Failure};
@@ -17,19 +11,22 @@ use std::{
 
 /// The time limit for removing everything. It allows for the minute or two during which terminating
 /// machines still use their security group.
-const REMOVED_MAX: Duration = Duration::from_secs(600);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to wait for the security group to become unused after the cluster's last machine has
 /// ended.
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
 /// How long to wait for a new resource to appear in AWS's listings.
-const LISTED_MAX: Duration = Duration::from_secs(5);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 /// AWS may leave a new resource out of a list, so nothing counts as left only after this many looks
 /// in a row.
-const EMPTY_LOOKS: u32 = 3;
+const EMPTY_LISTINGS_REQUIRED: u32 = 3;
 
 /// Checks that the credentials and the endpoint are those of the cluster's account, by looking for
 /// any of its resources. Another account would show none, and `disco` would forget or duplicate
 /// machines that still cost money.
+///
+/// The check also passes after an interrupted `disco destroy`, which deletes the security group
+/// last.
 ///
 /// # Errors
 /// This folder has created resources, and AWS shows none of them. It is also an error if AWS
@@ -43,7 +40,7 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let started = Instant::now();
     while !aws.sees_anything().map_err(failed("cannot list the cluster's resources in AWS"))? {
-        if started.elapsed() > LISTED_MAX {
+        if started.elapsed() > LISTING_TIMEOUT {
             let profile_text =
                 record.profile.map(|profile| format!(" of profile {profile}")).unwrap_or_default();
             let location = format!("in {} at {}", record.region, aws.client().endpoint());
@@ -124,9 +121,9 @@ pub fn billed(project: &mut Project) -> Vec<String> {
 /// Other providers return messages about what they leave running. Here that list is always empty.
 ///
 /// # Errors
-/// AWS refuses, or machines do not end within ten minutes.
+/// AWS refuses, or the machines are not terminated within ten minutes.
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
-    let bucket_messages = bucket::kept(project)?;
+    let bucket_messages = bucket::record_remaining(project)?;
     let outcome = delete(project).await;
     bucket_messages.iter().for_each(|line| project.progress.line(line));
     if outcome.is_err() {
@@ -171,17 +168,20 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
             }
         };
 
+        // Start with what costs money: machines and addresses (`delete_billed`), then disks. Each
+        // call returns whether its resources are gone.
         if aws.delete_billed(&mut report).map_err(deletion_failure)?
             && aws.delete_disks(may_have_disks, &mut report).map_err(deletion_failure)?
         {
-            // Store `ended` before deleting the security group. Afterwards AWS shows no resource of
-            // the cluster, so `check_is_visible` would fail without this flag.
+            // Store `ended` before deleting the security group. Otherwise a later run would find no
+            // resource of the cluster, and conclude that it has the wrong account's credentials.
             AwsRecord::change(&project.context, |record| record.ended = true)?;
             aws.delete_identities(has_custom_role, &mut report).map_err(deletion_failure)?;
             // A machine that was still being launched may appear only now, and block the deletion
             // of the group. The next iteration of the loop terminates that machine.
             is_done = aws.remove_groups(&mut report).map_err(deletion_failure)?;
             if !is_done {
+                // Waiting is pointless if something outside of the cluster uses a group.
                 let foreign_users = aws.strangers_in_groups().map_err(deletion_failure)?;
                 if !foreign_users.is_empty()
                     || group_wait_start.get_or_insert_with(Instant::now).elapsed() > GROUP_FREE_MAX
@@ -192,10 +192,10 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
         }
 
         empty_passes = if is_done && !has_found { empty_passes + 1 } else { 0 };
-        if empty_passes == EMPTY_LOOKS {
+        if empty_passes == EMPTY_LISTINGS_REQUIRED {
             return Ok(());
         }
-        if started.elapsed() > REMOVED_MAX {
+        if started.elapsed() > DELETION_TIMEOUT {
             return Err(Failure::negative("not everything is deleted yet")
                 .because("machines are still shutting down")
                 .hint("run `disco destroy` again"));

@@ -92,7 +92,7 @@ fn close(project: &mut Project, group: &str) -> Result<(), Failure> {
 
 /// Closes port 22 after an interrupted installation. `ssh_install()` would close it, but client.js
 /// does not call that function again if the cluster is healthy by then.
-pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
+pub fn close_ssh_after_interruption(project: &mut Project) -> Result<(), Failure> {
     let group = AwsRecord::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
     let Some(group) = group else { return Ok(()) };
     let was_interrupted =
@@ -116,30 +116,11 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let first = first_instance(project, &record)?;
     // Open port 22 for the user's computer.
     let ssh_ranges = open(project, &aws, &record, group, "the first node is being installed")?;
-    // The address at which this machine reaches the instance.
-    let address = reached(&aws, &record, &first)?;
+    let address = reachable_address(&aws, &record, &first)?;
     let machine = log_in(project, &record, &address, &ssh_ranges).await?;
 
-    // Write the node's configuration. `settled` returns the cluster's id and name, which were
-    // chosen and validated earlier in the bootstrap. `section` renders the AWS settings.
-    let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
-    let name = site.cluster.name.clone();
-    let config = NodeConfig {
-        name: "n1",
-        instance: &first.id,
-        address: &first.address,
-        cluster: id,
-        cluster_name: &name,
-        beginning: JoinMethod::Originate,
-        provider: section(&record.region, record.endpoint.as_deref().unwrap_or_default()),
-    };
-    let labels = first
-        .zone
-        .as_ref()
-        .map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone)))
-        .unwrap_or_default();
-    let installed = install_node(&project.context, &machine, config.text() + &labels).await?;
+    let config = first_node_config(project, &record, &first)?;
+    let installed = install_node(&project.context, &machine, config).await?;
     let sent = installed.sent.map_or("discod was installed already".to_owned(), |(path, bytes)| {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
@@ -148,12 +129,14 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     // Store `discod` binaries for other architectures on the node. New machines download them by
     // their digests. Save those before getting the certificate: once the folder has a certificate,
     // a repeated bootstrap skips this function.
-    let digests = keep_programs(project, &machine).await?;
+    let digests = upload_other_binaries(project, &machine).await?;
     let record = AwsRecord::change(&project.context, |record| record.parameters.extend(digests))?;
     // Get an administrator's certificate from the node, over SSH. Pass both of the node's
     // addresses: the one that the user's computer can reach, and the one inside the cluster.
-    let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
-    admission::through(project, &machine, &first.id, Some(&reached), &first.address).await?;
+    let port = first.address.rsplit(':').next().unwrap_or_default();
+    let external_address = format!("{address}:{port}");
+    admission::through(project, &machine, &first.id, Some(&external_address), &first.address)
+        .await?;
 
     // Send the launch parameters, plus the user's script that prepares each new machine.
     let configure = v1::ConfigureRequest {
@@ -176,16 +159,42 @@ fn first_instance(
     })
 }
 
-/// The address at which `disco` reaches the first instance. While the cluster's public address is
-/// attached to that instance, the instance's own public address does not work, although EC2 may
-/// still list it. When the cluster's address moves to another instance, the first instance has its
-/// own address again.
-fn reached(
+/// Returns the configuration file for the node that creates the cluster on the instance `first`.
+fn first_node_config(
+    project: &mut Project,
+    record: &AwsRecord,
+    first: &InstanceObservation,
+) -> Result<String, Failure> {
+    // The cluster's id and name were chosen earlier in the bootstrap.
+    let cluster = &project.settled()?.cluster;
+    let config = NodeConfig {
+        name: "n1",
+        instance: &first.id,
+        address: &first.address,
+        cluster: cluster.cluster_id().expect("the id was validated when the journal was read"),
+        cluster_name: &cluster.name,
+        beginning: JoinMethod::Originate,
+        provider: section(&record.region, record.endpoint.as_deref().unwrap_or_default()),
+    };
+    let labels = first
+        .zone
+        .as_ref()
+        .map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone)))
+        .unwrap_or_default();
+    Ok(config.text() + &labels)
+}
+
+/// Returns the IP address at which the user's computer reaches the first instance.
+///
+/// That is the cluster's Elastic IP while it is attached to the instance. The instance's automatic
+/// public address does not work during that time, although EC2 may still list it.
+fn reachable_address(
     aws: &AwsProvider,
     record: &AwsRecord,
     first: &InstanceObservation,
 ) -> Result<String, Failure> {
     if let Some(allocation) = record.parameters.get(shared::ADDRESS) {
+        // `ensure_address` looks up the Elastic IP, and allocates another only if that is gone.
         let address = aws
             .ensure_address(Some(allocation))
             .map_err(failed("cannot look for the public address"))?;
@@ -256,20 +265,19 @@ impl HostKeyRecord for AwsRecord {
     }
 }
 
-/// New machines fetch `discod` from a manager. The first node has the program for its own
-/// architecture, so this function stores the programs for other architectures on that node. Returns
-/// the programs' digests as launch parameters.
-async fn keep_programs(
+/// Uploads the `discod` binaries for other CPU architectures to the first node, from which new
+/// machines download them. Returns launch parameters with the digest of each available binary.
+async fn upload_other_binaries(
     project: &Project,
     machine: &Machine,
 ) -> Result<Vec<(String, String)>, Failure> {
     let search_paths = project.context.places();
     let mut digests = Vec::new();
-    for (arch, name) in ARCHITECTURES {
+    for (arch, parameter_name) in ARCHITECTURES {
         let Ok(program) = search_paths.find(arch) else { continue };
-        digests.push((name.to_owned(), program.sha256.clone()));
+        digests.push((parameter_name.to_owned(), program.sha256.clone()));
         if machine.arch != arch {
-            machine.keep(&program).await.with_context(|| {
+            machine.store_binary(&program).await.with_context(|| {
                 format!("cannot store the discod binary for {arch} on the first node")
             })?;
         }

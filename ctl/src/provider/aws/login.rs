@@ -1,11 +1,5 @@
-//! Logs in to a machine for which this folder has no private key and knows no host key. `disco` and
-//! the machine authenticate each other through AWS.
-//!
-//! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance
-//! Connect. `disco` logs in with the first key. The second key is a challenge: the machine must
-//! read that key from its metadata service and return it. An attacker between `disco` and the
-//! machine never sees the second key. Nor can the attacker obtain that key by relaying the login to
-//! the real machine, because a login's signature is valid for one SSH session only (RFC 4252, 7).
+//! Logs in to an EC2 instance for which the user has no private key and knows no host key. `disco`
+//! and the instance authenticate each other through EC2 Instance Connect.
 
 use super::{failed, host};
 use crate::{
@@ -42,7 +36,9 @@ ask -H "X-aws-ec2-metadata-token: $token" "$at/meta-data/managed-ssh-keys/active
 /// is the private key of the cluster's key pair, if this folder knows it.
 ///
 /// Two new public keys are sent to the instance through AWS. The first is for the login. The
-/// machine must then return the second, which proves that it is this instance and no impostor.
+/// machine must then read the second from its metadata service and return it, which proves that it
+/// is this instance. An impostor cannot get that key by relaying the login, because a login's
+/// signature is valid for one SSH session only (RFC 4252, 7).
 ///
 /// # Errors
 /// AWS or the machine refuses the key, or another machine answers at the instance's address.
@@ -72,6 +68,7 @@ pub async fn through_account(
         Ok(_) => unreachable!("an empty list accepts no host key"),
     };
 
+    // `HostKey::new` generates a fresh key pair. Neither of these two serves as a host key.
     let key = HostKey::new();
     let challenge = HostKey::new().public;
     for public in [&challenge, &key.public] {
@@ -81,7 +78,7 @@ pub async fn through_account(
     replace_file(&path, key.private.as_bytes(), 0o600)
         .with_context(|| format!("cannot write {}", path.display()))?;
     // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were
-    // launched with, and the user may still have that key.
+    // launched with, so offer that key and the user's default key files too.
     let keys = Keys {
         usual: [vec![path.clone()], Vec::from_iter(key_pair), Keys::usual_files()].concat(),
         only_files: true,

@@ -1,21 +1,9 @@
-//! The `aws` provider: implements on AWS the steps with which the user's script client.js creates a
-//! cluster. Each step can be repeated, because it finds the resources that it has created by their
-//! tags.
+//! The `aws` provider: carries out on AWS the steps with which the user's script client.js creates
+//! a cluster. Each step can be repeated, because it finds its resources by their tags.
 //!
-//! `disco` creates the first machine and what it needs (security group, role, address), and
-//! installs a node on it over SSH. The leader launches all later machines, with the launch
-//! parameters (instance type, image and so on) that the project folder stores in its `AwsRecord`.
-//!
-//! In a takeover, a new project folder gets access to a running cluster whose original folder is
-//! lost.
-//!
-//! # Modules
-//!
-//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their
-//! desired state, `preconditions` checks this machine and `account` the account before anything
-//! costs money, `address` attaches the public address, `first_machine` installs the first machine,
-//! and `end` removes everything. `end` also checks that the credentials are those of the cluster's
-//! account. `take_over` and `login` implement the takeover.
+//! `disco` creates only the first machine and what it needs (security group, role, address). The
+//! leader launches all later machines, with launch parameters such as the instance type and image.
+//! The user's project folder stores those parameters in an `AwsRecord`.
 
 mod access;
 mod account;
@@ -192,13 +180,15 @@ impl ProviderBackend for Aws {
             previous.write(&project.context)?;
             return Err(failure);
         }
+        // If the cluster's original project folder is lost, this folder may take the cluster over.
         take_over::if_needed(project, is_first_run).await?;
-        // Close port 22 if an interrupted installation has left it open.
-        first_machine::close_after_cut(project)?;
-        // Make the firewall match the option `allow`, the permitted address ranges. Skip that right
-        // after a takeover (`skips_steps`): the new folder's client.js may have been written from
-        // scratch, and need not describe the running cluster.
-        if project.skips_steps { Ok(()) } else { access::follow_allow(project, &previous).await }
+        first_machine::close_ssh_after_interruption(project)?;
+        // After a takeover, client.js may be new and need not describe the running cluster.
+        let has_just_taken_over = project.skips_steps;
+        if has_just_taken_over {
+            return Ok(());
+        }
+        access::reconcile_firewall(project, &previous).await
     }
 
     fn is_half_removed(&self, context: &Context) -> Result<bool, Failure> {
@@ -414,17 +404,18 @@ impl ProviderBackend for Aws {
         context: &Context,
         programs: &[(String, String)],
     ) -> Result<Option<BTreeMap<String, String>>, Failure> {
-        // During a takeover, the folder has not yet copied the parameters from the cluster.
-        if !context.file(notes::FILE).exists() || AwsRecord::read(context)?.taking_over {
+        // A folder that is still taking over a cluster does not have the launch parameters yet.
+        let has_record = context.file(notes::FILE).exists();
+        if !has_record || AwsRecord::read(context)?.taking_over {
             return Ok(None);
         }
         let record = AwsRecord::change(context, |record| {
-            for (arch, name) in first_machine::ARCHITECTURES {
-                if let (Some((_, sha256)), Some(digest)) = (
-                    programs.iter().find(|(program_arch, _)| program_arch == arch),
-                    record.parameters.get_mut(name),
-                ) {
-                    digest.clone_from(sha256);
+            for (arch, parameter_name) in first_machine::ARCHITECTURES {
+                let Some(stored_digest) = record.parameters.get_mut(parameter_name) else {
+                    continue;
+                };
+                if let Some((_, new_digest)) = programs.iter().find(|(it, _)| it == arch) {
+                    stored_digest.clone_from(new_digest);
                 }
             }
         })?;
@@ -454,6 +445,7 @@ async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Res
         preconditions::can_log_in(&key, &public_key).await?;
     }
     let aws = provider(project)?;
+    // Record the step in the folder's journal. `end` logs its result, here the key pair's name.
     project.begin("set_key_pair")?;
     let outcome = aws
         .ensure_key_pair(public_key.trim())
@@ -633,7 +625,7 @@ fn prepare_first_launch(
         );
         // Check before the choice is stored, so that the user can still choose another type.
         preconditions::has_program(&context, &record.parameters)
-            .map_err(|failure| preconditions::or_another_type(&context, failure))?;
+            .map_err(|failure| preconditions::suggest_another_type(&context, failure))?;
         check_account(project, aws, &record)?;
         let zones = zones(project, aws, &record.parameters);
         record.parameters.extend(zones.map(|zones| (shared::ZONES.to_owned(), zones)));

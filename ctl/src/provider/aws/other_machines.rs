@@ -1,12 +1,9 @@
-//! Updates, at each `disco bootstrap`, which machines a running cluster launches from then on:
-//! their type, image, disk, CPU credit mode and public addresses. These launch parameters come from
-//! the call of `start_instance()` in the user's setup script, client.js.
+//! Updates the launch parameters of a running cluster: the instance type, image, disk size and
+//! other settings of its future machines. They come from `start_instance()` in the user's setup
+//! script, client.js, and are stored in the user's project folder.
 //!
-//! The nodes' IAM role may launch only the chosen type, image and disk size, so Disco updates its
-//! policy along with the parameters, unless the user has supplied a custom role.
-//!
-//! The project folder holds these parameters and the cluster's credentials. If it is lost, a new
-//! folder can take the cluster over, and copies the parameters from the cluster.
+//! The nodes' IAM role may launch only such machines, so Disco updates the role's policy too,
+//! unless the user has supplied a custom role.
 
 use super::{
     account::POLICY, changes::launches_other_machines, failed, first_machine::ARCHITECTURES,
@@ -154,27 +151,16 @@ fn choose_and_permit(
     check_supports_cpu_credits(&record.parameters, args, status)?;
     let asks_for_other_machines = differs(&record.parameters, args);
     let manages_role = is_role_managed_by_disco(aws, &record);
-    // Turn `args` into complete parameters. The flag says that client.js names no image, and the
-    // cluster's current one was carried over.
-    let (chosen, keeps_current_image) = resolve(aws, &record.parameters, args, manages_role)?;
+    let ResolvedParameters { chosen, keeps_current_image } =
+        resolve(aws, &record.parameters, args, manages_role)?;
 
-    // After a takeover, the parameters were copied from the cluster, where whoever has the lost
-    // folder could have set an expensive instance type. So before the role first permits them,
-    // require that each value is either written in client.js or the default.
-    let is_after_takeover = record.keeps_role;
-    if manages_role && is_after_takeover && !record.has_confirmed_parameters {
+    if manages_role && has_unconfirmed_parameters(&record) {
         check_is_confirmed(&chosen, args, keeps_current_image)?;
         record.has_confirmed_parameters = true;
     }
     record.parameters.extend(chosen);
 
-    // For each CPU architecture, one parameter holds the digest of the `discod` binary for new
-    // machines. Take the cluster's values, because another folder may have upgraded it.
-    for (_, program) in ARCHITECTURES {
-        if let Some(digest) = status.launch.get(program) {
-            record.parameters.insert(program.into(), digest.clone());
-        }
-    }
+    copy_binary_digests(status, &mut record.parameters);
     check_has_program(&record.parameters)?;
     // Another instance type may be offered in other availability zones, so look them up again.
     if asks_for_other_machines {
@@ -214,13 +200,28 @@ fn is_role_managed_by_disco(aws: &AwsProvider, record: &AwsRecord) -> bool {
     record.parameters.get(parameter::INSTANCE_PROFILE) == Some(&name) && record.role != Some(name)
 }
 
+/// Returns whether `record` has launch parameters that were copied from the cluster in a takeover
+/// (`keeps_role`), and have not been checked against client.js since.
+fn has_unconfirmed_parameters(record: &AwsRecord) -> bool {
+    record.keeps_role && !record.has_confirmed_parameters
+}
+
+/// Copies the cluster's `discod` digests, one for each CPU architecture, into `parameters`. The
+/// stored digests are outdated if another user has upgraded the cluster.
+fn copy_binary_digests(status: &v1::Status, parameters: &mut BTreeMap<String, String>) {
+    for (_, parameter_name) in ARCHITECTURES {
+        if let Some(digest) = status.launch.get(parameter_name) {
+            parameters.insert(parameter_name.into(), digest.clone());
+        }
+    }
+}
+
 /// Checks that the `chosen` instance type, disk size and image are each named in client.js (`args`)
 /// or are the default. `keeps_image` says that the image was carried over from the cluster.
 ///
-/// This is needed after a takeover. Whoever has the lost project folder could have set, for
-/// example, a very expensive instance type in the cluster, and Disco would then permit the nodes'
-/// role to launch it. The subnet needs no check here, because each bootstrap refuses one that
-/// differs from client.js.
+/// A new project folder can take over a cluster whose folder was lost, and copies its parameters.
+/// A thief of the lost folder may have set an expensive instance type, so those are not trusted.
+/// The subnet is checked elsewhere, at each bootstrap.
 fn check_is_confirmed(
     chosen: &BTreeMap<String, String>,
     args: &Value,
@@ -229,6 +230,7 @@ fn check_is_confirmed(
     let requested = machine_choice(args);
     let [instance_type, image, gib] =
         [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK].map(|name| &chosen[name]);
+    // `INSTANCE_TYPE` and `DISK_GIB` are the default values.
     let (option, value) = if requested.instance_type.is_none() && instance_type != INSTANCE_TYPE {
         ("instance_type", instance_type.clone())
     } else if requested.disk_gib.is_none() && gib.parse() != Ok(DISK_GIB) {
@@ -247,15 +249,20 @@ fn check_is_confirmed(
     .hint(format!("set `{option}` in `start_instance()`, and run `disco bootstrap` again")))
 }
 
+struct ResolvedParameters {
+    chosen: BTreeMap<String, String>,
+    /// Whether the cluster's current image is kept although client.js does not name it.
+    keeps_current_image: bool,
+}
+
 /// Returns the launch parameters for `args`, the arguments of `start_instance()`. The instance
-/// type, disk size and spot setting default to their `current` values. The second result says
-/// whether the current image is kept although client.js does not name it.
+/// type, disk size and spot setting default to their `current` values.
 fn resolve(
     aws: &AwsProvider,
     current: &BTreeMap<String, String>,
     args: &Value,
     disco_manages_role: bool,
-) -> Result<(BTreeMap<String, String>, bool), Failure> {
+) -> Result<ResolvedParameters, Failure> {
     let resolve_failure = || failed("cannot choose an instance type and image");
     let requested = machine_choice(args);
     let current_value = |name: &str| current.get(name).cloned();
@@ -278,15 +285,17 @@ fn resolve(
         && chosen.get(parameter::ARCHITECTURE) == current.get(parameter::ARCHITECTURE)
         && let Some(id) = current_value(parameter::IMAGE)
         && let Some(image) = aws.available_image(&id).map_err(resolve_failure())?
-        // The exception is a default Ubuntu image under a role that Disco manages, which moves on
-        // to the newest. A custom role's policy may allow only the current image's id.
-        && !(disco_manages_role && is_default_image(&image))
     {
-        let with_current_image =
-            aws.resolve(&MachineChoice { image: Some(id), ..choice }).map_err(resolve_failure())?;
-        return Ok((with_current_image, true));
+        // Keep an image that the user once chose. Under a custom role, keep even a default image,
+        // because that role's policy may allow no other.
+        if !is_default_image(&image) || !disco_manages_role {
+            let chosen = aws
+                .resolve(&MachineChoice { image: Some(id), ..choice })
+                .map_err(resolve_failure())?;
+            return Ok(ResolvedParameters { chosen, keeps_current_image: true });
+        }
     }
-    Ok((chosen, false))
+    Ok(ResolvedParameters { chosen, keeps_current_image: false })
 }
 
 /// Checks that the `launch` parameters name a `discod` binary for their own CPU architecture, which
@@ -302,8 +311,10 @@ fn check_has_program(launch: &BTreeMap<String, String>) -> Result<(), Failure> {
         .hint("choose an instance type with the current machines' CPU architecture"))
 }
 
-/// Makes launches request public addresses if the user's own subnet needs that. If EC2 does not
-/// tell, as under the IAM policy of an earlier release, warns and leaves `launch` as it is.
+/// Sets the parameter in `launch` that gives new machines a public address, if they need one to
+/// reach AWS from the subnet that client.js names.
+///
+/// If the query fails, for example for lack of a permission, warns and leaves `launch` unchanged.
 pub(super) fn choose_public_addresses(
     project: &Project,
     aws: &AwsProvider,

@@ -109,7 +109,7 @@ fn has_program_for(context: &Context, kind: &str, arch: &str) -> Result<(), Fail
 
 /// Extends the error about a missing `discod` with an alternative: an instance type for which this
 /// machine has a binary, if there is one.
-pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
+pub(super) fn suggest_another_type(context: &Context, failure: Failure) -> Failure {
     let Some(instance_type) = type_with_program(context) else { return failure };
 
     let get_program = failure.remedy().unwrap_or_default().to_owned();
@@ -124,7 +124,7 @@ pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
 ///
 /// `key_arguments` are the private and public key that the user's setup script, client.js, passes
 /// to `cluster.set_key_pair`, if it calls that.
-pub(super) async fn foreseen(
+pub(super) async fn predict_missing(
     context: &Context,
     choice: &MachineChoice,
     key_arguments: Option<&(String, String)>,
@@ -132,14 +132,13 @@ pub(super) async fn foreseen(
     let key = match key_arguments.map(|(private, public)| key_pair(context, private, public)) {
         Some(Ok((private, public))) => can_log_in(&private, &public).await,
         Some(Err(failure)) => Err(failure),
-        // No key pair is set (`false`). That passes only with a custom image, which may contain a
-        // key.
+        // Without a key pair (`false`), the login needs a custom image that already contains a key.
         None => has_key_pair(choice, false),
     };
     let instance_type = choice.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
     // If the binary is missing, the error also suggests an instance type for which there is one.
     let program = has_program_for(context, instance_type, architecture_by_name(instance_type))
-        .map_err(|failure| or_another_type(context, failure));
+        .map_err(|failure| suggest_another_type(context, failure));
     [("ssh_key", key), ("program", program)]
         .into_iter()
         .filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?)))

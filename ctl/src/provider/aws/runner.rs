@@ -1,6 +1,5 @@
-//! Upgrades the runner's binary on a machine. That requires root, so `disco` logs in using the AWS
-//! account's permissions. The cluster only names the machine, which must be an instance that EC2
-//! lists for the cluster.
+//! Upgrades the runner's binary on an EC2 instance. That requires root, so `disco` logs in over
+//! SSH, with EC2 Instance Connect and the user's AWS credentials.
 
 use super::{AwsRecord, failed, first_machine, login, of_folder};
 use crate::{
@@ -13,7 +12,8 @@ use disco_provider::{AwsProvider, Provider as _, aws::parameter};
 use proto::v1;
 
 /// Logs in to the node's instance, and replaces the binary of its runner (the root process that
-/// runs the tasks). Port 22 is open only meanwhile.
+/// runs the tasks). Port 22 is open only meanwhile. `digest` identifies the new binary, and
+/// `program` is that binary if the user's computer has it.
 ///
 /// Returns `None` on success, and advice for the user if `disco` cannot log in. That is no error,
 /// because an upgraded node works with its old runner.
@@ -28,7 +28,7 @@ pub async fn renew(
                     `disco instance terminate ID` replaces a machine without data";
         Ok(Some(format!("{}; {remedies}", failure.in_one_line())))
     };
-    let Opened { aws, notes: record, instance, group, from: ssh_ranges } = match open(context, node)
+    let SshAccess { aws, record, instance, group, ssh_ranges } = match open_ssh_port(context, node)
     {
         Ok(opened) => opened,
         Err(failure) => return advice(failure),
@@ -42,16 +42,18 @@ pub async fn renew(
         .and(renewed)
 }
 
-struct Opened {
+struct SshAccess {
     aws: AwsProvider,
-    notes: AwsRecord,
+    record: AwsRecord,
     instance: InstanceObservation,
     group: String,
-    from: Vec<String>,
+    /// The address ranges for which port 22 of the security `group` was opened.
+    ssh_ranges: Vec<String>,
 }
 
-/// Finds the node's instance, and opens port 22 of its security group for this machine.
-fn open(context: &Context, node: &v1::Node) -> Result<Opened, Failure> {
+/// Finds the node's instance, and opens port 22 of its security group for the user's computer.
+/// The instance id comes from the cluster, so it is accepted only if EC2 lists it for the cluster.
+fn open_ssh_port(context: &Context, node: &v1::Node) -> Result<SshAccess, Failure> {
     let (aws, record) = of_folder(context)?
         .ok_or_else(|| Failure::negative("this folder did not make the cluster"))?;
     let observed = aws.describe().map_err(failed("cannot list the instances"))?;
@@ -64,5 +66,5 @@ fn open(context: &Context, node: &v1::Node) -> Result<Opened, Failure> {
         return Err(Failure::negative("cannot find a running AWS instance for this node"));
     };
     let ssh_ranges = first_machine::open_silently(&aws, &record, &group)?;
-    Ok(Opened { aws, notes: record, instance, group, from: ssh_ranges })
+    Ok(SshAccess { aws, record, instance, group, ssh_ranges })
 }

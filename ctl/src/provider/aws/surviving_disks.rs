@@ -1,7 +1,7 @@
-//! Protects the data on disks that have outlived their cluster's machines, and reads it for a new
-//! cluster.
+//! Recovers the data on EBS disks that still exist after all machines of their cluster are gone.
 //!
-//! The data is copied, so the old disk stays as a fallback until the user destroys the old cluster.
+//! The data is copied to a new cluster, so the old disks remain as a fallback until the user
+//! destroys the old cluster.
 
 use super::{AwsRecord, failed, first_machine, host, of_folder, pause};
 use crate::{
@@ -82,7 +82,8 @@ pub(super) fn all_machines_gone(aws: &AwsProvider) -> Failure {
     let commands = disks.iter().filter_map(|disk| {
         let (name, number) = disk.volume.as_ref()?;
         let command = format!("disco volume restore {} --from {EBS}{}", plain(name), disk.id);
-        // The tags do not say which of a volume's disks was in the trash.
+        // A volume name can have several disks, such as one of an earlier, deleted volume. The tags
+        // do not say which disk is current, so such a command is commented out.
         let names = disks.iter().filter_map(|other| other.volume.as_ref());
         Some(if names.filter(|(other, _)| other == name).count() == 1 {
             format!("\n       {command}")
@@ -120,19 +121,17 @@ pub async fn with_mounted<T>(
     id: &str,
     work: impl AsyncFnOnce(Machine, String) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    // The machine is launched like those of the new cluster. So load `folder_cluster`, the pair of
-    // that cluster's AWS client and its stored settings (`aws`, `record`), from the project folder.
-    let is_on_aws = context.own_cluster()?.is_some_and(|cluster| cluster.provider == "aws");
-    let folder_cluster = if is_on_aws { of_folder(context)? } else { None };
-    // Take the security group's id from those settings. Fail if the cluster or the group is
-    // missing.
-    let Some((group, (aws, record))) = folder_cluster.and_then(|folder_cluster| {
-        Some((folder_cluster.1.parameters.get(parameter::GROUP)?.clone(), folder_cluster))
-    }) else {
-        return Err(Failure::negative("this folder has not made a cluster on AWS").hint(
-            "run the command in the folder in which `disco bootstrap` made the new cluster",
-        ));
+    // The temporary machine uses the launch parameters and security group of the new cluster.
+    let no_cluster = || {
+        Failure::negative("this folder has not made a cluster on AWS")
+            .hint("run the command in the folder in which `disco bootstrap` made the new cluster")
     };
+    let is_on_aws = context.own_cluster()?.is_some_and(|cluster| cluster.provider == "aws");
+    if !is_on_aws {
+        return Err(no_cluster());
+    }
+    let (aws, record) = of_folder(context)?.ok_or_else(no_cluster)?;
+    let group = record.parameters.get(parameter::GROUP).ok_or_else(no_cluster)?.clone();
     let disk = readable_disk(&aws, id)?;
     // Terminate any temporary machine that an interrupted command has left on this disk.
     release(&aws, id).await?;
@@ -208,6 +207,8 @@ async fn mount(
     out: Out,
     disk: &DataDisk,
 ) -> Result<(Machine, String), Failure> {
+    // Generate the machine's SSH host key here, so that the first login can verify the machine.
+    // `reader` is the id of the new instance.
     let host_key = HostKey::new();
     let reader = aws.launch_reader(disk, &record.parameters, host_key.user_data(), now_ms());
     let reader =
@@ -225,7 +226,8 @@ async fn mount(
         pinned: vec![host_key.public],
         has_initial_key: true,
     };
-    let machine = login.connect(WAIT_MAX, |_| (), |failure, _| failure).await?;
+    // The machine may still be booting. Retry silently, and add no hint to an error.
+    let machine = login.connect(WAIT_MAX, |_refusal| (), |failure, _cause| failure).await?;
 
     aws.attach_to_reader(&disk.id, &reader)
         .map_err(failed("cannot attach the disk (ec2:AttachVolume)"))?;

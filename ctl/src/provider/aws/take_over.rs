@@ -34,10 +34,12 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
 
     // A folder that has created AWS resources, even just an SSH key pair, has a cluster of its own.
     let has_key_pair = record.parameters.contains_key(parameter::KEY_NAME);
-    if !record.made().is_empty() || has_key_pair {
+    let has_other_resources = !record.made().is_empty();
+    if has_key_pair || has_other_resources {
         let refused = Failure::negative("this folder has a cluster of its own")
             .hint("use `--take-over` in a new folder");
-        return if project.consent.take_over.is_some() { Err(refused) } else { Ok(()) };
+        let has_take_over_flag = project.consent.take_over.is_some();
+        return if has_take_over_flag { Err(refused) } else { Ok(()) };
     }
 
     let offered = offer(project, &record.region).await;
@@ -58,14 +60,10 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
 /// cluster, and an error if the user declines.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
-    let agreed = project
-        .agree_to_take_over(&ForeignCluster {
-            id,
-            name: None,
-            // The start of a sentence that goes on to name the cluster.
-            machines: format!("machines in {region} are nodes"),
-        })
-        .await;
+    // The prompt begins with this text, and continues by naming the cluster.
+    let prompt_start = format!("machines in {region} are nodes");
+    let cluster = ForeignCluster { id, name: None, machines: prompt_start };
+    let agreed = project.agree_to_take_over(&cluster).await;
     // Explain what to do instead. A user who is restoring a backup may want a drill: a trial
     // restore into a throwaway cluster.
     let alternative = if project.backup.is_some() && project.drill.is_none() {
@@ -213,8 +211,9 @@ async fn get_certificate(
     record: &AwsRecord,
     group: &str,
 ) -> Result<(), Failure> {
-    first_machine::open(project, aws, record, group, "this folder gets a certificate")?;
-    let outcome = ask_running(project, aws).await;
+    let reason_shown_to_user = "this folder gets a certificate";
+    first_machine::open(project, aws, record, group, reason_shown_to_user)?;
+    let outcome = request_certificate(project, aws).await;
     let stopped: Vec<_> = project
         .list_instances()?
         .into_iter()
@@ -226,13 +225,14 @@ async fn get_certificate(
     // The cluster may be unable to elect a leader without the stopped machines, so start them and
     // try again.
     start(project, &stopped).await?;
-    ask_running(project, aws).await
+    request_certificate(project, aws).await
 }
 
-/// Gets a certificate for this folder from a running manager. A hijacked worker could pose as a
-/// manager with a CA of its own. So this logs in to all running machines, and accepts only a CA
-/// that every one that it could inspect trusts.
-async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Failure> {
+/// Gets a certificate for this folder from a running manager.
+///
+/// A hijacked worker could pose as a manager with a CA of its own. So this function reads the list
+/// of trusted CAs from each machine that it can log in to. The manager's CA must be in every list.
+async fn request_certificate(project: &mut Project, aws: &AwsProvider) -> Result<(), Failure> {
     let mut failure = Failure::negative("no manager of the cluster has issued a certificate");
     let mut nodes = Vec::new();
     for instance in project
@@ -256,25 +256,21 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
 
     for (instance, machine, _) in nodes.iter().filter(|(.., keys)| keys.is_manager) {
         let forward = machine.forward_socket().await?;
-        match admission::connect_through(project, &forward).await {
-            Ok((identity, _)) => match nodes
-                .iter()
-                .find(|(.., keys)| !keys.trusted.contains(&identity.ca_pem))
-            {
-                Some((distrusting, ..)) => {
-                    failure = failure.because(format!(
-                        "{} does not trust the CA of {}",
-                        distrusting.id, instance.id
-                    ))
-                }
-                None => {
-                    return admission::take(project, &identity, &[reached_at(instance.clone())]);
-                }
-            },
+        let identity = match admission::connect_through(project, &forward).await {
+            Ok((identity, _)) => identity,
             Err(error) => {
-                failure = failure.because(format!("{}: {}", instance.id, error.in_one_line()))
+                failure = failure.because(format!("{}: {}", instance.id, error.in_one_line()));
+                continue;
             }
+        };
+        let objector = nodes.iter().find(|(.., keys)| !keys.trusted.contains(&identity.ca_pem));
+        if let Some((objector, ..)) = objector {
+            failure = failure
+                .because(format!("{} does not trust the CA of {}", objector.id, instance.id));
+            continue;
         }
+        // Store the certificate and the manager's address in the project folder.
+        return admission::take(project, &identity, &[reached_at(instance.clone())]);
     }
 
     Err(failure.hint(

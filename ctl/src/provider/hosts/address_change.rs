@@ -1,5 +1,5 @@
-//! Handles a host whose address has changed. The user lists the cluster's hosts in the setup script
-//! client.js. If that has the new address, the host's node gets it and keeps its identity.
+//! Handles a host whose address the user has changed in the setup script, client.js. The node on
+//! that host gets the new address, and keeps its identity.
 //!
 //! The project folder keeps an `Inventory` of the hosts, in which each has a number (`ordinal`).
 
@@ -15,7 +15,7 @@ use crate::{
 use disco_provider::unit;
 use proto::v1;
 
-/// Returns the address at which the cluster knows the node on the host of `visit`, if it differs
+/// Returns the address at which the cluster knows the node on the host of `host`, if it differs
 /// from the host's address in client.js.
 ///
 /// # Errors
@@ -23,20 +23,20 @@ use proto::v1;
 pub fn former_address(
     nodes: &[v1::Node],
     listed: &[Entry],
-    visit: &ConnectedHost,
+    host: &ConnectedHost,
 ) -> Result<Option<String>, Failure> {
-    let Some(node) = ownership::known_elsewhere(nodes, &visit.entry, &visit.found) else {
+    let Some(node) = ownership::known_elsewhere(nodes, &host.entry, &host.found) else {
         return Ok(None);
     };
-    ownership::check_listed_once(listed, &visit.entry, node)?;
+    ownership::check_listed_once(listed, &host.entry, node)?;
     Ok(Some(node.address.clone()))
 }
 
 /// The fallback for `former_address` when the cluster does not answer. Returns the address in the
 /// node's own configuration, provided that client.js lists this host but does not list that address
 /// for any host. `listed`: the addresses of all listed hosts.
-pub fn unlisted_address(listed: &[String], visit: &ConnectedHost) -> Option<String> {
-    visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
+pub fn unlisted_address(listed: &[String], host: &ConnectedHost) -> Option<String> {
+    host.found.advertised.clone().filter(|address| host.entry.listed && !listed.contains(address))
 }
 
 /// Rewrites the configuration of a host's node, which the cluster knows at `old_address`, with the
@@ -44,11 +44,11 @@ pub fn unlisted_address(listed: &[String], visit: &ConnectedHost) -> Option<Stri
 /// addresses at which the node can look for the cluster.
 pub async fn follow(
     project: &Project,
-    visit: &ConnectedHost,
+    host: &ConnectedHost,
     old_address: &str,
     seeds: &[String],
 ) -> Result<(), Failure> {
-    let ConnectedHost { entry, machine, .. } = visit;
+    let ConnectedHost { entry, machine, .. } = host;
     let error_title = format!("cannot give the node on host {} its new address", entry.address);
     // Read the node's configuration file, and put the new address and the seeds into the text.
     let text = machine.config().await.context(&error_title)?;
@@ -59,10 +59,10 @@ pub async fn follow(
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, old_address);
     inventory.write(&project.context)?;
-    if visit.found.advertised == Some(entry.node_address()) {
-        // The node has the address already, and the leader will accept it within a few seconds.
-        // Another restart would only delay this. So pass no new configuration, and just make sure
-        // that the node runs.
+    let is_already_configured = host.found.advertised == Some(entry.node_address());
+    if is_already_configured {
+        // The leader will accept the address within seconds, and a restart would only delay that.
+        // So write no configuration, and just make sure that the node runs.
         return machine.set_up(None).await.context(&error_title);
     }
     machine.set_up(Some(text)).await.context(&error_title)?;

@@ -1,7 +1,7 @@
 //! Checks whether the hosts that the user has listed can become nodes. It logs in to each over SSH,
 //! but changes neither the host nor the user's project folder.
 
-use super::{host::look, with_options};
+use super::{host::look, update_inventory};
 use crate::{
     cluster::client::CONNECT_HINT,
     folder::{context::Context, programs::SearchPaths},
@@ -42,7 +42,7 @@ pub(super) fn inventory(
     options: &Options,
     intent: &PlannedSteps,
 ) -> Result<Inventory, Failure> {
-    let mut inventory = with_options(Inventory::read(context)?, options)?;
+    let mut inventory = update_inventory(Inventory::read(context)?, options)?;
     if let Some((private, _)) = &intent.key_pair {
         inventory.key = Some(context.private_key(private)?);
     }
@@ -50,8 +50,8 @@ pub(super) fn inventory(
 }
 
 /// Checks all hosts that client.js lists, concurrently, and returns the problems that a bootstrap
-/// would meet.
-pub(super) async fn all(
+/// would meet. `intent` has the steps that a dry run of client.js has found.
+pub(super) async fn check_hosts(
     context: &Context,
     spawner: &Spawner,
     options: &Options,
@@ -61,7 +61,9 @@ pub(super) async fn all(
         let inventory = inventory(context, options, intent)?;
         let cluster = context.cluster()?.and_then(|cluster| cluster.cluster_id());
         let check = |entry: Entry| {
-            Ok(spawner.0.spawn(one(inventory.target(&entry)?, entry, context.places(), cluster)))
+            let ssh_target = inventory.target(&entry)?;
+            let binary_search_paths = context.places();
+            Ok(spawner.0.spawn(check_host(ssh_target, entry, binary_search_paths, cluster)))
         };
         inventory.listed().into_iter().map(check).collect::<Result<Vec<_>, Failure>>()
     };
@@ -79,7 +81,7 @@ pub(super) async fn all(
 
 /// Logs in to the host `entry`, and returns the problems that would hinder installing a node there.
 /// `cluster` is the id of the user's cluster, if it exists already.
-async fn one(
+async fn check_host(
     target: SshTarget,
     entry: Entry,
     search_paths: SearchPaths,

@@ -1,8 +1,8 @@
 //! Searches for existing nodes on the SSH hosts that the user's setup script, client.js, lists.
 //!
-//! A project folder normally holds the client certificate for its cluster. If it has none, the
-//! hosts may still run nodes: of this folder's cluster, or of a cluster whose project folder was
-//! lost.
+//! A project folder normally holds its cluster's id and a client certificate. If the certificate
+//! is missing, the hosts may still run nodes. A node with a different cluster id is called
+//! foreign. The user can take over a foreign cluster, for example after losing its project folder.
 
 use super::host::{ConnectedHost, admit, cluster_of, install, mark_as_possibly_installed, visit};
 use crate::cluster::client::{CONNECT_HINT, RESTORE_HINT};
@@ -35,17 +35,19 @@ pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
         }
         return get_certificate_from(project, &members).await.map(|()| true);
     }
-    let is_unused = has_installed_nothing(project)?;
+    let is_new_folder = has_installed_nothing(project)?;
     // Any nodes that were found belong to another cluster. Ask the user whether to take it over.
-    let offered = offer_takeover(project, &foreign).await;
-    if offered.is_err() && is_unused {
-        // The user has declined, or the takeover is not possible. Nothing was installed, so forget
-        // the cluster id that this run chose, or the folder would look like an interrupted
-        // bootstrap.
-        project.discard_new_cluster();
-    }
-    let Some(cluster) = offered? else {
-        return Ok(false);
+    let cluster = match offer_takeover(project, &foreign).await {
+        Ok(Some(cluster)) => cluster,
+        Ok(None) => return Ok(false),
+        Err(failure) => {
+            // The user has declined, or the takeover is impossible. Forget the cluster id that this
+            // run chose, or a new folder would look like an interrupted bootstrap.
+            if is_new_folder {
+                project.discard_new_cluster();
+            }
+            return Err(failure);
+        }
     };
     // Record these hosts before anything else, so that `disco destroy` finds them.
     for ConnectedHost { entry, .. } in &foreign {
@@ -94,7 +96,7 @@ pub async fn readmit_to_own(project: &mut Project) -> Result<(), Failure> {
     if !members.is_empty() {
         return get_certificate_from(project, &members).await;
     }
-    let Some(other) = only_one(&foreign)? else { return Err(all_are_lost()) };
+    let Some(other) = common_cluster(&foreign)? else { return Err(all_are_lost()) };
     Err(Failure::negative(format!("{} of another cluster ({})", other.machines, other.id))
         .hint("if you restored the cluster, use the folder in which you ran `disco restore`"))
 }
@@ -112,7 +114,7 @@ async fn offer_takeover(
     project: &mut Project,
     foreign: &[ConnectedHost],
 ) -> Result<Option<ClusterFile>, Failure> {
-    match only_one(foreign)? {
+    match common_cluster(foreign)? {
         Some(cluster) => project.agree_to_take_over(&cluster).await.map(Some),
         None if project.consent.take_over.is_some() => {
             Err(Failure::negative("there is no cluster to take over")
@@ -184,7 +186,7 @@ async fn find_hosts_with_nodes(project: &mut Project) -> Result<Visits, Failure>
 ///
 /// # Errors
 /// The hosts belong to several clusters.
-fn only_one(foreign: &[ConnectedHost]) -> Result<Option<ForeignCluster>, Failure> {
+fn common_cluster(foreign: &[ConnectedHost]) -> Result<Option<ForeignCluster>, Failure> {
     let Some(first) = foreign.first() else { return Ok(None) };
     let addresses: Vec<&str> = foreign.iter().map(|visit| visit.entry.address.as_str()).collect();
     if foreign.iter().any(|visit| visit.found.cluster != first.found.cluster) {
@@ -206,6 +208,7 @@ fn only_one(foreign: &[ConnectedHost]) -> Result<Option<ForeignCluster>, Failure
             first.entry.address
         ))
     })?;
+    // The takeover prompt begins with this text.
     let machines = match addresses[..] {
         [one] => format!("host {one} is a node"),
         _ => format!("hosts {} are nodes", addresses.join(", ")),
@@ -222,6 +225,7 @@ async fn get_certificate_from(
     nodes: &[ConnectedHost],
 ) -> Result<(), Failure> {
     for ConnectedHost { entry, machine, found: installed } in nodes {
+        // Record the host, so that `disco destroy` finds it.
         mark_as_possibly_installed(project, entry)?;
         let started = match machine.start().await {
             Ok(true) => Ok(()),

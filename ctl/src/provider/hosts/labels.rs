@@ -27,17 +27,16 @@ pub async fn apply_to_nodes(project: &mut Project, hosts: &[Entry]) -> Result<()
         let started = Instant::now();
         let mut watch = StatusWatch::default();
         let mut is_sent = false;
-        while !watch
-            .next(project.cluster_client()?)
-            .await
-            .context(&error_title)?
-            .nodes
-            .iter()
-            .any(is_done)
-        {
-            if !std::mem::replace(&mut is_sent, true) {
+        loop {
+            let status = watch.next(project.cluster_client()?).await.context(&error_title)?;
+            if status.nodes.iter().any(is_done) {
+                break;
+            }
+            if !is_sent {
                 send(project, entry, &error_title).await?;
+                is_sent = true;
             } else if started.elapsed() > FIRST_NODE_MAX {
+                // The restart has taken longer than the start of a cluster's first node may take.
                 return Err(Failure::negative(error_title)
                     .hint("`disco status` and `journalctl -u disco` on that machine show why"));
             }
@@ -53,8 +52,8 @@ pub async fn apply_to_nodes(project: &mut Project, hosts: &[Entry]) -> Result<()
     Ok(())
 }
 
-/// Writes the host's labels into its disco.toml over SSH, and restarts its daemon. `what` is the
-/// first line of an error message.
+/// Writes the host's labels into its disco.toml over SSH, and restarts its daemon. A label with the
+/// value `None` is removed. `what` is the first line of an error message.
 async fn send(project: &Project, entry: &Entry, what: &str) -> Result<(), Failure> {
     // Validate the labels first, because the daemon would not start with invalid ones.
     let labels_to_set =
@@ -75,8 +74,10 @@ async fn send(project: &Project, entry: &Entry, what: &str) -> Result<(), Failur
     let machine = connect(project, entry).await?;
     let text = machine.config().await.context(what)?;
     let labels = entry.labels.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
-    let text = unit::labelled(&text, labels).map_err(|e| Failure::error(what).caused_by(&e))?;
-    machine.set_up(Some(text)).await.context(what)?;
+    let new_config =
+        unit::labelled(&text, labels).map_err(|e| Failure::error(what).caused_by(&e))?;
+    // `set_up` writes the file and restarts the daemon.
+    machine.set_up(Some(new_config)).await.context(what)?;
     project.progress.line(format!("host {}: its labels are set", entry.address));
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The `hosts` provider: `disco` itself installs nodes over SSH on existing machines, which the
 //! user lists in the setup script client.js.
 //!
-//! The first listed host originates the cluster. After that, each further host that the cluster
+//! The first listed host creates the cluster. After that, each further host that the cluster
 //! needs gets a token and joins. Each run checks what is installed on the hosts. As a result, an
 //! interrupted bootstrap resumes where it stopped, and a host that lost its disk gets a new node.
 
@@ -62,7 +62,7 @@ impl ProviderBackend for Hosts {
 
     fn take_options(&self, context: &Context, options: &Options) -> Result<(), Failure> {
         let before = Inventory::read(context)?;
-        let inventory = with_options(before.clone(), options)?;
+        let inventory = update_inventory(before.clone(), options)?;
         if inventory != before { inventory.write(context) } else { Ok(()) }
     }
 
@@ -72,7 +72,7 @@ impl ProviderBackend for Hosts {
         if project.drill.is_some()
             && let Some(backup) = &project.backup
         {
-            let listed = with_options(Inventory::default(), options)?.listed();
+            let listed = update_inventory(Inventory::default(), options)?.listed();
             ownership::check_are_spare(&listed, &backup.state)?;
         }
         project.take_options(options)
@@ -116,22 +116,23 @@ impl ProviderBackend for Hosts {
         options: &Options,
         intent: &PlannedSteps,
     ) -> Vec<Finding> {
-        examine::all(context, spawner, options, intent).await
+        examine::check_hosts(context, spawner, options, intent).await
     }
 
-    /// Returns the nodes that scaling to `nodes` would remove: those on listed hosts beyond the
-    /// first `nodes`, and those on hosts that are no longer listed.
+    /// Returns the nodes that scaling to `node_count` would remove: those on the surplus hosts at
+    /// the end of the list, and those on hosts that are no longer listed.
     fn endangered<'a>(
         &self,
         context: &Context,
         status: &'a v1::Status,
-        nodes: u32,
+        node_count: u32,
     ) -> Result<Vec<&'a v1::Node>, Failure> {
         let inventory = Inventory::read(context)?;
+        // `touched` means that `disco` may have installed a node on the host.
         let unlisted =
             inventory.hosts.iter().filter(|entry| !entry.listed && entry.touched).cloned();
         let surplus: Vec<_> =
-            inventory.listed().into_iter().skip(nodes as usize).chain(unlisted).collect();
+            inventory.listed().into_iter().skip(node_count as usize).chain(unlisted).collect();
         Ok(status
             .nodes
             .iter()
@@ -196,7 +197,7 @@ impl ProviderBackend for Hosts {
 /// Returns `inventory` updated to the hosts that client.js lists, with their aliases resolved
 /// through the user's SSH configuration. Fails if a host is listed twice, or its login user is not
 /// allowed.
-fn with_options(mut inventory: Inventory, options: &Options) -> Result<Inventory, Failure> {
+fn update_inventory(mut inventory: Inventory, options: &Options) -> Result<Inventory, Failure> {
     let mut listed = options
         .of_provider::<HostsOptions>()
         .map_or(Vec::new(), |hosts_options| hosts_options.hosts);
@@ -207,8 +208,7 @@ fn with_options(mut inventory: Inventory, options: &Options) -> Result<Inventory
         let config = HostConfig::of(&host.address, host.user.as_deref(), host.port)?;
         host.host_name = Some(config.host).filter(|name| *name != host.address);
     }
-    // Adopt the new list, and then check it for duplicate addresses.
-    inventory.take(&listed);
+    inventory.update_hosts(&listed);
     ownership::check_addresses(&inventory.listed())?;
     Ok(inventory)
 }
@@ -360,6 +360,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
 /// Returns a message for each node that stays installed because it belongs to another cluster, or
 /// one message if this folder has installed nothing.
 async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
+    // `touched` means that `disco` may have installed a node on the host.
     let touched: Vec<Entry> = Inventory::read(&project.context)?
         .hosts
         .into_iter()
@@ -371,6 +372,7 @@ async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     let mut leftovers = Vec::new();
     let mut failures = Vec::new();
     for entry in touched {
+        // The empty list says that no node stays in the cluster.
         match uninstall(project, &entry, &[]).await {
             Ok(message) => leftovers.extend(message),
             Err(failure) => {

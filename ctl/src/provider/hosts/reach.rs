@@ -52,18 +52,21 @@ pub(super) async fn check(
         hosts.extend(visit.await.ok());
     }
 
-    // Skip the test if the network may still change. A saved `setup` script, which prepares each
-    // new host, may join a VPN. And if a seemingly new host turns out to run a known node, that
-    // node is about to get a new address.
-    let has_moved = |host: &ConnectedHost| {
+    // The user's `setup` script has yet to run on the new hosts, and may connect them to a VPN.
+    let has_setup_script = setup::kept(&project.context)?.is_some();
+    if has_setup_script {
+        return Ok(());
+    }
+    // If the user has changed the address of an existing node, the probe would try its old one.
+    let is_node_with_new_address = |host: &ConnectedHost| {
         ownership::known_elsewhere(nodes, &host.entry, &host.found).is_some()
     };
-    if setup::kept(&project.context)?.is_some() || hosts.iter().any(has_moved) {
+    if hosts.iter().any(is_node_with_new_address) {
         return Ok(());
     }
 
     for ConnectedHost { entry, machine, .. } in &hosts {
-        // The script prints the addresses that it cannot reach. The text is a label for errors.
+        // The script prints the addresses that it cannot reach.
         let closed = machine.as_user("try the managers' port", &script).await.unwrap_or_default();
         let closed = Vec::from_iter(closed.lines());
         if closed.is_empty() {

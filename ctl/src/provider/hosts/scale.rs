@@ -196,7 +196,7 @@ async fn install_or_repair_nodes(project: &mut Project, hosts: &[Entry]) -> Resu
     for entry in hosts {
         let nodes = nodes_at(project, entry).await?;
         if nodes.len() == 1 && nodes[0].is_alive() {
-            if is_former(&nodes[0]) {
+            if has_outdated_install(&nodes[0]) {
                 outdated.push(entry);
             }
             continue;
@@ -215,7 +215,7 @@ async fn install_or_repair_nodes(project: &mut Project, hosts: &[Entry]) -> Resu
             let visit = visit.await?;
             match address_change::former_address(&status(project).await?.nodes, &listed, &visit)? {
                 Some(address) => moves.push((visit, address)),
-                None => installs.push(begin(project, visit).await?),
+                None => installs.push(start_install(project, visit).await?),
             }
             Ok(())
         };
@@ -263,7 +263,7 @@ async fn install_or_repair_nodes(project: &mut Project, hosts: &[Entry]) -> Resu
 
 /// Whether the node was installed by an earlier release. The machine of such a node lacks the
 /// system service that runs the tasks.
-fn is_former(node: &v1::Node) -> bool {
+fn has_outdated_install(node: &v1::Node) -> bool {
     TaskUsers::parse(&node.task_users) == TaskUsers::Former
 }
 
@@ -271,15 +271,15 @@ fn is_former(node: &v1::Node) -> bool {
 /// tasks, so callers renew only one node at a time.
 async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let target = Inventory::read(&project.context)?.target(entry)?;
-    // Log in to the host (`visit`), start the installation (`begin`), and wait for its result.
-    let install = begin(project, visit(entry.clone(), target).await?).await?;
+    let connected_host = visit(entry.clone(), target).await?;
+    let install = start_install(project, connected_host).await?;
     print_result(project, entry, &install.machine, install.work.await?);
-    // Wait until the node is ready, and no longer reports an earlier release's installation
-    // (`is_former`). The timeout is the same as for starting a cluster's first node.
+    // Wait until the node is ready again, as long as for the start of a cluster's first node.
     let started = Instant::now();
     let mut watch = StatusWatch::default();
     let is_renewed = |node: &v1::Node| {
-        ownership::is_at(entry, node) && node.is(NodeState::Ready) && !is_former(node)
+        let is_on_this_host = ownership::is_at(entry, node);
+        is_on_this_host && node.is(NodeState::Ready) && !has_outdated_install(node)
     };
     while !watch
         .next(project.cluster_client()?)
@@ -312,7 +312,7 @@ struct Install {
 
 /// Prepares a host, and starts installing its node in the background. The result says whether the
 /// node will join as a new one.
-async fn begin(project: &mut Project, visit: ConnectedHost) -> Result<Install, Failure> {
+async fn start_install(project: &mut Project, visit: ConnectedHost) -> Result<Install, Failure> {
     let ConnectedHost { entry, machine, found: installed } = visit;
     let (installed, config) = prepare(project, &entry, &machine, installed).await?;
     mark_as_possibly_installed(project, &entry)?;

@@ -1,8 +1,8 @@
-//! A cloud as `disco` reaches it: through the provider's script, with the token from the
-//! environment.
+//! Calls a cloud's API through a provider script, a JavaScript file in the user's project. The API
+//! token comes from an environment variable, and is never stored in the project folder.
 //!
-//! `.disco/script.json` has a copy of the script, so that `disco destroy` works whatever has
-//! happened to the project's files. It never has the token.
+//! `.disco/script.json` (a `CloudRecord`) has a copy of the script, so that `disco destroy` works
+//! whatever has happened to the project's files.
 
 use crate::{
     folder::context::Context,
@@ -130,7 +130,7 @@ pub struct Cloud {
     pub cluster: ClusterId,
     /// The variable that should have the token, if it is not set. Only a call fails for that,
     /// because most commands make none.
-    unset: Option<String>,
+    missing_variable: Option<String>,
 }
 
 impl Cloud {
@@ -138,7 +138,9 @@ impl Cloud {
     /// environment. A missing token is not an error until a function of the script is called,
     /// because most commands call none.
     pub fn new(record: &CloudRecord, cluster: ClusterId) -> Cloud {
-        let ScriptOptions { module, token_variable, options, .. } = record.given.clone();
+        // `given` has the provider's options from the user's setup script, client.js.
+        let ScriptOptions { module: script_path, token_variable, options, .. } =
+            record.given.clone();
         let token = token_variable
             .as_ref()
             .and_then(|name| env::var(name).ok())
@@ -146,7 +148,7 @@ impl Cloud {
             .trim()
             .to_owned();
         let missing_variable = if token.is_empty() { token_variable } else { None };
-        let file = module.trim_start_matches("./").to_owned();
+        let file = script_path.trim_start_matches("./").to_owned();
         let module = ProviderModule {
             file,
             text: record.text.clone(),
@@ -160,7 +162,7 @@ impl Cloud {
             })),
             module,
             cluster,
-            unset: missing_variable,
+            missing_variable,
         }
     }
 
@@ -176,7 +178,7 @@ impl Cloud {
     pub fn machines(&self) -> ScriptProvider {
         let cloud = self.clone();
         ScriptProvider::new(
-            Box::new(move |function, args| cloud.call_plainly(function, args)),
+            Box::new(move |function, args| cloud.call_raw(function, args)),
             self.cluster,
             None,
         )
@@ -188,12 +190,8 @@ impl Cloud {
             .map_err(|error| Failure::error("cannot list the instances").caused_by(&error))
     }
 
-    fn call_plainly(
-        &self,
-        function: &str,
-        args: Vec<Value>,
-    ) -> Result<Option<Value>, FunctionError> {
-        match &self.unset {
+    fn call_raw(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, FunctionError> {
+        match &self.missing_variable {
             Some(name) => {
                 Err(format!("the variable {name} is not set; set it to the cloud's token").into())
             }
@@ -213,7 +211,7 @@ impl Cloud {
         let failure =
             |reason: String| Failure::error(format!("cannot {what}")).because(plain(&reason));
         let value = self
-            .call_plainly(function, args)
+            .call_raw(function, args)
             .map_err(|error| failure(error.to_string()))?
             .unwrap_or_default();
         serde_json::from_value(value).map_err(|reason| {
@@ -242,7 +240,7 @@ impl Cloud {
                 .hint("docs/reference/clouds.md describes the functions of a provider"));
             }
         }
-        match &self.unset {
+        match &self.missing_variable {
             Some(name) => Err(Failure::error(format!("the variable {name} is not set"))
                 .hint("set it to the cloud's token")),
             None => Ok(()),

@@ -1,13 +1,8 @@
-//! Launches a cluster's first machine, and installs a node on it over SSH. Port 22 is closed again
-//! afterwards.
+//! Launches a cluster's first machine, and installs a node on it over SSH.
 //!
-//! Two of the user's scripts are involved. The setup script, client.js, requests the machine by
-//! calling `start_instance()`. The provider script calls the cloud's API; a `Cloud` runs its
-//! functions, like `set_up` and `launch`. It answers a request with a `CloudOffer`: the settings
-//! and price of such a machine.
-//!
-//! The user's project folder keeps the results in a `CloudRecord`. Its `parameters` are what the
-//! cluster needs to launch further machines.
+//! The user's setup script, client.js, requests the machine by calling `start_instance()`. A
+//! second script, the provider script, calls the cloud's API; a `Cloud` runs its functions. The
+//! user's project folder stores the settings and the progress in a `CloudRecord`.
 
 use super::{
     LOOK_AGAIN, cloud,
@@ -42,7 +37,7 @@ use std::time::{Duration, Instant};
 /// in.
 const BOOT_MAX: Duration = Duration::from_secs(300);
 /// How long a new machine may be missing from the list.
-const LISTED_MAX: Duration = Duration::from_secs(60);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 const DESTROY_FIRST: &str =
     "run `disco destroy` to delete what is left; then `disco bootstrap` creates a new cluster";
 
@@ -60,7 +55,7 @@ pub async fn start(project: &mut Project, args: &Value) -> Result<InstanceObserv
     if project.has_certificate()? {
         // The cluster has issued us a certificate, so it exists, but it does not answer. The user's
         // IP address may have changed, so update the firewall to admit it.
-        let_us_in(project)?;
+        update_firewall(project)?;
         let first = project.list_instances()?.into_iter().next();
         return first.ok_or_else(|| {
             Failure::negative("all instances of this cluster are gone")
@@ -86,6 +81,7 @@ fn launch(
     // Until there is a machine, client.js may still choose another type, so set up again. Listing
     // the machines also proves that the script's `list` works before anything depends on it.
     if project.list_instances()?.is_empty() {
+        // The login will need the user's SSH key pair.
         record.key.as_ref().ok_or_else(no_key)?;
         record = set_up(project, cloud, &record, args, CloudOffer::ask(cloud, args)?)?;
     }
@@ -97,11 +93,8 @@ fn launch(
     // Record the attempt first. If its answer is lost, a machine may exist that the cloud does not
     // list yet.
     CloudRecord::change(&project.context, |record| record.is_launching = true)?;
-    // `settled()` gives the folder's cluster, with the driver that calls the provider script.
-    let launched = project
-        .settled()?
-        .provider
-        .launch_first(&FirstLaunch { parameters: record.parameters, user_data });
+    let provider = &project.settled()?.provider;
+    let launched = provider.launch_first(&FirstLaunch { parameters: record.parameters, user_data });
     if matches!(launched, Err(ProviderError::Refused { .. })) {
         // A refusal means that this request launched nothing, but an earlier one may have. So go
         // back to the flag's earlier value, which the local `record` still has.
@@ -126,20 +119,20 @@ pub fn asked(record: &CloudRecord, args: &Value) -> Value {
 /// Updates the settings with which a running cluster launches machines, if client.js now asks for
 /// another type, image or provider options. `args` are the arguments of `start_instance()`. Returns
 /// whether the settings changed.
-pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
+pub fn update_launch_settings(project: &Project, args: &Value) -> Result<bool, Failure> {
     let (cloud, record) = cloud(project)?;
-    // Do nothing if client.js requests the same as last time (`record.asked`). Also do nothing
-    // without an SSH key pair, which `set_up` needs.
-    let asked = Some(asked(&record, args));
-    if record.asked == asked || record.key.is_none() {
+    let request = Some(asked(&record, args));
+    let previous_request = &record.asked;
+    let has_key_pair = record.key.is_some();
+    if request == *previous_request || !has_key_pair {
         return Ok(false);
     }
 
     // Ask the cloud for an offer: the settings and price of such machines.
     let offer = match CloudOffer::ask(&cloud, args) {
-        // Earlier releases saved no request, so it is unknown whether the user changed anything.
-        // The cloud may just have sold out of the old type, which should not fail the command.
-        Err(failure) if record.asked.is_none() => {
+        // Earlier releases saved no request, so the user may not have changed anything. Then an
+        // error, such as a sold-out instance type, should not fail the command.
+        Err(failure) if previous_request.is_none() => {
             project.progress.line(format!("warning: {}", failure.in_one_line()));
             return Ok(false);
         }
@@ -157,7 +150,8 @@ pub fn choose_again(project: &Project, args: &Value) -> Result<bool, Failure> {
         .as_object()
         .is_some_and(|fields| fields.iter().all(|(name, value)| stored[name] == *value))
     {
-        return CloudRecord::change(&project.context, |record| record.asked = asked).map(|_| false);
+        return CloudRecord::change(&project.context, |record| record.asked = request)
+            .map(|_| false);
     }
 
     // `parameters` names a `discod` binary for each architecture that the cluster can install.
@@ -230,7 +224,8 @@ fn set_up(
         // data. `disco` then knows which key to expect (`pinned`) even at the first login.
         if record.pinned.is_empty() {
             let HostKey { private, public } = HostKey::new();
-            (record.pinned, record.host_key) = (vec![public.clone()], Some((private, public)));
+            record.pinned = vec![public.clone()];
+            record.host_key = Some((private, public));
         }
     })?;
     cloud.set_firewall(&record)?;
@@ -244,7 +239,7 @@ pub fn no_key() -> Failure {
 
 /// Sets the firewall to admit the ranges of `allow`, or else this machine's current address, plus
 /// the ranges that must stay open until the bootstrap ends.
-pub fn let_us_in(project: &mut Project) -> Result<(), Failure> {
+pub fn update_firewall(project: &mut Project) -> Result<(), Failure> {
     let (cloud, record) = cloud(project)?;
     let callers = [cloud.allowed_ranges(&record)?, project.ranges_to_close_at_end.clone()].concat();
     cloud.set_firewall(&CloudRecord { callers: callers.clone(), ..record })?;
@@ -269,7 +264,10 @@ pub async fn until_running(
             Some(instance) if instance.state == InstanceState::Stopped => {
                 start_error = project.settled()?.provider.start(id).err()
             }
-            None if started.elapsed() > LISTED_MAX || project.settled()?.provider.is_gone(id) => {
+            // A new machine may be missing from the list for a while.
+            None if started.elapsed() > LISTING_TIMEOUT
+                || project.settled()?.provider.is_gone(id) =>
+            {
                 return Err(Failure::negative(format!("the provider does not list instance {id}"))
                     .hint(DESTROY_FIRST));
             }
@@ -302,8 +300,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     send_launch_settings(project, None).await
 }
 
-/// Gets a new certificate for this folder over SSH, with port 22 open only meanwhile. This needs
-/// the first machine, because the folder knows no other machine's host key.
+/// Gets a new client certificate for the user over SSH, with port 22 open only meanwhile. This
+/// needs the first machine, because no other machine's host key is known.
 pub async fn readmit(project: &mut Project) -> Result<(), Failure> {
     let id = CloudRecord::read(&project.context)?.first;
     let Some(first) =
@@ -314,10 +312,11 @@ pub async fn readmit(project: &mut Project) -> Result<(), Failure> {
             .hint("copy `disco` to a manager, run `disco --socket /var/lib/disco/control.sock ca issue -` \
                    there as root, and give that line to `disco connect`"));
     };
+    // With `has_ssh` set, the next update of the firewall opens port 22.
     let record = CloudRecord::change(&project.context, |record| record.has_ssh = true)?;
     let public_address = reached_at(first.clone());
     let admitted = async {
-        let_us_in(project)?;
+        update_firewall(project)?;
         let machine = log_in(project, record, host_of(&public_address)).await?;
         admission::through(project, &machine, &first.id, Some(&public_address), &first.address)
             .await
@@ -339,14 +338,13 @@ pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
 async fn install(project: &mut Project) -> Result<(), Failure> {
     let id = CloudRecord::read(&project.context)?.first.ok_or_else(not_started)?;
     let first = until_running(project, &id).await?;
+    // Open port 22, and log in.
     let record = CloudRecord::change(&project.context, |record| record.has_ssh = true)?;
-    // Update the firewall, which now opens port 22 too.
-    let_us_in(project)?;
+    update_firewall(project)?;
     let public_address = reached_at(first.clone());
     let machine = log_in(project, record, host_of(&public_address)).await?;
 
-    // Write the node's configuration. `settled` returns the cluster that the project folder has
-    // chosen, and `section` renders the settings for this provider.
+    // Configure the node to create the cluster, under the name chosen earlier in the bootstrap.
     let cluster = project.settled()?.cluster.clone();
     let config = NodeConfig {
         name: "n1",
@@ -377,7 +375,10 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
     admission::through(project, &machine, &id, Some(&public_address), &first.address).await
 }
 
-/// Logs in to the first machine, and replaces its initial host key.
+/// Logs in to the first machine over SSH, and replaces its initial host key if it still has that.
+///
+/// The initial key (`record.host_key`) came in the machine's user data, which every program there
+/// can read. `record.pinned` lists the host keys that the login accepts.
 async fn log_in(project: &Project, record: CloudRecord, host: &str) -> Result<Machine, Failure> {
     let has_initial_key = record.host_key.is_some();
     let login = Login {
@@ -390,7 +391,7 @@ async fn log_in(project: &Project, record: CloudRecord, host: &str) -> Result<Ma
     let report_retry = |error: &SshError| {
         project.progress.line(format!("{error}; trying again, because it may still be booting"))
     };
-    let machine = login.connect(BOOT_MAX, report_retry, |failure, _| failure).await?;
+    let machine = login.connect(BOOT_MAX, report_retry, |failure, _cause| failure).await?;
 
     if has_initial_key {
         exchange_host_key::<CloudRecord>(&project.context, &machine).await?;

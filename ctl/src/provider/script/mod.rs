@@ -1,16 +1,9 @@
-//! The `script` provider creates a cluster in any cloud for which the project has a provider
-//! script, a JavaScript file that calls the cloud's API with the user's token
-//! (docs/reference/clouds.md).
+//! The `script` provider creates a cluster in any cloud for which the user has a provider script,
+//! a JavaScript file that calls the cloud's API (docs/reference/clouds.md). A `Cloud` runs it.
 //!
-//! A second script, client.js, describes the cluster with calls like `start_instance()`.
-//! `disco bootstrap` runs it, and this module carries those calls out. `disco` installs the first
-//! machine, and the leader launches the others.
-//!
-//! The user's project folder stores the settings and progress in a `CloudRecord`. A `Cloud` calls
-//! the provider script for one cluster.
-//!
-//! The module `offer` checks a machine type and its price before anything is bought, and
-//! `first_machine` makes the first node.
+//! A second script, client.js, describes the cluster with calls like `start_instance()`, which this
+//! module carries out during `disco bootstrap`. The leader launches all machines but the first.
+//! The user's project folder stores the settings and the progress in a `CloudRecord`.
 
 mod cloud;
 mod first_machine;
@@ -66,13 +59,13 @@ use std::{
 /// The pause between two lists. Clouds count requests.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 /// The time limit for removing everything.
-const REMOVED_MAX: Duration = Duration::from_secs(600);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(600);
 /// `disco destroy` gives up after this many rounds in a row that have failed.
 const FAILURES_MAX: u32 = 4;
 
 /// A machine that was just launched may be missing from a list. So `disco destroy` believes only
 /// this many empty lists in a row.
-const EMPTY_LOOKS: u32 = 4;
+const EMPTY_LISTINGS_REQUIRED: u32 = 4;
 
 const UNSURE: &str =
     "an unconfirmed launch request may have made a machine that the script does not list";
@@ -126,8 +119,8 @@ impl ProviderBackend for Script {
     /// Runs at the start of each bootstrap, and stores the options from client.js.
     ///
     /// For an existing cluster, it also updates the firewall, and closes port 22 if an interrupted
-    /// installation has left it open. That cannot wait for calls like `start_instance()`, because
-    /// most scripts make those only if the cluster is missing or unhealthy.
+    /// installation has left it open. This is done here because client.js usually makes no further
+    /// calls if the cluster is healthy.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         // `disco restore` also bootstraps, to create a new cluster from a backup. Before it creates
         // one, check that the machines of the backup's cluster are gone.
@@ -137,18 +130,16 @@ impl ProviderBackend for Script {
             let record = CloudRecord::default().with(&project.context, options)?;
             check_has_ended(&Cloud::new(&record, backup.state.cluster))?;
         }
-        // The client certificate comes from the first node. Without one, the installation is still
-        // to come, and sets the firewall itself.
+        // No certificate means that no node is installed yet. The installation sets the firewall.
         if !project.has_certificate()? {
             return project.take_options(options);
         }
 
-        // Update the address ranges that the firewall admits (`let_us_in`), and report the changes.
-        // If the user has removed their own range, `disco` still needs it to finish. So that range
-        // is closed and reported only at the end of the bootstrap.
+        // Update the firewall, and report the changes. If the user confirms closing their own
+        // address range, that is postponed (`ranges_to_close_at_end`), because `disco` needs it.
         let changes = confirmed_access_changes(project, options).await?;
         project.take_options(options)?;
-        first_machine::let_us_in(project)?;
+        first_machine::update_firewall(project)?;
         let mut closed_ranges = changes.close;
         closed_ranges.retain(|range| !project.ranges_to_close_at_end.contains(range));
         access::report(project, "closed", &closed_ranges);
@@ -165,26 +156,26 @@ impl ProviderBackend for Script {
         context: &Context,
         options: &Options,
     ) -> Result<AccessChanges, Failure> {
-        // Load the existing cluster's `Cloud` and its saved settings. `record.given` holds the
-        // options from the last run of client.js.
-        let Some((stored, record)) = Cloud::of_folder(context)? else {
+        let Some((old_cloud, old_record)) = Cloud::of_folder(context)? else {
             return Ok(AccessChanges::default());
         };
-        let had_allow = !record.given.allow.is_empty();
-        // From here on, `record` has the new options. `stored` is needed only for the cluster's id.
-        let record = record.with(context, options)?;
-        let cloud = Cloud::new(&record, stored.cluster);
-        if (record.given.allow.is_empty() && !had_allow) || !cloud.has("set_firewall")? {
+        // A record's `given` holds the options from client.js.
+        let had_allow = !old_record.given.allow.is_empty();
+        let new_record = old_record.with(context, options)?;
+        let has_allow = !new_record.given.allow.is_empty();
+        let cloud = Cloud::new(&new_record, old_cloud.cluster);
+        let uses_allow = has_allow || had_allow;
+        if !uses_allow || !cloud.has("set_firewall")? {
             return Ok(AccessChanges::default());
         }
-        // Compare the wanted ranges with those that are open now (`callers`). The last argument
-        // would list ranges that are open through firewall rules which Disco may not remove. This
-        // provider has none.
-        AccessChanges::new(&cloud.allowed_ranges(&record)?, &record.callers, &[])
+
+        // Disco manages all rules of this firewall, so the list of unmanaged ranges is empty.
+        let open_ranges = &new_record.callers;
+        AccessChanges::new(&cloud.allowed_ranges(&new_record)?, open_ranges, &[])
     }
 
     fn close_access(&self, project: &mut Project, ranges: &[String]) -> Result<(), Failure> {
-        first_machine::let_us_in(project)?;
+        first_machine::update_firewall(project)?;
         access::report(project, "closed", ranges);
         Ok(())
     }
@@ -217,12 +208,13 @@ impl ProviderBackend for Script {
         private: &str,
         public: &str,
     ) -> Result<(), Failure> {
-        // A client exists once the first node has issued us a certificate. The installation that
-        // needs the key is then finished.
-        if project.client()?.is_some() {
+        // Only the installation of the first node needs the key. It ends by issuing a certificate.
+        let has_certificate = project.client()?.is_some();
+        if has_certificate {
             return Ok(());
         }
         let (private, public) = key_pair(&project.context, private, public)?;
+        // Check locally that the keys match, and that `disco` can sign with the private one.
         can_log_in(&private, &public).await?;
         CloudRecord::change(&project.context, |record| {
             record.key = Some((private, public.trim().to_owned()))
@@ -297,7 +289,7 @@ impl ProviderBackend for Script {
         _: &Options,
         args: &Value,
     ) -> Result<(), Failure> {
-        if first_machine::choose_again(project, args)? {
+        if first_machine::update_launch_settings(project, args)? {
             let other_settings = None;
             send_launch_settings(project, other_settings).await?;
             let price = self
@@ -493,9 +485,11 @@ impl ProviderBackend for Script {
         }
     }
 
-    /// Stores the new `discod` digests from `programs` (pairs of architecture and digest) in the
-    /// launch parameters, and returns those. Only architectures that already have a digest are
-    /// updated.
+    /// Makes new machines download the `discod` binaries in `programs`, which are pairs of
+    /// architecture and digest. Only architectures that already have a digest are updated.
+    ///
+    /// Returns all launch parameters, for the caller to send to the cluster. Other providers return
+    /// `None` if they have none.
     fn launches_with(
         &self,
         context: &Context,
@@ -519,19 +513,17 @@ async fn confirmed_access_changes(
     project: &mut Project,
     options: &Options,
 ) -> Result<AccessChanges, Failure> {
-    // The folder's existing cluster (`settled`) cannot change its provider. Report no changes in
-    // that case, and leave the error to the caller's next step, which has a clear message for it.
+    // If client.js now names another provider, the caller's next step fails with a clear message.
     let current_provider = &project.settled()?.cluster.provider;
     if options.provider != *current_provider {
         return Ok(AccessChanges::default());
     }
     let changes = Script.access_changes(&project.context, options)?;
     if !changes.close.is_empty() {
-        // Ask the provider script for this machine's address. `stored` is the `Cloud` with the old
-        // options, so make one with the new options for the same cluster.
-        let (stored, record) = cloud(project)?;
-        let updated_record = record.with(&project.context, options)?;
-        let cloud = Cloud::new(&updated_record, stored.cluster);
+        let (old_cloud, old_record) = cloud(project)?;
+        let new_record = old_record.with(&project.context, options)?;
+        let cloud = Cloud::new(&new_record, old_cloud.cluster);
+        // The provider script's function `caller` returns the user's public address.
         let own_address: Option<String> =
             cloud.call("caller", Vec::new(), "find this machine's address").ok().flatten();
         changes.confirm(project, own_address.as_deref()).await?;
@@ -626,23 +618,21 @@ fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
 /// fix a script that prevents `disco destroy`. Does so only if the new script lists at least as
 /// many machines, so that none is left behind.
 fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
-    let (stored, record) = cloud(project)?;
-    // `given.module` is the script's path, and `record.text` the stored copy. Do nothing if the
-    // file is unreadable or unchanged.
-    let Some(text) = cloud::read_script(&project.context, &record.given.module)
-        .ok()
-        .filter(|text| *text != record.text)
-    else {
+    let (old_cloud, record) = cloud(project)?;
+    let script_path = &record.given.module;
+    let Ok(text) = cloud::read_script(&project.context, script_path) else { return Ok(()) };
+    if text == record.text {
         return Ok(());
-    };
-    let mended = Cloud::new(&CloudRecord { text: text.clone(), ..record }, stored.cluster);
-    let machine_count = |cloud: &Cloud| cloud.list().map(|instances| instances.len()).ok();
-    // A count is `None` if the script fails. A failing new script is never accepted, because `None`
-    // is less than any number. A failing old script counts as listing 0 machines.
-    if machine_count(&mended) >= machine_count(&stored).or(Some(0)) {
+    }
+
+    let new_cloud = Cloud::new(&CloudRecord { text: text.clone(), ..record }, old_cloud.cluster);
+    let count_machines = |cloud: &Cloud| cloud.list().map(|instances| instances.len());
+    let new_count = count_machines(&new_cloud);
+    let old_count = count_machines(&old_cloud).unwrap_or(0);
+    if new_count.is_ok_and(|new_count| new_count >= old_count) {
         CloudRecord::change(&project.context, |record| record.text = text)?;
         // Use the new script for the rest of this command too.
-        project.settled()?.provider = Box::new(mended.machines());
+        project.settled()?.provider = Box::new(new_cloud.machines());
     }
     Ok(())
 }
@@ -654,9 +644,8 @@ async fn send_launch_settings(
     options: Option<&Options>,
 ) -> Result<(), Failure> {
     let (cloud, record) = cloud(project)?;
-    // `disco restore` loads a backup into a new cluster, which refuses it if it already has a
-    // secret. So hold the secret back until then. This function runs again when the restored
-    // cluster is scaled.
+    // `disco restore` can load a backup only into a cluster without secrets. So a restore sends the
+    // secret later: this function runs again when the restored cluster is scaled.
     let is_restore_pending = project.backup.is_some();
     // The parameters include the user's `setup` script, which prepares each new machine.
     let launch = setup::added_to(&project.context, record.parameters)?;
@@ -668,8 +657,8 @@ async fn send_launch_settings(
         .await
         .context("the cluster does not accept the options from client.js")?;
     if !is_restore_pending {
-        // Secrets belong to a project. This one goes to the project that the cluster was created
-        // with.
+        // `cloud.module` contains the script and the token. Every secret belongs to a project, so
+        // store this secret in the cluster's first project.
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let change = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
         let sent = client.change(&disco_model::projects::project::ProjectName::FIRST, change).await;
@@ -725,7 +714,7 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
             Err(_) => failures += 1,
         }
         // Give up at the overall timeout, or else pause before the next round.
-        if started.elapsed() > REMOVED_MAX {
+        if started.elapsed() > DELETION_TIMEOUT {
             return Err(Failure::negative("not everything is deleted yet")
                 .hint("run `disco destroy` again"));
         }
@@ -760,12 +749,13 @@ fn remove_more(
             }
         }
     }
-    // A machine has shown up, so the outcome of an unanswered launch request is no longer in doubt.
+    // `is_launching` marks a launch request whose answer was lost. Clear it once a machine appears.
     if !instances.is_empty() {
         CloudRecord::change(&project.context, |record| record.is_launching = false)?;
     }
     *empty_lists = if instances.is_empty() { *empty_lists + 1 } else { 0 };
-    let needed = if CloudRecord::read(&project.context)?.ended { 1 } else { EMPTY_LOOKS };
+    let are_machines_known_gone = CloudRecord::read(&project.context)?.ended;
+    let needed = if are_machines_known_gone { 1 } else { EMPTY_LISTINGS_REQUIRED };
     if *empty_lists < needed {
         return outcome;
     }
