@@ -287,7 +287,7 @@ fn remedies_for(stranded: &VolumeLoss, node: &str) -> Vec<String> {
     if name.starts_with('/') {
         remedies.push(format!("only a volume can fail over: move the files of {name} into one"));
     } else if stranded.reason.is_none() {
-        // `reason` explains why a configured failover would not work. So none is configured.
+        // No failover is configured. Otherwise `reason` would say why it does not work.
         remedies.push(
             "for a failover, put `x-disco: { volumes: { on_loss: { restore: 5m }, backup: { every: \
              5m } } }` at the top of the Compose file, or give these options to \
@@ -295,8 +295,8 @@ fn remedies_for(stranded: &VolumeLoss, node: &str) -> Vec<String> {
                 .into(),
         );
     }
-    // `restore_on` is `Ok` if there is a node on which the volume could be restored by hand.
-    if stranded.restore_on.is_ok() {
+    let has_node_to_restore_on = stranded.restore_on.is_ok();
+    if has_node_to_restore_on {
         remedies.push(format!(
             "after a loss, `disco node restore {node}` restores the node's volumes from their \
              backups"

@@ -41,12 +41,12 @@ pub fn lines(changes: &[v1::PlannedChange], paint: Paint) -> String {
 }
 
 /// Rewrites a line of a plan in the notation of the user's Compose files: short service names
-/// (`web` for `shop-web`), and the published port first. Lines that do not concern services or
+/// (`web` for `shop-web`), and ports as `PUBLISHED:TARGET`. Lines that do not concern services or
 /// their secrets are left alone.
 fn rewrite_in_compose_notation(line: &mut v1::PlannedChange) {
     use PlannedChange::*;
-    // Besides its text, a line carries the same change as structured data. That tells which parts
-    // of the text to replace.
+    // The protobuf `line` has display text (`subject`, `detail`) and the encoded change (`coded`).
+    // Decode the change to find the parts of the text to replace. `names::shown` shortens names.
     let Some(encoded) = &line.coded else { return };
     let notes = match PlannedChange::read(&encoded.into()) {
         Some(ServiceAdded { notes, .. }) => notes,

@@ -19,15 +19,14 @@ pub fn table(status: &v1::Status, paint: Paint) -> String {
             .count();
         let name = name(project);
         let services = services.to_string();
-        // The note is the project's error, if it has one. Otherwise it is this text, which names a
-        // failed deploy, or else says of which project (`of`) this one is a preview environment.
-        let failed = project
-            .failed
-            .as_ref()
-            .map(|failed| format!("version {} failed", failed.number))
-            .or(project.preview.as_ref().map(|it| format!("preview of {}, {}", it.of, it.state)))
-            .unwrap_or_default();
-        let note = project.error.lines().next().unwrap_or(&failed);
+        let default_note = if let Some(failed) = &project.failed {
+            format!("version {} failed", failed.number)
+        } else if let Some(preview) = &project.preview {
+            format!("preview of {}, {}", preview.of, preview.state)
+        } else {
+            String::new()
+        };
+        let note = project.error.lines().next().unwrap_or(&default_note);
         table.row(&[
             &name,
             &services,

@@ -117,6 +117,7 @@ fn crash(service: &v1::Service, project: &ProjectName) -> Option<String> {
     let condition = service.condition();
     let cause = condition.cause().filter(|cause| cause.service == service.name)?;
     let is_blocked_or_failed = condition.blocking_cause().is_some();
+    // These reasons may or may not stem from a crash. The tasks' exit codes decide that below.
     let verb = match cause.reason {
         Reason::Crashing if is_blocked_or_failed => "keeps crashing",
         Reason::Crashing | Reason::Exited | Reason::UpdateStopped => "has crashed",
@@ -135,6 +136,7 @@ fn crash(service: &v1::Service, project: &ProjectName) -> Option<String> {
     })?;
 
     let name = plain(&project.short_name(&service.name));
+    // `with_flags` adds `--local` to the suggested command, if the user has passed that flag.
     Some(with_flags(&format!("{name} {verb} ({exit}): see `disco logs {name}`\n")))
 }
 
@@ -291,6 +293,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     field("id", plain(&node.id));
     field("address", plain(&node.address));
     field("role", node.role.clone() + if node.leader { ", leader" } else { "" });
+    // The role that an administrator has requested for this node.
     if !node.preference.is_empty() {
         field("wanted", format!("{}, by hand", plain(&node.preference)));
     }
@@ -313,6 +316,7 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     }
     field("tasks", plain(&services::tasks_on(status, &node.id).join(" ")));
 
+    // The Unix users that tasks run as. `Own` means that each service has a dedicated user.
     let users = match TaskUsers::parse(&node.task_users) {
         TaskUsers::Own => "one for each service",
         TaskUsers::Daemon | TaskUsers::Former => {

@@ -36,65 +36,9 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table =
         Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
 
-    // Show the newest backup. If the volume's node is lost or removed, ignore the backups on that
-    // node.
-    let backup = |volume: &v1::Volume| {
-        let is_node_present =
-            status.nodes.iter().any(|node| node.id == volume.node && !node.is(NodeState::Lost));
-        let shown = if is_node_present { latest(volume) } else { newest_off_node_backup(volume) };
-        shown.map_or("-".into(), |backups| {
-            format!("{} ago on {}", age(now_ms, backups.at_ms), keeper_of(backups, status))
-        })
-    };
-
     for volume in &status.volumes {
         let users =
             if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
-        let node = status.nodes.iter().find(|node| node.id == volume.node);
-        let note = match node {
-            _ if volume.disk.is_some() && !volume.moves_to.is_empty() => moves(volume, status),
-            _ if volume.disk.is_some() => {
-                let failed = problem(volume).map(|reason| format!("no new backup: {reason}"));
-                disk(volume).into_iter().chain(failed).collect::<Vec<_>>().join("; ")
-            }
-            _ if volume.mirror.is_some() => {
-                let failed = problem(volume).map(|reason| format!("no new backup: {reason}"));
-                let notes = mirror(volume, status).into_iter().chain(shrunk(volume).or(failed));
-                notes.collect::<Vec<_>>().join("; ")
-            }
-            None if newest_off_node_backup(volume).is_some() => format!(
-                "its node is gone; `disco volume restore {}` restores the backup",
-                volume.name
-            ),
-            None => "its node was removed".to_owned(),
-            Some(node) if node.is(NodeState::Lost) && newest_off_node_backup(volume).is_some() => {
-                format!(
-                    "{} is lost; `disco volume restore {}` restores the backup",
-                    node.name, volume.name
-                )
-            }
-            Some(node) if node.is(NodeState::Lost) => format!("{} is lost", node.name),
-            Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
-            Some(_) => shrunk(volume)
-                .or_else(|| problem(volume).map(|reason| format!("no new backup: {reason}")))
-                .unwrap_or_else(|| match latest(volume) {
-                    _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
-                    None => "its data has no backup yet".into(),
-                    Some(backups) if backups.of_other_data => {
-                        "its data was replaced after this backup".into()
-                    }
-                    Some(backups) if backups.unverified_ms > 0 => {
-                        "this backup is not verified".into()
-                    }
-                    Some(backups) if is_on_own_disk(volume, backups) => {
-                        "this backup would be lost with the volume's disk".into()
-                    }
-                    Some(_) => standby(volume, status)
-                        .map(|standby| format!("standby {standby}"))
-                        .unwrap_or_default(),
-                }),
-        };
-
         let proved =
             volume.copies.iter().map(|backups| backups.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
@@ -103,32 +47,19 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             node_of(volume, status),
             &users,
             &age(now_ms, volume.made_ms),
-            &backup(volume),
+            &newest_backup_cell(volume, status, now_ms),
             &proved,
-            &note,
+            &volume_note(volume, status),
         ]);
     }
 
     // Volumes that are in the trash, have been replaced, or are still being imported.
     for volume in &status.given_up_volumes {
-        let note = match volume.deleted_ms.checked_sub(now_ms) {
-            Some(_) if volume.import.is_some() => "its data is still arriving".to_owned(),
-            None if volume.deleted_ms == 0 => format!(
-                "replaced by a backup, which may be older; `disco volume restore {0}` brings this \
-                 data back, and `disco volume rm {0}` deletes it",
-                numbered(volume)
-            ),
-            None => "its data is being deleted".to_owned(),
-            Some(remaining) if volume.replaced => {
-                format!("moved or replaced; this old data is deleted in {}", age(remaining, 0))
-            }
-            Some(remaining) => format!(
-                "in the trash, deleted in {}; `disco volume restore {}`",
-                age(remaining, 0),
-                numbered(volume)
-            ),
-        };
-        let note = disk(volume).into_iter().chain([note]).collect::<Vec<_>>().join("; ");
+        let note = disk(volume)
+            .into_iter()
+            .chain([trash_note(volume, now_ms)])
+            .collect::<Vec<_>>()
+            .join("; ");
         table.row(&[
             &numbered(volume),
             node_of(volume, status),
@@ -141,16 +72,101 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     }
 
     // Removed volumes of which only backups remain.
-    for remaining in &status.left_copies {
+    for removed in &status.left_copies {
         let note = format!(
             "removed; its backups are deleted in {}, or by `disco volume forget {}`",
-            age(remaining.deleted_ms, now_ms),
-            remaining.name
+            age(removed.deleted_ms, now_ms),
+            removed.name
         );
-        table.row(&[&remaining.name, "-", "-", "-", &backup(remaining), "-", &note]);
+        let backup = newest_backup_cell(removed, status, now_ms);
+        table.row(&[&removed.name, "-", "-", "-", &backup, "-", &note]);
     }
 
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
+}
+
+/// Describes the age and location of the volume's newest backup. If the volume's node is lost or
+/// removed, ignores the backups on that node.
+fn newest_backup_cell(volume: &v1::Volume, status: &v1::Status, now_ms: u64) -> String {
+    let is_node_present =
+        status.nodes.iter().any(|node| node.id == volume.node && !node.is(NodeState::Lost));
+    let newest = if is_node_present { latest(volume) } else { newest_off_node_backup(volume) };
+    newest.map_or("-".into(), |backups| {
+        format!("{} ago on {}", age(now_ms, backups.at_ms), keeper_of(backups, status))
+    })
+}
+
+/// Returns the NOTE column for a volume: the most important fact about its state.
+fn volume_note(volume: &v1::Volume, status: &v1::Status) -> String {
+    let is_moving = !volume.moves_to.is_empty();
+    let backup_error = problem(volume).map(|reason| format!("no new backup: {reason}"));
+
+    // A volume with a cloud disk or a mirror does not depend on a single node.
+    if volume.disk.is_some() {
+        if is_moving {
+            return moves(volume, status);
+        }
+        return disk(volume).into_iter().chain(backup_error).collect::<Vec<_>>().join("; ");
+    }
+    if volume.mirror.is_some() {
+        let notes = mirror(volume, status).into_iter().chain(shrunk(volume).or(backup_error));
+        return notes.collect::<Vec<_>>().join("; ");
+    }
+
+    let can_restore = newest_off_node_backup(volume).is_some();
+    match status.nodes.iter().find(|node| node.id == volume.node) {
+        None if can_restore => {
+            format!("its node is gone; `disco volume restore {}` restores the backup", volume.name)
+        }
+        None => "its node was removed".to_owned(),
+        Some(node) if node.is(NodeState::Lost) && can_restore => {
+            format!(
+                "{} is lost; `disco volume restore {}` restores the backup",
+                node.name, volume.name
+            )
+        }
+        Some(node) if node.is(NodeState::Lost) => format!("{} is lost", node.name),
+        Some(_) if is_moving => moves(volume, status),
+        Some(_) => shrunk(volume).or(backup_error).unwrap_or_else(|| backup_note(volume, status)),
+    }
+}
+
+/// Says why the volume's data is not safely backed up. If it is, names the standby node, if any.
+fn backup_note(volume: &v1::Volume, status: &v1::Status) -> String {
+    match latest(volume) {
+        _ if volume.left_out => "not backed up, except by `disco volume backup`".into(),
+        None => "its data has no backup yet".into(),
+        Some(backups) if backups.of_other_data => "its data was replaced after this backup".into(),
+        Some(backups) if backups.unverified_ms > 0 => "this backup is not verified".into(),
+        Some(backups) if is_on_own_disk(volume, backups) => {
+            "this backup would be lost with the volume's disk".into()
+        }
+        Some(_) => {
+            standby(volume, status).map(|standby| format!("standby {standby}")).unwrap_or_default()
+        }
+    }
+}
+
+/// Says what happens next to a volume that is in the trash, was replaced, or is being imported.
+/// `deleted_ms` is the time at which its data will be deleted, or 0 if no deletion is scheduled.
+fn trash_note(volume: &v1::Volume, now_ms: u64) -> String {
+    match volume.deleted_ms.checked_sub(now_ms) {
+        Some(_) if volume.import.is_some() => "its data is still arriving".to_owned(),
+        None if volume.deleted_ms == 0 => format!(
+            "replaced by a backup, which may be older; `disco volume restore {0}` brings this \
+             data back, and `disco volume rm {0}` deletes it",
+            numbered(volume)
+        ),
+        None => "its data is being deleted".to_owned(),
+        Some(remaining) if volume.replaced => {
+            format!("moved or replaced; this old data is deleted in {}", age(remaining, 0))
+        }
+        Some(remaining) => format!(
+            "in the trash, deleted in {}; `disco volume restore {}`",
+            age(remaining, 0),
+            numbered(volume)
+        ),
+    }
 }
 
 /// Describes the volume's disk, if it has one: `disk vol-0a1b of 10GiB in eu-central-1a, attached`.
@@ -270,27 +286,29 @@ pub fn fate_of_backups(volume: &v1::Volume) -> String {
 /// Describes, for each volume, the backups that would be lost with `node`, like `ALL backups of
 /// volume data` or `some backups of volume data`.
 pub fn backups_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = String> {
-    status.volumes.iter().chain(&status.left_copies).filter_map(move |volume| {
-        let holders = || {
-            volume
-                .copies
-                .iter()
-                .filter(|backups| backups.at_ms > 0)
-                .map(|backups| backups.node.as_str())
-        };
+    let removed_volumes = &status.left_copies;
+    status.volumes.iter().chain(removed_volumes).filter_map(move |volume| {
+        let holders = || used_repositories(volume).map(|repository| repository.node.as_str());
+        if !holders().any(|holder| holder == node) {
+            return None;
+        }
         let which = if holders().all(|holder| holder == node) { "ALL" } else { "some" };
-        holders()
-            .any(|holder| holder == node)
-            .then(|| format!("{which} backups of volume {}", volume.name))
+        Some(format!("{which} backups of volume {}", volume.name))
     })
+}
+
+/// Returns the volume's backup repositories that contain a backup. `at_ms` is the time of a
+/// repository's newest backup, or 0 if it has none.
+fn used_repositories(volume: &v1::Volume) -> impl Iterator<Item = &v1::VolumeCopies> {
+    volume.copies.iter().filter(|repository| repository.at_ms > 0)
 }
 
 /// Returns all of the volume's backups that the cluster lists, oldest first.
 pub fn copies(volume: &v1::Volume) -> Vec<ListedBackup<'_>> {
     let mut all = Vec::new();
-    for repository in volume.copies.iter().filter(|repository| repository.at_ms > 0) {
-        // After `disco restore`, `earlier` also contains the newest backup. Filter that backup out,
-        // so that it is not listed twice.
+    for repository in used_repositories(volume) {
+        // A repository's `at_ms` and `snapshot` describe its newest backup. `earlier` lists the
+        // others. After `disco restore`, `earlier` repeats the newest backup, so skip that entry.
         let earlier = repository.earlier.iter().filter(|backup| backup.at_ms != repository.at_ms);
         all.extend(earlier.map(|backup| ListedBackup {
             at_ms: backup.at_ms,

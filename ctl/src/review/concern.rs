@@ -1,10 +1,5 @@
 //! Defines the safety checks that run on a plan of changes before it is deployed. A `Guard` names
 //! one check, and a `Concern` is something that a check has found.
-//!
-//! Each command gives each check a `Level`. A `Note` is only shown. A `TerminalQuestion` asks a
-//! user at a terminal, but lets scripts continue. A `Question` also stops scripts that lack
-//! `--yes`. A `Flag` needs its own answer or command-line flag, even with `--yes`. A `Refusal`
-//! always stops.
 
 use crate::{cluster::version::is_commit, terminal::message::Failure};
 use proto::v1;
@@ -110,6 +105,14 @@ impl Guard {
     /// Returns how severely `command` treats a finding of this safety check, or `None` if it
     /// ignores the check. Each row of the table reads `(check, commands) => level`.
     ///
+    /// | level | effect |
+    /// |---|---|
+    /// | `Note` | is only shown |
+    /// | `TerminalQuestion` | asks a user at a terminal; scripts continue |
+    /// | `Question` | also stops scripts that lack `--yes` |
+    /// | `Flag` | asks separately, and `--yes` does not answer it; a dedicated flag does |
+    /// | `Refusal` | always stops the command |
+    ///
     /// `apply` confirms every change, whereas `up`, like Compose, makes routine changes without
     /// asking. `FirstUp` and `FirstBootstrap` are a project's first deploy. That has little to
     /// break, so several questions become notes.
@@ -121,7 +124,7 @@ impl Guard {
             // A service is added or updated.
             (G::Update, Apply | Rollback | Bootstrap) => Question,
             (G::Update, Up | FirstUp) => Note,
-            // A secret on a server is changed or removed.
+            // A secret of a remote cluster is changed or removed.
             (G::SecretChanged, Apply | Rollback | Bootstrap) => Question,
             (G::SecretChanged, Up | FirstUp) => TerminalQuestion,
             // Any other change, such as removing a service, or one that may lose data.
@@ -157,7 +160,7 @@ impl Guard {
             // The plan does something that the user has ruled out. For example, it would restart a
             // service although the command has `--no-recreate`.
             (G::SideEffect, Up | FirstUp | Bootstrap | FirstBootstrap) => Refusal,
-            // Every rollback and restore asks, as does restoring an image older than its data.
+            // Every rollback and restore asks. So does running restored data with an older image.
             (G::Rollback, Rollback) | (G::Restore | G::OlderImage, Restore) => Question,
             _ => return None,
         })

@@ -32,6 +32,27 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     let mut concerns = Vec::from_iter(failed_script(plan, draft, intent));
     let mut add = |guard: Guard, message| concerns.extend(guard.concern(intent.command, message));
 
+    review_services(plan, draft, intent, &mut add);
+    if plan.stores_nothing(intent) {
+        return concerns;
+    }
+
+    // The remaining guards apply only if a new version will be stored.
+    review_changes(plan, draft, intent, &mut add);
+    add_notices(plan, draft, &mut add);
+    add_warnings(plan, draft, &mut add);
+    // Every command but a rollback ignores this guard.
+    add(Guard::Rollback, Message::Implied("an earlier version is deployed"));
+    concerns
+}
+
+/// Checks the services' data, protections, builds and files. Passes each finding to `add`.
+fn review_services(
+    plan: &Plan,
+    draft: &Draft,
+    intent: &Intent,
+    add: &mut impl FnMut(Guard, Message),
+) {
     // Something else on a node already writes to a folder that a service would write to.
     if let Some(failure) = &plan.second_writer_error {
         add(Guard::SecondWriter, Message::Failure(failure.clone()));
@@ -60,13 +81,16 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     for line in draft.unsent_files.iter().chain(&plan.paths_not_uploaded) {
         add(Guard::Notice, Message::Remark(planned(line)));
     }
+}
 
-    // The remaining guards apply only if a new version will be stored.
-    if plan.stores_nothing(intent) {
-        return concerns;
-    }
-
-    // Classify each change by its risk. `up` treats a routine change of a secret as a plain update.
+/// Passes each planned change to `add`, with the guard that matches the change's risk.
+fn review_changes(
+    plan: &Plan,
+    draft: &Draft,
+    intent: &Intent,
+    add: &mut impl FnMut(Guard, Message),
+) {
+    // `up` treats a routine change of a secret as a plain update.
     let is_up = matches!(intent.command, Command::Up | Command::FirstUp);
     for line in &plan.lines {
         let guard = match line.guard(intent, plan.is_remote) {
@@ -82,7 +106,10 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     if let Some(failure) = plan.changes().find_map(|change| side_effect(change, intent.limit?)) {
         add(Guard::SideEffect, Message::Failure(failure));
     }
+}
 
+/// Passes to `add` the plan's general information, such as backups, prices and drift.
+fn add_notices(plan: &Plan, draft: &Draft, add: &mut impl FnMut(Guard, Message)) {
     if let Some(backups) = &plan.backups {
         add(Guard::Notice, Message::Remark(backups.clone()));
     }
@@ -94,7 +121,10 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
     for remark in plan.price.clone().into_iter().chain(reads(draft)).chain(drift) {
         add(Guard::Notice, Message::Remark(planned(&remark)));
     }
+}
 
+/// Passes to `add` the warnings about secrets, public ports and overwriting another user's deploy.
+fn add_warnings(plan: &Plan, draft: &Draft, add: &mut impl FnMut(Guard, Message)) {
     // A cluster without a version history cannot tell whether the secrets change, so warn that they
     // might.
     let secret_names = Vec::from_iter(draft.secrets().into_keys()).join(", ");
@@ -123,10 +153,6 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         let advice = if plan.replaces_all_services { AS_ANOTHER_SITE } else { "" };
         add(Guard::UnseenVersion, Message::Warning(format!("{unseen}{advice}")));
     }
-
-    // Every command but a rollback ignores this guard.
-    add(Guard::Rollback, Message::Implied("an earlier version is deployed"));
-    concerns
 }
 
 /// Returns the concern for a plan that could not be made, because cluster.js failed or the cluster
@@ -213,16 +239,17 @@ fn restart_error(change: &PlannedChange) -> Option<Failure> {
 /// restarts separately.
 fn other_change_error(change: &PlannedChange) -> Option<Failure> {
     use PlannedChange::*;
-    // The arms with an empty body are the forbidden changes, which lead to the error below.
-    match change {
-        // Even adding a service can cause these, if it is an existing one under a new name. With
-        // `--yes`, the old service is removed. Without it, both would share a volume.
-        ServiceRemoved { .. } | VolumeShared { .. } => {}
-        VolumeResized { restarts: true, .. } => {}
-        // Every deploy includes the folder's cluster options, backup settings (`CopiesChanged`) and
-        // key-value entries.
-        ClusterChanged { .. } | CopiesChanged { .. } | KeyChanged { .. } => {}
-        _ => return None,
+    let is_forbidden = match change {
+        // These occur if the added service is an existing service that the user has renamed.
+        ServiceRemoved { .. } | VolumeShared { .. } => true,
+        VolumeResized { restarts, .. } => *restarts,
+        // These occur if the user has also edited the cluster's options, its backup settings or its
+        // key-value entries. A deploy would apply such edits too.
+        ClusterChanged { .. } | CopiesChanged { .. } | KeyChanged { .. } => true,
+        _ => false,
+    };
+    if !is_forbidden {
+        return None;
     }
     let failure =
         Failure::negative("nothing was applied: the changes go beyond adding new services");

@@ -153,21 +153,18 @@ impl Line {
         Line { shown: shown.clone(), change }
     }
 
-    /// Classifies this change by its risk, from a routine update to a possible loss of data. The
-    /// resulting safety check (guard) decides whether a command asks for confirmation.
-    ///
-    /// A change of secrets gets its own check only on a remote cluster (`is_remote`). A change that
-    /// this release cannot parse counts as major.
+    /// Returns the guard that is responsible for this change. The riskier the change, the more
+    /// commands ask for confirmation. A change that this release cannot parse counts as major.
     pub fn guard(&self, intent: &Intent, is_remote: bool) -> Guard {
         use PlannedChange::*;
         let Some(change) = &self.change else { return Guard::MajorChange };
         match change {
-            // A container has data outside of any volume that would be `lost`, a service would
-            // leave its volume behind for another (`VolumeLeft`), or two services would share one.
-            ServiceChanged { lost: Some(_), .. }
-            | ServiceRemoved { lost: Some(_), .. }
-            | VolumeLeft { .. }
-            | VolumeShared { .. } => Guard::DataAtRisk,
+            // Files that a container has written outside of its volumes would be lost.
+            ServiceChanged { lost: Some(_), .. } | ServiceRemoved { lost: Some(_), .. } => {
+                Guard::DataAtRisk
+            }
+            // A service would switch to a different volume, or two services would share a volume.
+            VolumeLeft { .. } | VolumeShared { .. } => Guard::DataAtRisk,
             // With `--remove-orphans`, the user has already asked for the removal.
             ServiceRemoved { .. } if intent.removes_orphans => Guard::Update,
             // The plan replaces values that were set with `disco secret set`.

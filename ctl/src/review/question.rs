@@ -14,8 +14,10 @@ const SUBJECTS_MAX: usize = 4;
 /// Returns the prompt with which the user confirms a whole plan, such as `Add cache and update
 /// web?`. If data or secrets are at risk, sentences that say so come first.
 pub fn question(plan: &Plan, draft: &Draft, intent: &Intent) -> String {
+    // A phrase like "add cache and update web", or empty if no service changes.
     let actions = actions(plan);
-    let request = match (intent.command, intent.returns_to) {
+    let rollback_version = intent.returns_to;
+    let request = match (intent.command, rollback_version) {
         (Command::Run | Command::Build, _) => return "Build on a node?".to_owned(),
         (Command::Rollback, Some(number)) => return format!("Roll back to version {number}?"),
         (Command::Rollback, None) => return "Roll back to the previous version?".to_owned(),
@@ -28,7 +30,9 @@ pub fn question(plan: &Plan, draft: &Draft, intent: &Intent) -> String {
 
     let mut reasons = Vec::from_iter(plan.lines.iter().filter_map(reason));
     reasons.dedup();
-    if plan.lines.iter().any(|line| line.guard(intent, plan.is_remote) == Guard::SecretChanged) {
+    let changes_secrets =
+        plan.lines.iter().any(|line| line.guard(intent, plan.is_remote) == Guard::SecretChanged);
+    if changes_secrets {
         reasons.extend(secrets::risks(plan, draft));
     }
     with_reasons(&reasons, &format!("{request}?"))

@@ -107,8 +107,8 @@ fn is_value_from_this_folder(draft: &Draft, deployed: &Origin, variable: &Entry)
         return true;
     }
 
-    // Another folder, such as a CI job's, deployed it last, but perhaps with our value. That is so
-    // if the value has not changed since this folder last applied its own setting of the variable.
+    // Another folder, such as a CI job's, deployed the variable last. The value is still ours if we
+    // have applied the variable before, and nobody has changed its value since then.
     let last_applied_here_ms = state.memory.counted_ms.get(&variable.name);
     let last_changed_ms = variable.given_ms;
     let is_unchanged = last_applied_here_ms.is_some_and(|applied| *applied >= last_changed_ms);
