@@ -65,9 +65,8 @@ impl MachineChoice {
     pub async fn apply_skipped(&self, project: &mut Project) -> Result<(), Failure> {
         // The provider's options are stored only for an existing cluster that launches machines.
         let Some(options) = self.options.borrow().clone() else { return Ok(()) };
-        // `is_pending` is cleared once arguments have been applied, as by a real
-        // `start_instance()`.
-        if !self.is_pending.replace(false) {
+        let is_already_applied = !self.is_pending.replace(false);
+        if is_already_applied {
             return Ok(());
         }
         let provider = project.backend()?;
@@ -75,8 +74,7 @@ impl MachineChoice {
         let mut answers = self.answers.borrow().clone();
 
         // Each round makes dry runs with the known answers, and asks the user the first question
-        // that is still open. The rounds are limited in case the script asks forever. (The constant
-        // is borrowed from the dry run, which answers "yes" at most that often.)
+        // that is still open. The rounds are limited in case the script asks forever.
         for round in 0..=MAX_ASSUMED_YES_ANSWERS {
             let dry_runs = rehearsal::machine_request(&project.context, &answers).await;
             let possible_arguments = &dry_runs.choices;

@@ -279,6 +279,9 @@ pub struct MachineRequest {
 /// Finds the arguments that client.js would pass to `start_instance`, by dry runs. The script gets
 /// the user's real `answers`. Its other questions all get a no in the first run, and each further
 /// run says yes to one more of them.
+///
+/// Returns the arguments that each run has found (`choices`), and the first unanswered `question`
+/// that the script asks before it calls `start_instance`.
 pub async fn machine_request(context: &Context, answers: &[(String, bool)]) -> MachineRequest {
     let mut request = MachineRequest::default();
     for max_yes_answers in 0..=MAX_ASSUMED_YES_ANSWERS {
@@ -292,7 +295,7 @@ pub async fn machine_request(context: &Context, answers: &[(String, bool)]) -> M
             request.choices.push(args);
         }
 
-        // Only questions before the call matter. Stop once all of those have had a yes.
+        // Only questions before `start_instance` matter. Stop once all of those have had a yes.
         let mut questions = simulator.questions.into_inner();
         questions.truncate(simulator.questions_before_machine.get().unwrap_or(usize::MAX));
         request.question = questions.first().cloned();

@@ -29,7 +29,7 @@ pub fn frame(blocks: Vec<String>, expendable: &[ShrinkableBlock]) -> String {
 }
 
 /// Joins `blocks` into text that fits a terminal of `rows` and `columns`. If there are too many
-/// lines, shortens the `expendable` blocks, the last one first, and puts "… N more" in place of the
+/// lines, shortens the `expendable` blocks in reverse order, and puts "… N more" in place of the
 /// removed lines. Whatever still does not fit is cut off.
 fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns: usize) -> String {
     let mut blocks: Vec<Vec<String>> =
@@ -38,16 +38,17 @@ fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns
     let available_rows = rows.saturating_sub(1);
     for expendable in expendable.iter().rev() {
         let excess_rows = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(available_rows);
-        let (ShrinkableBlock::First(block) | ShrinkableBlock::Last(block)) = *expendable;
+        let (ShrinkableBlock::First(index) | ShrinkableBlock::Last(index)) = *expendable;
         if excess_rows == 0 {
             continue;
         }
-        let Some(block) = blocks.get_mut(block) else { continue };
+        let Some(block) = blocks.get_mut(index) else { continue };
         // Remove one extra line, to make room for the line that says how many lines are missing.
         // Always keep the block's first two lines, which are an empty line and the heading.
         let retained_lines = block.len().saturating_sub(excess_rows + 1).max(2);
         if retained_lines + 1 < block.len() {
             let missing = block.len() - retained_lines;
+            // The variant says which end of the block to keep.
             let left_out = match expendable {
                 ShrinkableBlock::First(_) => retained_lines..block.len(),
                 ShrinkableBlock::Last(_) => 2..2 + missing,

@@ -55,13 +55,13 @@ impl ShortNames {
         // Whether the next word names something other than a service, such as a volume.
         let mut is_other_kind = false;
         for (index, part) in text.split('`').enumerate() {
-            // Odd parts are in backticks. With a space, such a part is a command and not just a
-            // name.
-            let is_code = index % 2 == 1 && part.contains(' ');
+            let is_in_backticks = index % 2 == 1;
+            let is_command = is_in_backticks && part.contains(' ');
             // The user may paste a command, so keep its full names. `disco logs` and `disco
             // service` are shortened like ordinary text.
-            let is_verbatim =
-                is_code && !part.starts_with("disco logs ") && !part.starts_with("disco service ");
+            let is_verbatim = is_command
+                && !part.starts_with("disco logs ")
+                && !part.starts_with("disco service ");
             let mut words = Vec::new();
             for word in part.split(' ') {
                 words.push(if is_verbatim || is_other_kind {
@@ -69,15 +69,12 @@ impl ShortNames {
                 } else {
                     self.of_word(word)
                 });
-                // Does this word continue a list, as in "volumes `a`, b and c"? Names in backticks
-                // do, as do words with a comma, and "and".
-                let continues_list =
-                    index % 2 == 1 || matches!(word, "" | "and") || word.ends_with(',');
-                // Decide about the next word. Outside of commands, it is not a service if this word
-                // is one like "volume" or "volumes", or continues the list after such a word.
-                is_other_kind = !is_code
-                    && (OTHER_KINDS.contains(&word.trim_end_matches('s'))
-                        || is_other_kind && continues_list);
+                // Track lists like "volumes `a`, b and c", whose names are not services. A space
+                // next to a backtick yields an empty word, which must not end the list.
+                let starts_list = OTHER_KINDS.contains(&word.trim_end_matches('s'));
+                let continues_list = is_other_kind
+                    && (is_in_backticks || matches!(word, "" | "and") || word.ends_with(','));
+                is_other_kind = !is_command && (starts_list || continues_list);
             }
             parts.push(words.join(" "));
         }

@@ -1,12 +1,8 @@
 //! Keeps secrets out of messages, which often end up in the log of a CI job.
 //!
-//! An error quotes what it cannot use, and that may be a key that was given in place of its path.
-//! So all messages pass through [`message`] or [`error`], and their authors can quote freely.
-//! Private keys and passwords in URLs are recognized in any text. Other secrets are recognized in
-//! the user's input: arguments, environment variables, and file paths in the setup script.
-//!
-//! [`Expected`] says what such an input should have been. A random-looking value is normal as a
-//! `Name`, which may be a hexadecimal id. It is suspicious as a `Path`. `Unknown` lies in between.
+//! An error may quote any input, even a key that the user gave in place of its path. So all
+//! messages pass through [`message`] or [`error`]. These hide private keys, passwords in URLs, and
+//! the secrets that were found in arguments, environment variables and the setup script's paths.
 
 use super::text::plain;
 use std::{
@@ -36,8 +32,9 @@ static OF_PROCESS: Mutex<Redactor> = Mutex::new(Redactor::new());
 pub enum Expected {
     /// A name or an id. Commits and digests are shown, although they look like hexadecimal tokens.
     Name,
-    /// Not known, because the command line is wrong.
+    /// Any value, as in an invalid command line. Hexadecimal tokens are hidden.
     Unknown,
+    /// A file's path. `USER:PASSWORD` is hidden too.
     Path,
 }
 
@@ -85,19 +82,13 @@ impl Redactor {
         for (name, value) in variables {
             let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
             let value = value.trim();
-            // A password like `postgres` is also the name of a service, which messages must show.
-            let is_word = value.chars().all(|c| c.is_ascii_lowercase() || "-_".contains(c));
-            // GitLab sets `GITLAB_USER_LOGIN` to a user's name, and `PROXY_PASS` is an address.
-            let is_user_name = ends_with_any(&name, &["LOGIN"]) && !value.contains(':');
-            let is_address = value.contains("://") && !value.contains('@');
-            let is_public = is_word || is_user_name || is_address || is_path(value);
             let has_secret_name = ends_with_any(&name, &SECRET_NAMES);
-            if has_secret_name && !is_public {
+            if has_secret_name && !is_harmless_variable(&name, value) {
                 self.always_hide(value);
             }
 
-            // Also judge the value by its looks. Be stricter if the name suggests a secret or a
-            // file (`SSH_KEY`), because a key is often given in place of its path.
+            // Also judge the value by its looks. `Expected::Name` leaves hexadecimal ids visible.
+            // `Unknown` hides them, which is safer if the name suggests a secret or a key file.
             let is_suspicious_name = has_secret_name || ends_with_any(&name, &PATH_NAMES);
             self.hide_if_secret(
                 value,
@@ -108,19 +99,12 @@ impl Redactor {
 
     /// Remembers `value`, such as a command-line argument, if it looks like a secret, so that later
     /// messages hide it. `expected` says what kind of value belongs there.
-    ///
-    /// There are two levels. What is in `self.assignments` is hidden only in error messages. What
-    /// is passed to `always_hide` is hidden in all messages.
     pub fn hide_if_secret(&mut self, value: &str, expected: Expected) {
         let value = value.trim();
 
         if let Some((name, assigned_value)) = assignment(value) {
-            // Hide the value of `NAME=VALUE` in error messages, however harmless it looks, if the
-            // name is in capitals like an environment variable's, or ends like a secret's name. Do
-            // so too where a path was expected, because the user may have passed a file's content
-            // by mistake.
-            let is_variable = !name.contains(|c: char| c.is_ascii_lowercase());
-            if is_variable || ends_with_any(name, &SECRET_NAMES) || expected == Expected::Path {
+            // Error messages hide the value of a suspicious `NAME=VALUE`, whatever the value is.
+            if is_suspicious_assignment(name, expected) {
                 self.assignments.push(value.to_owned());
             }
             // Also examine `VALUE` by itself. Even if the whole argument should have been a path,
@@ -129,13 +113,12 @@ impl Redactor {
             return self.hide_if_secret(assigned_value, expected);
         }
 
-        // Find the random-looking runs of base64 characters (`is_token`), and use them to judge the
-        // value as a whole (`looks_secret`).
+        // A token is a random-looking run of base64 characters.
         let tokens = Vec::from_iter(base64_segments(value).filter(|run| is_token(run, value)));
         if looks_secret(value, &tokens, expected) {
             self.always_hide(value);
-            // Hide each run separately too, because a message may quote only a part of the value.
-            // Split the runs at `//`, which turns into `/` if the value is treated as a path.
+            // Hide each token too, because a message may quote only a part of the value. A token
+            // `ab//cd` may be printed as the path `ab/cd`, so hide `ab` and `cd` separately.
             let parts = tokens.iter().flat_map(|token| token.split("//"));
             parts
                 .filter(|part| part.len() >= PASSWORD_BYTES_MIN)
@@ -216,6 +199,24 @@ fn ends_with_any(name: &str, words: &[&str]) -> bool {
     words.iter().any(|word| name.ends_with(word))
 }
 
+/// Returns whether a variable's value may be shown although its `name` suggests a secret.
+fn is_harmless_variable(name: &str, value: &str) -> bool {
+    // A password like `postgres` is also the name of a service, which messages must show.
+    let is_word = value.chars().all(|c| c.is_ascii_lowercase() || "-_".contains(c));
+    // GitLab sets `GITLAB_USER_LOGIN` to a user's name, and `PROXY_PASS` is an address.
+    let is_user_name = ends_with_any(name, &["LOGIN"]) && !value.contains(':');
+    let is_address = value.contains("://") && !value.contains('@');
+    is_word || is_user_name || is_address || is_path(value)
+}
+
+/// Returns whether an argument `NAME=VALUE` with this `name` may set a secret.
+fn is_suspicious_assignment(name: &str, expected: Expected) -> bool {
+    let is_like_env_variable = !name.contains(|c: char| c.is_ascii_lowercase());
+    // The user may have passed a file's content instead of its path.
+    let may_be_file_content = expected == Expected::Path;
+    is_like_env_variable || ends_with_any(name, &SECRET_NAMES) || may_be_file_content
+}
+
 /// Returns whether all of `value` should be hidden. `tokens` are its parts that look like random
 /// base64 text, as in a typical API key.
 fn looks_secret(value: &str, tokens: &[&str], expected: Expected) -> bool {
@@ -223,15 +224,13 @@ fn looks_secret(value: &str, tokens: &[&str], expected: Expected) -> bool {
     if value.contains('\n') || value.starts_with("{\"") {
         return true;
     }
-    let looks_like_credentials = match expected {
-        _ if !tokens.is_empty() => true,
-        // Without such parts, the value may still be a random string that needs no capitals, like a
-        // hexadecimal key or a UUID (`is_lowercase_token`). Ids and digests look the same, so such
-        // a string stays visible where a name is expected.
-        Expected::Name => false,
-        Expected::Unknown => is_lowercase_token(value),
-        Expected::Path => is_lowercase_token(value) || is_user_and_password(value),
-    };
+    let looks_like_credentials = !tokens.is_empty()
+        || match expected {
+            // A hexadecimal key looks like an id, so it stays visible where a name is expected.
+            Expected::Name => false,
+            Expected::Unknown => is_lowercase_token(value),
+            Expected::Path => is_lowercase_token(value) || is_user_and_password(value),
+        };
     // File names can look random too.
     looks_like_credentials && !has_extension(value) && !is_path(value)
 }
@@ -356,6 +355,7 @@ fn without_private_keys(text: &str) -> String {
 fn without_url_passwords(text: &str) -> String {
     let hide = |after_scheme: &str| {
         let url = after_scheme.split(|c: char| c.is_whitespace() || "`\"".contains(c)).next()?;
+        // The `@` before an image's digest does not end a login.
         let url = url.split_once("@sha256:").map_or(url, |(image, _)| image);
         let (login, _) = url.rsplit_once('@')?;
         let (user, password) = login.split_once(':')?;
@@ -363,8 +363,12 @@ fn without_url_passwords(text: &str) -> String {
         let is_port = password.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok());
         let is_placeholder = password.chars().all(|c| c.is_ascii_uppercase())
             || password.starts_with("${") && password.ends_with('}');
-        (!user.contains(['/', '@', '[']) && !is_port && !is_placeholder)
-            .then(|| format!("{user}:{HIDDEN}{}", &after_scheme[login.len()..]))
+        // The colon may also belong to a path, follow the login, or be in an IPv6 address.
+        let is_colon_elsewhere = user.contains(['/', '@', '[']);
+        if is_colon_elsewhere || is_port || is_placeholder {
+            return None;
+        }
+        Some(format!("{user}:{HIDDEN}{}", &after_scheme[login.len()..]))
     };
     let mut parts = text.split("://");
     let mut redacted = parts.next().unwrap_or_default().to_owned();

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// The maximum number of simultaneous connections. Further connections wait until one of them ends.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take to send the request line and the headers.
-const HEAD: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to pause after a failed `accept`.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
@@ -78,7 +78,13 @@ pub async fn accept_each<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>, handler: Arc<H>) {
+/// Answers the requests on one connection. If the server listens on a loopback address,
+/// `required_host` is that address, and each request's `Host` header must name it.
+async fn serve_one<H: Handler>(
+    stream: Async<TcpStream>,
+    required_host: Option<SocketAddr>,
+    handler: Arc<H>,
+) {
     let service = service_fn(move |request: Request<Incoming>| {
         let handler = handler.clone();
         async move {
@@ -88,7 +94,7 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
                 .and_then(|host| host.to_str().ok())
                 .unwrap_or_default();
             Ok::<_, Infallible>(match request.method() {
-                _ if own.is_some_and(|own| !names(host, own)) => {
+                _ if required_host.is_some_and(|address| !host_matches(host, address)) => {
                     text(StatusCode::FORBIDDEN, "the Host header does not name this server\n")
                 }
                 &Method::GET => {
@@ -103,13 +109,13 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
     // An error ends only this connection.
     let _ = http1::Builder::new()
         .timer(SmolTimer)
-        .header_read_timeout(HEAD)
+        .header_read_timeout(HEADER_TIMEOUT)
         .serve_connection(HyperIo(stream), service)
         .await;
 }
 
 /// Whether the `Host` header `host` names the server at `own`.
-fn names(host: &str, own: SocketAddr) -> bool {
+fn host_matches(host: &str, own: SocketAddr) -> bool {
     host == own.to_string()
         || host.strip_prefix("localhost:").is_some_and(|port| port == own.port().to_string())
 }
