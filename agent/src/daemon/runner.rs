@@ -173,6 +173,6 @@ fn run(prepared: PreparedRunner) -> io::Result<()> {
     telemetry::stop_waiting_for_disk();
     syscall::give_back_memory();
     let executor = Arc::new(smol::Executor::new());
-    // Do not use smol::block_on; `run.rs` explains why.
+    // Do not use smol::block_on; `run/mod.rs` explains why.
     futures_lite::future::block_on(executor.run(prepared.run(executor.clone())))
 }
