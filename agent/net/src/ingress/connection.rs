@@ -3,7 +3,7 @@
 //! permit, so that the node cannot be overloaded.
 
 use super::{
-    capacity::{OptionalBuffer, ResourceCost},
+    capacity::{CapacityPermit, OptionalBuffer, ResourceCost},
     protocol::{
         head::{HeadError, HeadScanner, RequestHead},
         http2,
@@ -122,6 +122,54 @@ async fn next_request(
     .await
 }
 
+/// The extra memory that an HTTP/2 connection reserves for large uploads and unsent responses.
+#[derive(Default)]
+struct Http2Memory {
+    /// Whether the socket has not accepted all output yet.
+    is_output_blocked: bool,
+    unsent_head_permits: Vec<CapacityPermit>,
+    /// How many bytes the connection had received when its latest upload began.
+    received_before_upload: Option<usize>,
+    wide_window: Option<CapacityPermit>,
+}
+
+impl Http2Memory {
+    /// While the output is blocked, reserves memory for the response to a request with a long
+    /// target (URL). A redirect repeats the target, and h2 keeps the unsent head after the request
+    /// has finished. Returns false if the node lacks the memory.
+    fn try_reserve_head(&mut self, context: &ConnectionContext, target_bytes: usize) -> bool {
+        if !self.is_output_blocked || target_bytes <= UNSENT_BYTES {
+            return true;
+        }
+        let cost = ResourceCost::from_bytes(target_bytes);
+        let Some(permit) = context.shared.reserve_capacity(cost, context.peer.address) else {
+            return false;
+        };
+        self.unsent_head_permits.push(permit);
+        true
+    }
+
+    /// Reserves memory for a wider flow-control window once an upload has turned out to be large.
+    /// Returns true if the caller must widen the window now.
+    fn try_reserve_wide_window(&mut self, context: &ConnectionContext, wire: &WireStream) -> bool {
+        let Some(received_before) = self.received_before_upload else { return false };
+        let is_large = wire.received_bytes.get() > received_before + SMALL_UPLOAD_BYTES;
+        if self.wide_window.is_some() || !is_large {
+            return false;
+        }
+        self.wide_window =
+            context.shared.capacity().reserve_optional_buffer(OptionalBuffer::WideWindow);
+        self.wide_window.is_some()
+    }
+
+    /// Records the result of a flush. Once all output is sent, frees the memory for unsent heads.
+    fn set_output_blocked(&mut self, is_blocked: bool) {
+        self.is_output_blocked = is_blocked;
+        if !is_blocked {
+            self.unsent_head_permits.clear();
+        }
+    }
+}
 /// Serves an HTTP/2 connection until it closes. Each request runs in an async task of its own.
 pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireStream>) {
     context.permit.borrow_mut().increase(ResourceCost::HTTP2);
@@ -131,10 +179,7 @@ pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireS
     let mut idle_since_ms = None;
     let mut was_answered = false;
     let mut has_sent_goaway = false;
-    let mut received_before_upload = None;
-    let mut wide_window = None;
-    let mut is_output_blocked = false;
-    let mut unsent_head_permits = Vec::new();
+    let mut memory = Http2Memory::default();
 
     poll_fn(|cx| {
         loop {
@@ -144,22 +189,13 @@ pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireS
                 let (head, upload) = request.into_parts();
                 let request = http2::read_request(head, upload.is_end_stream());
                 if !upload.is_end_stream() {
-                    received_before_upload = Some(wire.received_bytes.get());
+                    memory.received_before_upload = Some(wire.received_bytes.get());
                 }
 
-                // While the output is blocked, reserve memory for long targets: a redirect repeats
-                // the target, and h2 keeps the unsent head after the request has finished.
-                if is_output_blocked
-                    && let Ok(request) = &request
-                    && request.target.len() > UNSENT_BYTES
+                if let Ok(request) = &request
+                    && !memory.try_reserve_head(context, request.target.len())
                 {
-                    let Some(permit) = context.shared.reserve_capacity(
-                        ResourceCost::from_bytes(request.target.len()),
-                        context.peer.address,
-                    ) else {
-                        return Poll::Ready(());
-                    };
-                    unsent_head_permits.push(permit);
+                    return Poll::Ready(());
                 }
 
                 let visitor = Responder::http2(stream, upload, request.as_ref().ok());
@@ -168,33 +204,21 @@ pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireS
                 idle_since_ms = None;
             }
 
-            // Widen the flow-control window for a large upload.
-            if wide_window.is_none()
-                && received_before_upload
-                    .is_some_and(|begin| wire.received_bytes.get() > begin + SMALL_UPLOAD_BYTES)
-            {
+            if memory.try_reserve_wide_window(context, wire) {
                 // h2 wakes this async task to announce the new window.
-                wide_window =
-                    context.shared.capacity().reserve_optional_buffer(OptionalBuffer::WideWindow);
-                if wide_window.is_some() {
-                    connection.set_target_window_size(OptionalBuffer::WideWindow.bytes() as u32);
-                }
+                connection.set_target_window_size(OptionalBuffer::WideWindow.bytes() as u32);
             }
 
-            is_output_blocked = match wire.poll_flush(cx) {
+            match wire.poll_flush(cx) {
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
-                flushed => flushed.is_pending(),
-            };
-            if !is_output_blocked {
-                unsent_head_permits.clear();
+                flushed => memory.set_output_blocked(flushed.is_pending()),
             }
 
             // A visitor who reads slowly is alive, so the connection is not idle while bytes wait.
-            let is_busy = is_output_blocked || connection.has_streams();
-            if is_busy {
+            if memory.is_output_blocked || connection.has_streams() {
                 idle_since_ms = None;
             } else {
-                received_before_upload = None;
+                memory.received_before_upload = None;
                 idle_since_ms.get_or_insert_with(now_ms);
             }
             let deadline_ms =
@@ -208,7 +232,7 @@ pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireS
             if !context.should_close() {
                 // A window cannot shrink again. Close such a connection early, to free the memory
                 // for the next upload.
-                let timeout_ms = if wide_window.is_some() {
+                let timeout_ms = if memory.wide_window.is_some() {
                     IDLE_MS_WHEN_NEARLY_FULL
                 } else {
                     idle_timeout_ms(context, was_answered)
