@@ -11,8 +11,10 @@ use disco_model::volumes::{host_paths::PathKind, ties::ConstraintKind};
 use proto::v1::{self, write_request::Op};
 
 /// Checks that the volumes and folders named with `--abandon` (`abandoned`) match the data that
-/// would be lost with `node`. `removal` is the list of writes that removes the node, and has
-/// already passed a dry run.
+/// would be lost with `node`.
+///
+/// `removal` holds the writes that remove the node, which have passed a dry run. Repeating that dry
+/// run without one `--abandon` shows whether the flag is needed.
 ///
 /// # Errors
 /// The node has files that `abandoned` does not name, or `abandoned` names files that are not
@@ -36,7 +38,8 @@ pub(super) async fn check(
 
     // If other nodes have a copy of a bind-mounted folder, its services will continue on that copy.
     // Check that it lacks none of this node's files.
-    Folders::on(status, node).except(abandoned).check(client).await
+    let folders_to_keep = Folders::on(status, node).except(abandoned);
+    folders_to_keep.check(client).await
 }
 
 /// Fails unless the `--abandon` argument `name` refers to a volume or folder on `node`, which
@@ -48,14 +51,15 @@ async fn check_exists_on_node(
     name: &str,
     removal: &[Op],
 ) -> Result<(), Failure> {
-    let keeps_service_on_node =
+    // A folder that a service uses appears as a placement constraint, which is named by its path.
+    let is_used_by_service =
         placement_constraints_on(status, node).any(|constraint| constraint.name == name);
-    if keeps_service_on_node || volumes::on(status, &node.id).any(|volume| volume.name == name) {
+    if is_used_by_service || volumes::on(status, &node.id).any(|volume| volume.name == name) {
         return Ok(());
     }
 
     // The status does not list the folders of removed services. But the cluster refuses a removal
-    // that would lose such a folder, so test the removal without this `--abandon`.
+    // that would lose such a folder. So make a dry run (`check_all`) without this `--abandon`.
     let mut remaining_writes = removal.to_vec();
     remaining_writes.retain(|op| !matches!(op, Op::PathAbandon(item) if item.path == name));
     let is_flag_unnecessary = client.check_all(&remaining_writes).await.is_ok();

@@ -120,13 +120,11 @@ pub async fn issue(
     let (identity, addresses) = identity::issue(&target, &mut session.client, &name).await?;
     // Read the status again. A node that had just started may not have known its cluster's name and
     // id the first time, but it does once it has issued a certificate.
-    let cluster = session.client.status(true).await.context(identity::CANNOT_ISSUE)?;
+    let status = session.client.status(true).await.context(identity::CANNOT_ISSUE)?;
     let known_addresses = session.client.addresses();
 
-    // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the
-    // other files, too.
     // Seeds are fallback addresses, for when no known manager answers.
-    target.write_seeds(cluster.seeds.as_slice())?;
+    target.write_seeds(status.seeds.as_slice())?;
     target.write_identity(&identity)?;
     // Over a node's local socket, this command has no addresses of its own, so use those that the
     // node has reported.
@@ -135,14 +133,17 @@ pub async fn issue(
     } else {
         &known_addresses
     })?;
+    // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the
+    // other files, too.
     if target.cluster()?.is_none() {
-        // Copy the provider from the current folder, which is unrelated if a socket is used.
-        let provider =
-            if session.context.socket.is_some() { None } else { session.context.cluster()? }
-                .map(|file| file.provider);
+        // Copy the provider's name from the current folder. With `--socket`, the current folder may
+        // belong to another cluster, so leave the name empty.
+        let current =
+            if session.context.socket.is_some() { None } else { session.context.cluster()? };
+        let provider = current.map(|file| file.provider);
         target.write_cluster(&ClusterFile {
-            id: cluster.cluster_id,
-            name: cluster.cluster.clone(),
+            id: status.cluster_id,
+            name: status.cluster.clone(),
             provider: provider.unwrap_or_default(),
         })?;
     }
@@ -150,13 +151,13 @@ pub async fn issue(
     let path = target.folder.display();
     if session.out.json {
         session.out.document(
-            &serde_json::json!({ "folder": path.to_string(), "cluster": cluster.cluster }),
+            &serde_json::json!({ "folder": path.to_string(), "cluster": status.cluster }),
         )?;
     } else {
         session.out.say(format!(
             "{path} administers cluster {}: `disco --dir {path} status`; keep its .disco as \
              secret as a password; `disco ca ls` shows its name",
-            cluster.cluster
+            status.cluster
         ));
     }
     Ok(Exit::Done)

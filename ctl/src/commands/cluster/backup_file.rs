@@ -37,10 +37,10 @@ use std::{
 /// The passphrase must be long, because an attacker who has the file can try any number of
 /// passphrases.
 const PASSPHRASE_BYTES_MIN: usize = 12;
-const PIECE_MAX: Duration = Duration::from_secs(60);
+const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const CANNOT: &str = "cannot store the cluster backup";
-const KEEP_IT: &str = "keep the passphrase, and the key of a bucket, outside of the cluster: \
+const CANNOT_STORE: &str = "cannot store the cluster backup";
+const KEEP_PASSPHRASE_ADVICE: &str = "keep the passphrase, and the key of a bucket, outside of the cluster: \
                        `disco restore` needs them";
 
 /// Runs `disco backup`: sets the passphrase of the cluster backup, and waits until the leader has
@@ -50,19 +50,22 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     if let Some(file) = file {
         return write_file(session, file).await;
     }
-    let status = session.client.status(false).await.context(CANNOT)?;
+    let status = session.client.status(false).await.context(CANNOT_STORE)?;
+    // `cluster_backup` is the state of the automatic upload. Old releases leave it empty.
     if status.cluster_backup.is_empty() {
         return Err(Failure::negative(
             "this cluster's release can only write its backup to a file",
         )
         .hint("run `disco backup FILE`"));
     }
-    if status.cluster_backup == UploadState::NoPlace.as_str() {
-        return Err(Failure::negative(CANNOT)
+    let lacks_destination = status.cluster_backup == UploadState::NoPlace.as_str();
+    if lacks_destination {
+        // The "first project" is the unnamed default project of the cluster.
+        return Err(Failure::negative(CANNOT_STORE)
             .because("the cluster has no backup destination")
             .hint(
                 "add `cluster.backups({ to: \"s3://BUCKET\" })` to the first project's cluster.js, \
-                   or run `disco backup FILE`",
+                 or run `disco backup FILE`",
             ));
     }
     let passphrase = new_passphrase(session.out).await?;
@@ -71,7 +74,7 @@ pub async fn run(mut session: ClusterSession, file: Option<&str>) -> Result<Exit
     until_stored(&mut session.client, session.out).await.map_err(|failure| {
         failure.hint("the passphrase is set, and the cluster tries again every minute")
     })?;
-    session.changed(&reply, format!("the cluster backup is stored; {KEEP_IT}"))
+    session.changed(&reply, format!("the cluster backup is stored; {KEEP_PASSPHRASE_ADVICE}"))
 }
 
 /// Asks for a passphrase on a terminal if the cluster has none. Call this after an administrator
@@ -88,7 +91,7 @@ pub(in crate::commands) async fn offer_passphrase(client: &mut Client, out: Out)
         );
         let set = async { set_passphrase(client, out, new_passphrase(out).await?).await };
         match set.await {
-            Ok(_) => return out.say(KEEP_IT),
+            Ok(_) => return out.say(KEEP_PASSPHRASE_ADVICE),
             Err(failure) => out.say(format!("no passphrase is set: {}", failure.what())),
         }
     }
@@ -105,7 +108,8 @@ async fn confirm_change(client: &mut Client, out: Out, passphrase: &[u8]) -> Res
         return Ok(());
     }
 
-    // The first piece of a backup has the header, which only the current passphrase opens.
+    // Begin to download a backup, at any log index (0). Its first piece has the encryption header,
+    // which only the current passphrase opens.
     let what = "cannot compare the passphrase with the current one";
     let mut pieces = match client.backup(0).await {
         // The cluster has no passphrase yet.
@@ -114,7 +118,7 @@ async fn confirm_change(client: &mut Client, out: Out, passphrase: &[u8]) -> Res
         Err(CallError::Refused { coded, .. }) if coded.code == "invalid" => return Ok(()),
         other => other.context(what)?,
     };
-    let first = match proto::with_timeout(PIECE_MAX, pieces.message()).await {
+    let first = match proto::with_timeout(PIECE_TIMEOUT, pieces.message()).await {
         Some(Ok(Some(piece))) => piece.data,
         Some(Err(status)) => return Err(Failure::negative(what).because_of(&status)),
         _ => return Err(Failure::negative(what).because("the node does not answer any more")),
@@ -178,7 +182,7 @@ pub(in crate::commands) async fn until_stored(
     let mut watch = StatusWatch::default();
     let mut has_announced = false;
     loop {
-        let status = watch.next(client).await.context(CANNOT)?;
+        let status = watch.next(client).await.context(CANNOT_STORE)?;
         if status.cluster_backup != UploadState::Pending.as_str() {
             let mut problems =
                 status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
@@ -238,7 +242,7 @@ async fn write_file(mut session: ClusterSession, file: &str) -> Result<Exit, Fai
     let failed = |reason: &str| Failure::negative(what.as_str()).because(reason);
     let mut bytes = Vec::new();
     while bytes.len() <= BACKUP_BYTES_MAX {
-        let piece = proto::with_timeout(PIECE_MAX, pieces.message())
+        let piece = proto::with_timeout(PIECE_TIMEOUT, pieces.message())
             .await
             .ok_or_else(|| failed("the node does not answer any more"))?;
         let Some(piece) = piece.map_err(|status| failed(status.message()))? else { break };

@@ -1,12 +1,7 @@
-//! `disco ca`: manages who may administer the cluster (`admins.rs`, `connect.rs`). This file also
-//! implements `disco ca rotate`, which replaces the cluster's certificate authority (CA) while
-//! everything keeps running.
+//! `disco ca`: manages who may administer the cluster.
 //!
-//! A rotation has three stages. Nodes learn to trust the new CA ("introduced"), get certificates
-//! from it ("certifying"), and then start to use them. After that, the old CA is dropped. This
-//! command starts each stage, so that it can renew the administrator's certificate in the user's
-//! project folder in time. After an interruption, run the command again: it continues at the same
-//! stage.
+//! This file also implements `disco ca rotate`, which replaces the cluster's certificate authority
+//! (CA) while everything keeps running.
 
 use super::{admins, connect};
 use crate::{
@@ -26,7 +21,7 @@ use proto::{
 };
 use std::time::{Duration, Instant};
 
-const WHAT: &str = "cannot replace the certificate authority";
+const CANNOT_ROTATE: &str = "cannot replace the certificate authority";
 /// With `--force`, a node that is slow but not lost gets this much extra time for a stage.
 const SLOW_MAX: Duration = Duration::from_secs(60);
 
@@ -53,6 +48,8 @@ impl Wait {
     }
 }
 
+/// Runs a subcommand of `disco ca`. `issue` hands out a new certificate, either printed as one line
+/// of text for `disco connect` (`IssueLine`) or written into a folder (`IssueFolder`).
 pub async fn run(
     session: ClusterSession,
     spawner: &Spawner,
@@ -77,16 +74,16 @@ async fn rotate(
     wait: Wait,
     yes: bool,
 ) -> Result<Exit, Failure> {
-    let status = session.client.status(false).await.context(WHAT)?;
+    let status = session.client.status(false).await.context(CANNOT_ROTATE)?;
 
     // `status.ca` describes the rotation in progress. If there is none, start one.
     if status.ca.is_none() {
-        if trusts_two(&session)? {
+        if folder_trusts_two_cas(&session)? {
             // This folder trusts both an old and a new CA. So the cluster has finished a rotation,
             // but the command was interrupted before it updated the folder. Renewing the folder's
             // certificate drops the old CA. Do only that; the user can run the command again if
             // they want a second rotation.
-            certify(&mut session, spawner).await?;
+            renew_folder_certificate(&mut session, spawner).await?;
             let done = "the previous replacement is complete, and this folder now trusts only the \
                         new authority";
             return session.changed(
@@ -102,18 +99,18 @@ async fn rotate(
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
-        session.client.write(Op::CaRotate(v1::CaRotate {})).await.context(WHAT)?;
+        session.client.write(Op::CaRotate(v1::CaRotate {})).await.context(CANNOT_ROTATE)?;
     }
 
     let progress = Progress::new(session.out);
     progress.line("every manager has the new keys");
 
     // Take the cluster through the remaining stages. `index` is the last step's Raft log index.
-    let index = lead(&mut session, spawner, &progress, wait).await?;
+    let index = run_remaining_stages(&mut session, spawner, &progress, wait).await?;
 
     // Renew this folder's certificate once more. The new CA is the only one now, so the folder
     // stops trusting the old one.
-    certify(&mut session, spawner).await?;
+    renew_folder_certificate(&mut session, spawner).await?;
     session.changed(
         &v1::WriteReply { index, ..Default::default() },
         "only the new certificate authority is trusted now; run `disco ca issue DIR` for other \
@@ -122,7 +119,7 @@ async fn rotate(
 }
 
 /// Whether this folder still trusts an old CA in addition to the new one.
-fn trusts_two(session: &ClusterSession) -> Result<bool, Failure> {
+fn folder_trusts_two_cas(session: &ClusterSession) -> Result<bool, Failure> {
     if session.context.socket.is_some() {
         return Ok(false);
     }
@@ -140,7 +137,13 @@ fn trusts_two(session: &ClusterSession) -> Result<bool, Failure> {
 ///
 /// # Errors
 /// A request fails, or a node does not complete a stage in time and `--force` does not skip it.
-async fn lead(
+///
+/// # Stages
+/// Nodes first trust the new CA ("introduced"), then get certificates from it ("certifying"), and
+/// then use those. After that, the old CA is dropped. This command starts each stage, so that it
+/// can renew the user's own certificate while the old CA is still trusted. After an interruption,
+/// the command continues at the same stage.
+async fn run_remaining_stages(
     session: &mut ClusterSession,
     spawner: &Spawner,
     progress: &Progress,
@@ -152,7 +155,7 @@ async fn lead(
     let mut watch = StatusWatch::default();
 
     loop {
-        let status = watch.next(&mut session.client).await.context(WHAT)?;
+        let status = watch.next(&mut session.client).await.context(CANNOT_ROTATE)?;
 
         // `status.ca` is the rotation in progress. `waits_for` lists the nodes that have not
         // completed its current stage.
@@ -178,14 +181,15 @@ async fn lead(
                 "introduced" => progress.line("every node trusts the new authority"),
                 "certifying" => {
                     // Renew this folder's certificate too, while the old CA is still trusted.
-                    certify(session, spawner).await?;
+                    renew_folder_certificate(session, spawner).await?;
                     progress.line("every node has a new certificate, and so has this folder");
                 }
                 _ => progress.line("every node uses its new certificate"),
             }
 
             let advance = v1::CaAdvance { from: change.stage, force: !pending_names.is_empty() };
-            index = session.client.write(Op::CaAdvance(advance)).await.context(WHAT)?.index;
+            index =
+                session.client.write(Op::CaAdvance(advance)).await.context(CANNOT_ROTATE)?.index;
             stage_start = Instant::now();
             // Open a new stream, because the old one may still deliver a status from before this
             // step.
@@ -212,7 +216,10 @@ async fn lead(
 
 /// Gets a new certificate for this folder. It comes from the newest CA that has started issuing
 /// certificates.
-async fn certify(session: &mut ClusterSession, spawner: &Spawner) -> Result<(), Failure> {
+async fn renew_folder_certificate(
+    session: &mut ClusterSession,
+    spawner: &Spawner,
+) -> Result<(), Failure> {
     if session.context.socket.is_some() {
         return Ok(());
     }

@@ -112,36 +112,7 @@ pub async fn issue(
     // A node with an older release ignores the limits that it does not know. So check what the node
     // signed.
     let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| pki_failure(&e))?;
-    let permissions = match (&scope, &signed.subject) {
-        (AdminScope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
-        (AdminScope::Read, Subject::Read(_)) => {
-            "may read the cluster's status, events and metrics".to_owned()
-        }
-        (
-            AdminScope::Deploy(project, requested),
-            Subject::Deploy(_, signed_project, Some(permissions)),
-        ) if (project, requested) == (signed_project, permissions) => match permissions.words()[..]
-        {
-            [] => format!("may apply project {project}, with ordinary containers only"),
-            _ => format!(
-                "may apply project {project}, with the permissions {}",
-                permissions.words().join(", ")
-            ),
-        },
-        (AdminScope::Deploy(project, _), Subject::Deploy(_, signed_project, None))
-            if project == signed_project =>
-        {
-            session.out.say(
-                "warning: the cluster cannot limit this certificate before its upgrade is \
-                 finished: `disco upgrade`",
-            );
-            format!("may apply project {project}, which lets them run any program on your nodes")
-        }
-        _ => {
-            return Err(Failure::negative(CANNOT_ISSUE)
-                .because("the node that answered runs an older release; upgrade it first"));
-        }
-    };
+    let permissions = describe_permissions(session.out, &scope, &signed.subject)?;
 
     let status = session.client.status(true).await.context(CANNOT_ISSUE)?;
     if let AdminScope::Deploy(project, _) = &scope
@@ -183,6 +154,47 @@ pub async fn issue(
                 + "\n",
         )
         .map(|()| Exit::Done)
+}
+
+/// Describes what a new certificate for `subject` permits, in words like "administers the cluster".
+/// Fails if that differs from the requested `scope`. A deploy certificate that merely lacks the
+/// requested limits gets a warning.
+fn describe_permissions(
+    out: Out,
+    scope: &AdminScope,
+    subject: &Subject,
+) -> Result<String, Failure> {
+    let permissions = match (scope, subject) {
+        (AdminScope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
+        (AdminScope::Read, Subject::Read(_)) => {
+            "may read the cluster's status, events and metrics".to_owned()
+        }
+        (
+            AdminScope::Deploy(project, requested),
+            Subject::Deploy(_, signed_project, Some(permissions)),
+        ) if (project, requested) == (signed_project, permissions) => match permissions.words()[..]
+        {
+            [] => format!("may apply project {project}, with ordinary containers only"),
+            _ => format!(
+                "may apply project {project}, with the permissions {}",
+                permissions.words().join(", ")
+            ),
+        },
+        (AdminScope::Deploy(project, _), Subject::Deploy(_, signed_project, None))
+            if project == signed_project =>
+        {
+            out.say(
+                "warning: the cluster cannot limit this certificate before its upgrade is \
+                 finished: `disco upgrade`",
+            );
+            format!("may apply project {project}, which lets them run any program on your nodes")
+        }
+        _ => {
+            return Err(Failure::negative(CANNOT_ISSUE)
+                .because("the node that answered runs an older release; upgrade it first"));
+        }
+    };
+    Ok(permissions)
 }
 
 /// Reads the access line that `disco ca issue -` has printed from `file`, or from standard input if

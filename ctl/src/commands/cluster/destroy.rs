@@ -35,51 +35,9 @@ pub async fn run(
     let mut project = Project::open(context.clone(), out, spawner, site_of)?;
     let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
 
-    // Show what will be deleted and what keeps running, and ask for confirmation.
     let mut leftovers = Vec::new();
     if let Some(name) = &name {
-        let status = project
-            .status(TimeLimits {
-                if_reachable: Duration::from_secs(5),
-                if_unreachable: Duration::from_secs(1),
-            })
-            .await;
-        // Continue without a status if necessary: there may be no leader, or this folder may never
-        // have received a certificate.
-        let status = status.ok().flatten();
-        let data = status.as_ref().map_or_else(
-            || {
-                "all data, with all volumes (the cluster does not answer, so their names are \
-                 unknown)"
-                    .into()
-            },
-            all_data,
-        );
-
-        leftovers = runs_on(&mut project, status.as_ref())?;
-        leftovers.iter().for_each(|line| out.say(line));
-        if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
-            let names: Vec<&str> = status.images.iter().map(|image| image.name.as_str()).collect();
-            out.say(format!(
-                "warning: the backup destination may lack these images and files, so keep their \
-                 sources for a restore: {}",
-                plain(&names.join(", "))
-            ));
-            if !yes {
-                out.say("answer no and run `disco status` to see why they are not stored yet");
-            }
-        }
-
-        let disks = project.backend()?.data_disks(&context)?.join(", ");
-        let disks =
-            if disks.is_empty() { disks } else { format!(", including the data on {disks}") };
-        let question = format!(
-            "Destroy cluster `{name}` in {}, every instance and {data}{disks}?",
-            context.folder.display()
-        );
-        if !ask(out, yes, &question).await? {
-            return Err(Failure::negative("nothing was destroyed"));
-        }
+        leftovers = confirm(&mut project, &context, out, name, yes).await?;
     }
 
     // Run the hook in client.js while the machines still exist.
@@ -114,9 +72,65 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
+/// Shows what destroying the cluster `name` deletes, and asks for confirmation unless `yes` is set.
+/// Returns a message for each node that will keep running.
+async fn confirm(
+    project: &mut Project,
+    context: &Context,
+    out: Out,
+    name: &str,
+    yes: bool,
+) -> Result<Vec<String>, Failure> {
+    let status = project
+        .status(TimeLimits {
+            if_reachable: Duration::from_secs(5),
+            if_unreachable: Duration::from_secs(1),
+        })
+        .await;
+    // Continue without a status if necessary: there may be no leader, or this folder may never
+    // have received a certificate.
+    let status = status.ok().flatten();
+    let data = status.as_ref().map_or_else(
+        || {
+            "all data, with all volumes (the cluster does not answer, so their names are \
+             unknown)"
+                .into()
+        },
+        all_data,
+    );
+
+    let leftovers = nodes_left_running(project, status.as_ref())?;
+    leftovers.iter().for_each(|line| out.say(line));
+    if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
+        let names: Vec<&str> = status.images.iter().map(|image| image.name.as_str()).collect();
+        out.say(format!(
+            "warning: the backup destination may lack these images and files, so keep their \
+             sources for a restore: {}",
+            plain(&names.join(", "))
+        ));
+        if !yes {
+            out.say("answer no and run `disco status` to see why they are not stored yet");
+        }
+    }
+
+    let disks = project.backend()?.data_disks(context)?.join(", ");
+    let disks = if disks.is_empty() { disks } else { format!(", including the data on {disks}") };
+    let question = format!(
+        "Destroy cluster `{name}` in {}, every instance and {data}{disks}?",
+        context.folder.display()
+    );
+    if !ask(out, yes, &question).await? {
+        return Err(Failure::negative("nothing was destroyed"));
+    }
+    Ok(leftovers)
+}
+
 /// Returns one message for each node that will keep running after `disco destroy`, because it was
 /// not installed from this folder. Without a `status`, the list is empty.
-fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<String>, Failure> {
+fn nodes_left_running(
+    project: &mut Project,
+    status: Option<&v1::Status>,
+) -> Result<Vec<String>, Failure> {
     let provider = project.backend()?;
     let mut messages = Vec::new();
     let may_run = |node: &&v1::Node| !(node.is(NodeState::Left) || node.is(NodeState::Lost));

@@ -33,7 +33,7 @@ const VERSION: &str = env!("DISCO_VERSION");
 const REHEARSAL_MAX: Duration = Duration::from_secs(10);
 /// The code prefixes of problems whose text comes only from Disco or the provider, and is therefore
 /// safe to print.
-const OWN_WORDS: [&str; 8] =
+const SAFE_CODE_PREFIXES: [&str; 8] =
     ["no_leader", "node_", "leader_", "writes_", "second_", "too_few_", "ca_", "disk"];
 /// An environment variable with one of these in its name is a secret, if its value has at least
 /// `SECRET_BYTES_MIN` bytes.
@@ -56,14 +56,16 @@ struct Node {
     kernel: Option<String>,
 }
 
-/// Runs `disco doctor`: checks the cluster's nodes if there is a cluster, and the provider if there
-/// is a client.js. Prints the findings with secrets redacted, and exits with a failure code if one
-/// of them is an error.
+/// Runs `disco doctor`. Prints the findings with secrets redacted, and exits with a failure code if
+/// one of them is an error.
+///
+/// Checks the nodes if there is a cluster. Also checks the provider of the machines, such as AWS,
+/// if the folder has the setup script client.js, which chooses that provider.
 pub async fn run(global: &GlobalFlags, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let mut diagnosis = Diagnosis::default();
-    // A folder gets its certificate from the first node. Until then, the bootstrap has not got far
-    // enough.
+    // There is a cluster to ask if `--socket` names a local node, or if `disco bootstrap` has got
+    // far enough to store a certificate in the folder.
     let has_cluster = context.socket.is_some() || !matches!(context.identity(), Ok(None));
     let mut cluster_answers = false;
     if has_cluster {
@@ -158,18 +160,12 @@ impl Diagnosis {
     /// if the cluster does not answer.
     async fn of_cluster(&mut self, context: &Context, spawner: &Spawner) -> Result<(), Failure> {
         let mut client = Client::open(context, spawner)?;
-        let status = match client.status(false).await {
-            Ok(status) => status,
-            // Without a leader, a node's own view says why there is none.
-            Err(error) => client
-                .status(true)
-                .await
-                .map_err(|_| error.failure("the cluster does not answer"))?,
-        };
+        let status = status_even_if_stale(&mut client).await?;
         let requested_at_ms = now_ms();
         let usage = client.usage().await.context("cannot ask the nodes")?;
         self.findings.extend(problems(&status));
         self.findings.extend(machines(&status, &usage, &(requested_at_ms..=now_ms())));
+        // The ports are probed from outside. With `--socket`, this machine is a node itself.
         if context.socket.is_none() {
             self.findings.extend(super::doctor_ports::check(&status, &usage, spawner).await);
         }
@@ -179,6 +175,7 @@ impl Diagnosis {
                 .iter()
                 .find(|node_usage| node_usage.node == node.id && node_usage.answered);
             let version = if node_usage.is_some() {
+                // The empty string stands for a binary's digest, which is not needed here.
                 program_status(&mut client, node, "").await.ok().map(|reply| reply.version)
             } else {
                 None
@@ -237,6 +234,17 @@ impl Diagnosis {
     }
 }
 
+/// Reads the status from the leader. If that fails, reads a node's own copy of the status, which
+/// says why there is no leader.
+async fn status_even_if_stale(client: &mut Client) -> Result<v1::Status, Failure> {
+    match client.status(false).await {
+        Ok(status) => Ok(status),
+        Err(error) => {
+            client.status(true).await.map_err(|_| error.failure("the cluster does not answer"))
+        }
+    }
+}
+
 fn severity(finding: &Finding) -> &'static str {
     if finding.stops { "error" } else { "warning" }
 }
@@ -266,53 +274,63 @@ fn secrets(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
 /// problem's text is shown only if it cannot quote the user's programs.
 fn problems(status: &v1::Status) -> Vec<Finding> {
     let finding = |index: usize| {
-        let coded = status.problem_codes.get(index);
-        let listed_code =
-            Problem::CODES.iter().find(|(code, _)| coded.is_some_and(|coded| coded.code == *code));
-        let code = listed_code.map_or("unknown", |(code, _)| *code);
-
-        // If the text may quote the user's programs, name only the problem's subject.
-        let failure = if OWN_WORDS.iter().any(|prefix| code.starts_with(prefix)) {
-            Failure::negative(crate::render::restart_advice::problem_text(status, index)).hint(match code {
-                "no_leader" => {
-                    "start or restart the missing managers; if they are lost for good, `disco recover` \
-                     continues without them"
-                }
-                "node_lost" => {
-                    "start or restart its machine, which keeps its data; only if it will not \
-                     return, remove the node with `disco node rm`"
-                }
-                "node_disk_slow" => {
-                    "replace the disk, or make another node a manager with `disco node promote`"
-                }
-                _ => {
-                    "do what the message says; `disco events` and `disco top --since 12h` show what \
-                     happened before"
-                }
-            })
+        let code = known_code(status, index).unwrap_or("unknown");
+        let is_safe_to_print = SAFE_CODE_PREFIXES.iter().any(|prefix| code.starts_with(prefix));
+        let failure = if is_safe_to_print {
+            Failure::negative(crate::render::restart_advice::problem_text(status, index))
+                .hint(hint_for(code))
         } else {
-            let subject = coded.iter().flat_map(|coded| &coded.fields).find_map(|field| {
-                match (field.name.as_str(), &field.value) {
-                    (
-                        "service" | "volume" | "project",
-                        Some(v1::coded_field::Value::Text(name)),
-                    ) => Some(format!("{} {name}", field.name)),
-                    _ => None,
-                }
-            });
-            Failure::negative(format!(
-                "{} has a problem",
-                subject.as_deref().unwrap_or("the cluster")
-            ))
-            .hint(
-                "`disco status` shows the cause and the fix; it may quote output of your programs, \
-                 so read it before you share it",
-            )
+            failure_without_text(status, index)
         };
         Finding::stop(code, failure)
     };
 
     (0..status.problems.len()).map(finding).collect()
+}
+
+/// Returns the code of the problem at `index`, if this release knows that code.
+fn known_code(status: &v1::Status, index: usize) -> Option<&'static str> {
+    let reported = status.problem_codes.get(index)?;
+    Problem::CODES.iter().map(|(code, _)| *code).find(|code| reported.code == *code)
+}
+
+/// Returns the advice for a problem with this `code`.
+fn hint_for(code: &str) -> &'static str {
+    match code {
+        "no_leader" => {
+            "start or restart the missing managers; if they are lost for good, `disco recover` \
+             continues without them"
+        }
+        "node_lost" => {
+            "start or restart its machine, which keeps its data; only if it will not \
+             return, remove the node with `disco node rm`"
+        }
+        "node_disk_slow" => {
+            "replace the disk, or make another node a manager with `disco node promote`"
+        }
+        _ => {
+            "do what the message says; `disco events` and `disco top --since 12h` show what \
+             happened before"
+        }
+    }
+}
+
+/// Describes the problem at `index` only by the service, volume or project that it concerns.
+fn failure_without_text(status: &v1::Status, index: usize) -> Failure {
+    let coded = status.problem_codes.get(index);
+    let subject = coded.iter().flat_map(|coded| &coded.fields).find_map(|field| {
+        match (field.name.as_str(), &field.value) {
+            ("service" | "volume" | "project", Some(v1::coded_field::Value::Text(name))) => {
+                Some(format!("{} {name}", field.name))
+            }
+            _ => None,
+        }
+    });
+    Failure::negative(format!("{} has a problem", subject.as_deref().unwrap_or("the cluster")))
+        .hint(
+            "`disco status` shows the cause and the fix; it may quote output of your programs, \
+             so read it before you share it",
+        )
 }
 
 /// Checks the machine of each live node. `request_span_ms` spans the local time of the request for

@@ -99,39 +99,28 @@ fn expected(
 ) -> BTreeMap<u16, Expected> {
     let mut ports = BTreeMap::new();
     for service in &status.services {
-        let is_udp = |container_port: u32| {
-            service.ports.iter().any(|port| port.port == container_port)
-                && service
-                    .ports
-                    .iter()
-                    .filter(|port| port.port == container_port)
-                    .all(|port| port.protocol == "udp")
-        };
-
-        for task in
-            service.tasks.iter().filter(|task| task.node == node.id && task.is(TaskState::Running))
-        {
-            // Skip UDP ports, and those that are bound to another address than the task's own
-            // (`ports_at`).
-            for (_, port) in task.ports.iter().filter(|(container_port, _)| {
-                !task.ports_at.contains_key(container_port) && !is_udp(**container_port)
-            }) {
-                let is_public = status
-                    .open_ports
-                    .iter()
-                    .flat_map(|open| &open.ports)
-                    .any(|open| open.port == *port);
-                let expectation = if is_public {
+        let runs_here = |task: &&v1::Task| task.node == node.id && task.is(TaskState::Running);
+        for task in service.tasks.iter().filter(runs_here) {
+            for (container_port, host_port) in &task.ports {
+                // `ports_at` lists the ports that are open at another address than the node's.
+                if task.ports_at.contains_key(container_port)
+                    || is_udp_only(service, *container_port)
+                {
+                    continue;
+                }
+                let Ok(port) = u16::try_from(*host_port) else { continue };
+                let expectation = if is_declared_public(status, *host_port) {
                     Expected::Open(format!("service {}", service.name))
                 } else {
                     Expected::Closed(service.name.clone())
                 };
-                ports.extend(u16::try_from(*port).ok().map(|port| (port, expectation)));
+                ports.insert(port, expectation);
             }
         }
     }
 
-    // The HTTP and HTTPS ports of the ingress must be reachable too.
+    // The HTTP and HTTPS ports of the ingress must be reachable too, because public domain names
+    // lead there.
     let ingress = usage
         .nodes
         .iter()
@@ -142,6 +131,17 @@ fn expected(
         Some((address.rsplit_once(':')?.1.parse().ok()?, Expected::Open("a public name".into())))
     }));
     ports
+}
+
+/// Whether `service` declares this port, and only for UDP.
+fn is_udp_only(service: &v1::Service, container_port: u32) -> bool {
+    let declared = || service.ports.iter().filter(|it| it.port == container_port);
+    declared().next().is_some() && declared().all(|it| it.protocol == "udp")
+}
+
+/// Whether the cluster opens this port of its nodes to the outside.
+fn is_declared_public(status: &v1::Status, host_port: u32) -> bool {
+    status.open_ports.iter().flat_map(|list| &list.ports).any(|it| it.port == host_port)
 }
 
 /// Returns a finding if the outcome of a connection attempt (`answers`) contradicts `expected`.

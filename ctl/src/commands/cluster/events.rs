@@ -19,16 +19,18 @@ use proto::v1::{self, read_reply, read_request};
 use std::io::{self, IsTerminal as _};
 use time::UtcOffset;
 
-const CANNOT: &str = "cannot show the events";
+const CANNOT_SHOW: &str = "cannot show the events";
 /// All that a cluster keeps.
 const PAGE: u32 = (limits::EVENTS_KEPT + limits::OLDER_EVENTS_KEPT) as u32;
 
-fn question(after: u64) -> read_request::Query {
+fn events_after(after: u64) -> read_request::Query {
     read_request::Query::Events(v1::EventsQuery { after, limit: PAGE })
 }
 
 /// Runs `disco events`: prints the events of this folder's project and of the cluster itself, or
 /// with `all` those of every project. With `follow`, keeps printing new events.
+///
+/// With `stale`, a node may answer from its own copy of the state instead of asking the leader.
 pub async fn run(
     mut session: ClusterSession,
     all: bool,
@@ -37,19 +39,20 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let project = if all { None } else { Some(session.project()?) };
     let mut last_id = 0;
-    let answer = session.client.read(stale, question(last_id)).await.context(CANNOT)?;
+    let answer = session.client.read(stale, events_after(last_id)).await.context(CANNOT_SHOW)?;
     print(&session, project.as_ref(), answer, &mut last_id)?;
     if !follow {
         return Ok(Exit::Done);
     }
-    let mut watcher = Watcher::new(stale, question(last_id)).after_first_answer();
+    // The cluster has answered once, so the watcher retries without a time limit.
+    let mut watcher = Watcher::new(stale, events_after(last_id)).after_first_answer();
     loop {
-        let answer = watcher.next(&mut session.client, session.out).await.context(CANNOT)?;
+        let answer = watcher.next(&mut session.client, session.out).await.context(CANNOT_SHOW)?;
         let event_count = print(&session, project.as_ref(), answer, &mut last_id)?;
         // Each answer contains the events that follow the id in the request. Renew the request
         // with a later id before the answers grow long.
         if event_count >= limits::EVENTS_KEPT / 2 {
-            watcher.ask(question(last_id));
+            watcher.ask(events_after(last_id));
         }
     }
 }
@@ -67,7 +70,7 @@ fn print(
 ) -> Result<usize, Failure> {
     let read_reply::Result::Events(v1::Events { events }) = answer else {
         // The cluster has answered with something other than a list of events.
-        return Err(mismatched().failure(CANNOT));
+        return Err(mismatched().failure(CANNOT_SHOW));
     };
     // One exception: the cluster's main project (`is_first`) configures which other projects are
     // deployed from git. So it also sees the events about those deploys.

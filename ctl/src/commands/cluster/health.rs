@@ -29,7 +29,7 @@ use tonic::{Request, Response, Status, codegen::Service as _};
 
 /// How often to read the cluster's status. Callers get the newest result at once, so more callers
 /// do not put more load on the cluster.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 64;
 const STREAMS_MAX: u32 = 64;
 const REQUEST_BYTES_MAX: usize = 1024;
@@ -39,7 +39,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The newest status. `None`: no leader has answered.
 #[derive(Clone)]
-struct Newest(Arc<Mutex<Option<v1::Status>>>);
+struct LatestStatus(Arc<Mutex<Option<v1::Status>>>);
 
 /// Answers gRPC health checks on `listener` until the process ends. The answers come from a copy of
 /// the cluster's status that is refreshed every second.
@@ -48,7 +48,7 @@ pub async fn serve(
     spawner: &Spawner,
     session: &Mutex<ClusterSession>,
 ) {
-    let newest = Newest(Arc::new(Mutex::new(look(session).await)));
+    let newest = LatestStatus(Arc::new(Mutex::new(read_status(session).await)));
     let server = HealthServer::new(newest.clone()).max_decoding_message_size(REQUEST_BYTES_MAX);
     let mut http = http2::Builder::new(spawner.clone());
     http.timer(SmolTimer).max_concurrent_streams(STREAMS_MAX).keep_alive_interval(SILENCE_MAX);
@@ -76,8 +76,8 @@ pub async fn serve(
 
     let polling = async {
         loop {
-            Timer::after(LOOK_EVERY).await;
-            let status = look(session).await;
+            Timer::after(POLL_INTERVAL).await;
+            let status = read_status(session).await;
             *newest.0.lock().await = status;
         }
     };
@@ -86,35 +86,38 @@ pub async fn serve(
 }
 
 /// Reads the cluster's status from the leader. Returns `None` if that fails.
-async fn look(session: &Mutex<ClusterSession>) -> Option<v1::Status> {
+async fn read_status(session: &Mutex<ClusterSession>) -> Option<v1::Status> {
     let mut session = session.lock().await;
     let status = session.client.status(false).await.ok()?;
     session.remember(&status).await;
     Some(status)
 }
 
-impl Newest {
+impl LatestStatus {
     /// Returns the health of the service `name`, which is serving if it has a healthy task. An
     /// empty name stands for the whole cluster.
     async fn of(&self, name: &str) -> ServingStatus {
         let serving = |is_serving| {
             if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
         };
-        match (&*self.0.lock().await, name) {
-            (status, "") => serving(status.as_ref().is_some_and(healthy)),
-            // Tasks keep running when there is no leader, so the service may still work.
-            (None, _) => ServingStatus::Unknown,
-            (Some(status), name) => {
-                let service = status.services.iter().find(|service| service.name == name);
-                service
-                    .map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0))
-            }
+        let status_from_leader = self.0.lock().await;
+        if name.is_empty() {
+            return serving(status_from_leader.as_ref().is_some_and(healthy));
+        }
+        let Some(status) = &*status_from_leader else {
+            // No leader has answered. Tasks keep running without one, so the service may still
+            // work.
+            return ServingStatus::Unknown;
+        };
+        match status.services.iter().find(|service| service.name == name) {
+            Some(service) => serving(service.healthy > 0),
+            None => ServingStatus::ServiceUnknown,
         }
     }
 }
 
 #[tonic::async_trait]
-impl Health for Newest {
+impl Health for LatestStatus {
     type WatchStream = stream::Boxed<Result<HealthCheckResponse, Status>>;
 
     async fn check(
@@ -145,7 +148,7 @@ impl Health for Newest {
                             (newest, name, Some(status)),
                         ));
                     }
-                    Timer::after(LOOK_EVERY).await;
+                    Timer::after(POLL_INTERVAL).await;
                 }
             },
         );

@@ -18,10 +18,10 @@ use std::{
 
 /// How often a screen that stays open asks again.
 pub(super) const REFRESH: Duration = Duration::from_secs(10);
-const ANSWER_MAX: Duration = Duration::from_secs(5);
-const LOOKUP_MAX: Duration = Duration::from_millis(500);
+const FORECAST_TIMEOUT: Duration = Duration::from_secs(5);
+const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Each lookup takes a thread.
-const LOOKUPS_MAX: usize = 64;
+const DNS_THREADS_MAX: usize = 64;
 
 /// Returns the notes for `disco status` about what the loss of a node would break. A cluster with a
 /// single node gets none.
@@ -29,7 +29,7 @@ pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<Strin
     if status.nodes.len() < 2 {
         return Vec::new();
     }
-    match proto::with_timeout(ANSWER_MAX, ask(client, status, None)).await {
+    match proto::with_timeout(FORECAST_TIMEOUT, ask(client, status, None)).await {
         Some(forecasts) => {
             forecasts.map(|forecasts| losses::notes(status, &forecasts)).unwrap_or_default()
         }
@@ -39,12 +39,11 @@ pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<Strin
     }
 }
 
-/// Asks the leader what the loss of `node` would break, or that of each node if `node` is `None`.
-/// Adds whether the public DNS names in each forecast point to the lost node, to surviving nodes,
-/// or to both.
+/// Asks the leader what would break if `node` failed, or for one such forecast for each node if
+/// `node` is `None`. Adds where the public domain names in each forecast point.
 ///
-/// Returns `None` if no leader answers, the leader runs an earlier release, or this certificate may
-/// not ask.
+/// Returns `None` if no leader answers, the leader runs an earlier release, or the user lacks the
+/// permission.
 pub(super) async fn ask(
     client: &mut Client,
     status: &v1::Status,
@@ -71,47 +70,59 @@ pub(super) async fn ask(
         );
     }
     let resolved = look_up(hosts.values().chain(names).cloned().collect()).await;
-    let relation_to = |name: &String, lost_id: &str| {
-        let leads_to = |node: &&v1::Node| match (resolved.get(name), resolved.get(&hosts[&node.id]))
+    let points_to =
+        |name: &String, node: &v1::Node| match (resolved.get(name), resolved.get(&hosts[&node.id]))
         {
-            (Some(name_ips), Some(node_ips)) => !BTreeSet::is_disjoint(name_ips, node_ips),
+            (Some(name_ips), Some(node_ips)) => !name_ips.is_disjoint(node_ips),
             _ => false,
         };
-        let targets: Vec<&v1::Node> = status.nodes.iter().filter(leads_to).collect();
-        let survives =
-            |node: &&v1::Node| node.id != lost_id && !node.is(proto::states::NodeState::Lost);
-        match (targets.iter().any(|node| node.id == lost_id), targets.iter().any(survives)) {
-            (true, false) => DnsTarget::OnlyThisNode,
-            (true, true) => DnsTarget::AlsoHere,
-            (false, true) => DnsTarget::Elsewhere,
-            (false, false) => DnsTarget::Unknown,
-        }
-    };
 
     let mut losses = Vec::new();
     for forecast in forecasts {
-        let lost_id = forecast.node.to_string();
-        let names =
-            forecast.fixed_names.iter().map(|name| (name.clone(), relation_to(name, &lost_id)));
+        let failing_id = forecast.node.to_string();
+        let names = forecast.fixed_names.iter().map(|name| {
+            (name.clone(), dns_target(status, &failing_id, |node| points_to(name, node)))
+        });
         losses.push(Loss { names: names.collect(), forecast });
     }
     Some(losses)
 }
 
-/// Resolves the hosts concurrently, and omits those that are not resolved in time.
+/// Says whether a domain name would still work if the node `failing_id` failed. `points_to` tells
+/// whether the name resolves to a given node.
+fn dns_target(
+    status: &v1::Status,
+    failing_id: &str,
+    points_to: impl Fn(&v1::Node) -> bool,
+) -> DnsTarget {
+    let targets = || status.nodes.iter().filter(|node| points_to(node));
+    let reaches_failing_node = targets().any(|node| node.id == failing_id);
+    // A node that is lost already cannot take over.
+    let reaches_survivor =
+        targets().any(|node| node.id != failing_id && !node.is(proto::states::NodeState::Lost));
+    match (reaches_failing_node, reaches_survivor) {
+        (true, false) => DnsTarget::OnlyThisNode,
+        (true, true) => DnsTarget::AlsoHere,
+        (false, true) => DnsTarget::Elsewhere,
+        (false, false) => DnsTarget::Unknown,
+    }
+}
+
+/// Resolves the hosts concurrently. Omits the names that are not resolved in time, and all names
+/// after the first `DNS_THREADS_MAX`.
 async fn look_up(hosts: Vec<String>) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut resolved = BTreeMap::new();
     let mut lookups = Vec::new();
     for host in hosts {
         if let Ok(ip) = host.parse::<IpAddr>() {
             resolved.insert(host, BTreeSet::from([ip]));
-        } else if lookups.len() < LOOKUPS_MAX {
+        } else if lookups.len() < DNS_THREADS_MAX {
             lookups.push((host.clone(), smol::unblock(move || (host, 0).to_socket_addrs())));
         }
     }
     let began = Instant::now();
     for (host, lookup) in lookups {
-        let time_left = LOOKUP_MAX.saturating_sub(began.elapsed());
+        let time_left = DNS_TIMEOUT.saturating_sub(began.elapsed());
         if let Some(Ok(addresses)) = proto::with_timeout(time_left, lookup).await {
             resolved.insert(host, addresses.map(|address| address.ip()).collect());
         }

@@ -6,7 +6,7 @@ use crate::{
     cluster::{access::logins, drain, mirrors},
     commands::{
         session::ClusterSession,
-        volumes::{failover, retire, ties},
+        volumes::{backup::is_alive, failover, retire, ties},
     },
     render::{json, status as screen, volumes},
     terminal::{
@@ -135,8 +135,10 @@ pub async fn id(
     let mut client = ClusterSession::open(&global, out, spawner)?.client;
     let id = match name_or_id {
         Some(name_or_id) => {
+            // Allow a stale status (`true`), so that this works without a leader.
             find(&client.status(true).await.context(what)?.nodes, name_or_id)?.id.clone()
         }
+        // An empty node id selects the node that answers.
         None => client.machine("", None).await.context(what)?.node,
     };
     if out.json { out.document(&json!({ "id": id })) } else { out.data(plain(&id) + "\n") }
@@ -240,102 +242,10 @@ async fn remove(
         }
     }
 
-    let is_alive = crate::commands::volumes::backup::is_alive;
-    let is_down = !is_alive(node);
-
-    // Refuse if a mirrored volume needs the node. A lost node's mirror is no longer needed once the
-    // volume's own node has continued alone.
-    let mirror_needs_node = |volume: &&v1::Volume| {
-        mirrors::is_on(volume, &node.id)
-            && (!is_down || volume.node == node.id || !mirrors::is_in(volume, MirrorState::Alone))
-    };
-    if let Some(volume) = status.volumes.iter().find(mirror_needs_node) {
-        let state = volumes::mirror(volume, &status).unwrap_or_default();
-        let hint = match is_down {
-            true => format!(
-                "wait for the volume's other node to take over, or promote that node with `disco \
-                 volume promote {} NODE`; `disco status` says more",
-                volume.name
-            ),
-            false => format!(
-                "`disco node drain {} --volumes` moves the volume, and waits until it is in sync",
-                node.name
-            ),
-        };
-        let because = format!("it is one of the two nodes of volume {} ({state})", volume.name);
-        return Err(Failure::negative(what).because(because).hint(hint));
-    }
-
-    // Refuse to discard a lost node's volume that could be restored from a backup.
-    if is_down
-        && let Some((volume, backups)) = volumes::on(&status, &node.id)
-            .find_map(|v| Some((v, volumes::newest_off_node_backup(v)?)))
-    {
-        let because = format!(
-            "volume {} can be restored from its backup on {}",
-            volume.name,
-            volumes::keeper_of(backups, &status)
-        );
-        let hint = format!(
-            "`disco node restore {}` does this for all its volumes, and `disco volume rm {}` puts \
-             the volume into the trash",
-            node.name, volume.name
-        );
-        return Err(Failure::negative(what).because(because).hint(hint));
-    }
-
-    // Refuse if the node holds a backup that is still needed. The cluster checks this too, but
-    // gives no hint, and earlier releases check only after removing the node's volumes.
-    let is_lost = |id: &str| {
-        id != node.id
-            && !status
-                .nodes
-                .iter()
-                .any(|other| other.id == id && (is_alive(other) || other.cannot_be_called))
-    };
-    let backup_needs_node = |volume: &&v1::Volume| {
-        is_lost(&volume.node)
-            && volumes::newest_off_node_backup(volume)
-                .is_some_and(|backups| backups.node == node.id)
-    };
-
-    // The newest backup of a volume is needed if the volume's own node is lost.
-    if let Some(volume) = status.volumes.iter().find(backup_needs_node) {
-        let because =
-            format!("it has the newest backup of volume {}, whose node is lost", volume.name);
-        let hint = match (&volume.disk, status.nodes.iter().find(|lost| lost.id == volume.node)) {
-            (Some(_), Some(lost)) => {
-                format!(
-                    "the volume's disk is intact: `disco node rm {}` or `disco scale` lets it \
-                     move; then try again",
-                    lost.name
-                )
-            }
-            (Some(_), None) => "the volume's disk is intact: `disco scale` lets it move to a new \
-                                machine; then try again"
-                .to_owned(),
-            (None, _) => {
-                format!(
-                    "`disco volume restore {0}` restores that backup, and `disco volume rm {0}` \
-                     puts the volume into the trash",
-                    volume.name
-                )
-            }
-        };
-        return Err(Failure::negative(what).because(because).hint(hint));
-    }
-    if let Some(volume) = status.volumes.iter().find(|volume| {
-        volumes::backup_before_data_loss(volume).is_some_and(|held| held.place.node == node.id)
-    }) {
-        let because =
-            format!("it has the last backup of the data that volume {} has lost", volume.name);
-        let hint = format!(
-            "restore that data if you need it, as `disco status` says; then run `disco volume \
-             backup {} --accept`",
-            volume.name
-        );
-        return Err(Failure::negative(what).because(because).hint(hint));
-    }
+    check_no_mirror_needs(&status, node, &what)?;
+    check_no_volume_is_restorable(&status, node, &what)?;
+    check_has_no_backup_of_lost_volume(&status, node, &what)?;
+    check_has_no_protected_backup(&status, node, &what)?;
 
     // Describe what the removal deletes, for the confirmation prompt.
     let instance = node
@@ -343,66 +253,11 @@ async fn remove(
         .as_ref()
         .map(|id| format!(" and terminate instance {id}"))
         .unwrap_or_default();
-    let replaced_volumes = volumes::replaced_volumes_on(&status, &node.id)
-        .map(|old| format!("{} (may be newer than its backup)", volumes::numbered(old)));
-    let mut folders = abandoned.clone();
-    folders.retain(|name| volumes::on(&status, &node.id).all(|volume| volume.name != *name));
-    let data: Vec<String> = volumes::on(&status, &node.id)
-        .map(|volume| volumes::describe_for_prompt(volume, &status))
-        .chain(replaced_volumes)
-        .chain(folders.iter().map(|path| format!("the files in {path}")))
-        .chain(volumes::backups_on(&status, &node.id))
-        .collect();
-    let can_move = !is_down
-        && (volumes::on(&status, &node.id).next().is_some()
-            || volumes::backups_on(&status, &node.id).next().is_some());
-    if can_move {
-        session.out.say(format!(
-            "`disco node drain {} --volumes` first moves its volumes and backups to other nodes",
-            node.name
-        ));
-    }
-
-    let node_count = status.nodes.iter().filter(|node| !node.is(NodeState::Left)).count() as u32;
-    let launches_machines =
-        session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
-    if launches_machines
-        && node.instance.is_some()
-        && (2..=status.desired_nodes).contains(&node_count)
-    {
-        session.out.say(format!(
-            "a new machine will replace this node; to remove it without a replacement, drain it \
-             and run `disco scale {}`",
-            status.desired_nodes - 1
-        ));
-    }
-    let data =
-        if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
+    let data = describe_deleted_data(&status, node, &abandoned);
+    suggest_alternatives(&session, &status, node)?;
 
     // Build the removal as one list of writes, and check it with a dry run before asking.
-    let mut writes: Vec<_> = volumes::on(&status, &node.id)
-        .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
-        .map(write_request::Op::VolumeRemove)
-        .collect();
-    // The backups of removed volumes would keep the node in the cluster.
-    let retained = status
-        .left_copies
-        .iter()
-        .chain(volumes::on(&status, &node.id).filter(|volume| volume.kept_ms > 0));
-    let retained = retained
-        .flat_map(|volume| &volume.copies)
-        .filter(|backups| backups.node == node.id && backups.at_ms > 0);
-    for number in volumes::replaced_volumes_on(&status, &node.id)
-        .map(|old| old.number)
-        .chain(retained.map(|backups| backups.repository))
-    {
-        writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
-    }
-    for path in abandoned.iter().filter(|name| name.starts_with('/')).cloned() {
-        writes
-            .push(write_request::Op::PathAbandon(v1::PathAbandon { node: node.id.clone(), path }));
-    }
-    writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
+    let writes = removal_writes(&status, node, &abandoned);
     session.client.check_all(&writes).await.context(&what)?;
     abandon::check(&mut session.client, &status, node, &abandoned, &writes).await.context(&what)?;
 
@@ -434,6 +289,216 @@ async fn remove(
         "; it had the cluster's keys: replace them with `disco ca rotate`"
     };
     session.changed(&reply, format!("node {} is removed{key_advice}", node.name))
+}
+
+/// Refuses to remove a node that holds one of the two replicas of a mirrored volume. A lost node's
+/// mirror is no longer needed once the volume's own node has continued alone. `what` is the first
+/// line of the error.
+fn check_no_mirror_needs(status: &v1::Status, node: &v1::Node, what: &str) -> Result<(), Failure> {
+    let is_down = !is_alive(node);
+    let mirror_needs_node = |volume: &&v1::Volume| {
+        mirrors::is_on(volume, &node.id)
+            && (!is_down || volume.node == node.id || !mirrors::is_in(volume, MirrorState::Alone))
+    };
+    if let Some(volume) = status.volumes.iter().find(mirror_needs_node) {
+        let state = volumes::mirror(volume, status).unwrap_or_default();
+        let hint = match is_down {
+            true => format!(
+                "wait for the volume's other node to take over, or promote that node with `disco \
+                 volume promote {} NODE`; `disco status` says more",
+                volume.name
+            ),
+            false => format!(
+                "`disco node drain {} --volumes` moves the volume, and waits until it is in sync",
+                node.name
+            ),
+        };
+        let because = format!("it is one of the two nodes of volume {} ({state})", volume.name);
+        return Err(Failure::negative(what).because(because).hint(hint));
+    }
+    Ok(())
+}
+
+/// Refuses to remove a lost node if one of its volumes could be restored from a backup. `what` is
+/// the first line of the error.
+fn check_no_volume_is_restorable(
+    status: &v1::Status,
+    node: &v1::Node,
+    what: &str,
+) -> Result<(), Failure> {
+    let is_down = !is_alive(node);
+    if is_down
+        && let Some((volume, backups)) = volumes::on(status, &node.id)
+            .find_map(|v| Some((v, volumes::newest_off_node_backup(v)?)))
+    {
+        let because = format!(
+            "volume {} can be restored from its backup on {}",
+            volume.name,
+            volumes::keeper_of(backups, status)
+        );
+        let hint = format!(
+            "`disco node restore {}` does this for all its volumes, and `disco volume rm {}` puts \
+             the volume into the trash",
+            node.name, volume.name
+        );
+        return Err(Failure::negative(what).because(because).hint(hint));
+    }
+    Ok(())
+}
+
+/// Refuses to remove a node that holds the newest backup of a volume whose own node is lost. `what`
+/// is the first line of the error.
+///
+/// The cluster checks this too, but gives no hint, and earlier releases check only after removing
+/// the node's volumes.
+fn check_has_no_backup_of_lost_volume(
+    status: &v1::Status,
+    node: &v1::Node,
+    what: &str,
+) -> Result<(), Failure> {
+    let is_lost = |id: &str| {
+        id != node.id
+            && !status
+                .nodes
+                .iter()
+                .any(|other| other.id == id && (is_alive(other) || other.cannot_be_called))
+    };
+    let backup_needs_node = |volume: &&v1::Volume| {
+        is_lost(&volume.node)
+            && volumes::newest_off_node_backup(volume)
+                .is_some_and(|backups| backups.node == node.id)
+    };
+
+    if let Some(volume) = status.volumes.iter().find(backup_needs_node) {
+        let because =
+            format!("it has the newest backup of volume {}, whose node is lost", volume.name);
+        let hint = match (&volume.disk, status.nodes.iter().find(|lost| lost.id == volume.node)) {
+            (Some(_), Some(lost)) => {
+                format!(
+                    "the volume's disk is intact: `disco node rm {}` or `disco scale` lets it \
+                     move; then try again",
+                    lost.name
+                )
+            }
+            (Some(_), None) => "the volume's disk is intact: `disco scale` lets it move to a new \
+                                machine; then try again"
+                .to_owned(),
+            (None, _) => {
+                format!(
+                    "`disco volume restore {0}` restores that backup, and `disco volume rm {0}` \
+                     puts the volume into the trash",
+                    volume.name
+                )
+            }
+        };
+        return Err(Failure::negative(what).because(because).hint(hint));
+    }
+    Ok(())
+}
+
+/// Refuses to remove a node that holds the last backup from before a volume lost most of its data.
+/// `what` is the first line of the error.
+fn check_has_no_protected_backup(
+    status: &v1::Status,
+    node: &v1::Node,
+    what: &str,
+) -> Result<(), Failure> {
+    if let Some(volume) = status.volumes.iter().find(|volume| {
+        volumes::backup_before_data_loss(volume).is_some_and(|held| held.place.node == node.id)
+    }) {
+        let because =
+            format!("it has the last backup of the data that volume {} has lost", volume.name);
+        let hint = format!(
+            "restore that data if you need it, as `disco status` says; then run `disco volume \
+             backup {} --accept`",
+            volume.name
+        );
+        return Err(Failure::negative(what).because(because).hint(hint));
+    }
+    Ok(())
+}
+
+/// Returns a sentence for the confirmation prompt that lists the data which is deleted with `node`,
+/// or an empty string. `abandoned` holds the values of `--abandon`.
+fn describe_deleted_data(status: &v1::Status, node: &v1::Node, abandoned: &[String]) -> String {
+    let replaced_volumes = volumes::replaced_volumes_on(status, &node.id)
+        .map(|old| format!("{} (may be newer than its backup)", volumes::numbered(old)));
+    let mut folders = abandoned.to_vec();
+    folders.retain(|name| volumes::on(status, &node.id).all(|volume| volume.name != *name));
+    let data: Vec<String> = volumes::on(status, &node.id)
+        .map(|volume| volumes::describe_for_prompt(volume, status))
+        .chain(replaced_volumes)
+        .chain(folders.iter().map(|path| format!("the files in {path}")))
+        .chain(volumes::backups_on(status, &node.id))
+        .collect();
+
+    if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) }
+}
+
+/// Tells the user how to save the node's data before removing the node, and how to keep the cluster
+/// from launching a replacement, where these apply.
+fn suggest_alternatives(
+    session: &ClusterSession,
+    status: &v1::Status,
+    node: &v1::Node,
+) -> Result<(), Failure> {
+    let can_move = is_alive(node)
+        && (volumes::on(status, &node.id).next().is_some()
+            || volumes::backups_on(status, &node.id).next().is_some());
+    if can_move {
+        session.out.say(format!(
+            "`disco node drain {} --volumes` first moves its volumes and backups to other nodes",
+            node.name
+        ));
+    }
+
+    let node_count = status.nodes.iter().filter(|node| !node.is(NodeState::Left)).count() as u32;
+    let launches_machines =
+        session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
+    if launches_machines
+        && node.instance.is_some()
+        && (2..=status.desired_nodes).contains(&node_count)
+    {
+        session.out.say(format!(
+            "a new machine will replace this node; to remove it without a replacement, drain it \
+             and run `disco scale {}`",
+            status.desired_nodes - 1
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the writes that remove `node`, after those that discard its volumes, its leftover data,
+/// and the folders named with `--abandon`.
+fn removal_writes(
+    status: &v1::Status,
+    node: &v1::Node,
+    abandoned: &[String],
+) -> Vec<write_request::Op> {
+    let mut writes: Vec<_> = volumes::on(status, &node.id)
+        .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
+        .map(write_request::Op::VolumeRemove)
+        .collect();
+    // The backups of removed volumes would keep the node in the cluster.
+    let retained = status
+        .left_copies
+        .iter()
+        .chain(volumes::on(status, &node.id).filter(|volume| volume.kept_ms > 0));
+    let retained = retained
+        .flat_map(|volume| &volume.copies)
+        .filter(|backups| backups.node == node.id && backups.at_ms > 0);
+    for number in volumes::replaced_volumes_on(status, &node.id)
+        .map(|old| old.number)
+        .chain(retained.map(|backups| backups.repository))
+    {
+        writes.push(write_request::Op::VolumeDelete(v1::VolumeDelete { number }));
+    }
+    for path in abandoned.iter().filter(|name| name.starts_with('/')).cloned() {
+        writes
+            .push(write_request::Op::PathAbandon(v1::PathAbandon { node: node.id.clone(), path }));
+    }
+    writes.push(write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() }));
+    writes
 }
 
 /// Finds a node by its id, by its name, or by a unique prefix of its id that has at least four

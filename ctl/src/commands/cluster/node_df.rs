@@ -153,8 +153,9 @@ fn volume_name_and_remedy(status: &v1::Status, number: u64) -> Option<(String, S
         return Some((name.clone(), remedy));
     }
 
-    // Removed and replaced volumes stay in the trash, where they are called `NAME.NUMBER`. If a
-    // backup has replaced such a volume, it may hold writes that the current volume lacks.
+    // Removed and replaced volumes stay in the trash (`given_up_volumes`) as `NAME.NUMBER`. After a
+    // restore, that entry may have writes that are newer than the backup, so the hint warns of
+    // them.
     let trash = &status.given_up_volumes;
     let name = &trash.iter().find(|volume| volume.number == number)?.name;
     let remedy = format!(

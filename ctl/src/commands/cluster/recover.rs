@@ -1,12 +1,7 @@
 //! `disco recover`: lets the cluster continue after a majority of its managers was lost for good.
 //!
-//! The command asks every known manager where its log ends and which managers it cannot reach. The
-//! manager with the newest log (the survivor) continues alone.
-//!
-//! Managers that do not answer may still be running. If they formed a majority again later, there
-//! would be two clusters. So the provider must confirm two things: that their instances are
-//! terminated, and that the survivor's instance is running. If the provider cannot confirm both,
-//! the user must type the cluster's name to confirm that those managers are gone.
+//! The command asks every known manager where its Raft log ends. The manager with the newest log,
+//! called the survivor, continues alone.
 
 use crate::{
     cluster::{
@@ -37,7 +32,7 @@ use std::{
     time::Duration,
 };
 
-const WHAT: &str = "cannot recover the cluster";
+const CANNOT_RECOVER: &str = "cannot recover the cluster";
 /// The step's name in the journal.
 const STEP: &str = "recover";
 /// The time limit for one node. A node that takes longer counts as unreachable.
@@ -62,38 +57,16 @@ pub async fn run(
     // recovery can run at the same time.
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
 
-    // Ask each manager where its log ends, and which managers it cannot reach.
     let (mut clients, addresses) = clients(&session, spawner)?;
-    let mut replies: Vec<(usize, v1::RecoverReply)> = Vec::new();
-    let mut hint_if_running = None;
-    let mut unanswered = Vec::new();
-    for (client_index, client) in clients.iter_mut().enumerate() {
-        // With an empty list of managers to remove, the request only inquires.
-        let answer = client.recover(Vec::new()).await;
-        if answer.as_ref().map_or_else(|error| error.has_leader(), |_| true) {
-            remember_address(&session, &addresses[client_index])?;
-        }
-        match answer {
-            // The cluster's public address leads to a manager that may have answered already.
-            Ok(reply) if replies.iter().any(|(_, earlier)| earlier.node == reply.node) => {}
-            Ok(reply) => replies.push((client_index, reply)),
-            Err(error) if error.has_leader() => return Err(error.failure(WHAT)),
-            Err(error) => {
-                hint_if_running = hint_if_running.or(client.hint_if_running());
-                unanswered.push(format!(
-                    "{}: {}",
-                    addresses[client_index],
-                    error.failure(WHAT).in_one_line()
-                ))
-            }
-        }
-    }
+    let Answers { mut replies, unanswered, hint_if_running } =
+        ask_managers(&session, &mut clients, &addresses).await?;
 
     // Choose the survivor with the newest log.
     let survivors: Vec<SurvivingManager<String>> =
         replies.iter().map(|(_, reply)| survivor_of(reply)).collect();
     let Some((chosen, lost)) = find_survivor(&survivors) else {
-        let failure = unanswered.into_iter().fold(Failure::negative(WHAT), Failure::because);
+        let failure =
+            unanswered.into_iter().fold(Failure::negative(CANNOT_RECOVER), Failure::because);
         if let Some(hint) = hint_if_running {
             return Err(failure.hint(hint));
         }
@@ -107,7 +80,7 @@ pub async fn run(
     let lost: Vec<v1::Node> =
         survivor.missing.iter().filter(|n| lost.contains(&n.id)).cloned().collect();
     if lost.is_empty() {
-        return Err(Failure::negative(WHAT).because(format!(
+        return Err(Failure::negative(CANNOT_RECOVER).because(format!(
             "{} can reach enough managers; a leader is being elected",
             survivor.name
         )));
@@ -117,19 +90,7 @@ pub async fn run(
     unanswered
         .iter()
         .for_each(|description| session.out.say(format!("no answer from {description}")));
-    session.out.say(format!(
-        "{} has the newest log of the managers that answer: it ends at index {}",
-        survivor.name, survivor.last_index
-    ));
-    session.out.say("newer changes are lost if only the lost managers had them");
-    session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
-    if let Ok(status) = clients[client_index].status(true).await {
-        for node in &lost {
-            backups_on(&status, &node.id).for_each(|backups| {
-                session.out.say(format!("warning: {backups} are forgotten with {}", node.name))
-            });
-        }
-    }
+    announce_losses(&session, &mut clients[client_index], &survivor, &lost, &names).await;
 
     // To prevent a split brain, the provider or the user must confirm that the others are gone.
     if let Some(confirmation) =
@@ -142,21 +103,10 @@ pub async fn run(
     }
 
     // Recover, and record the attempt and its result in the journal.
-    let mut journal = Note::begin(&session, &survivor.name, &names)?;
+    let mut journal = RecoveryJournal::begin(&session, &survivor.name, &names)?;
     let ids: Vec<String> = lost.into_iter().map(|n| n.id).collect();
-    let done = match clients[client_index].recover(ids.clone()).await {
-        Ok(done) => done,
-        Err(error) => {
-            let failure = error.failure(WHAT);
-            journal
-                .end(JournalEntryKind::Failed { step: STEP.into(), why: failure.in_one_line() })?;
-            return Err(failure);
-        }
-    };
-    journal.end(JournalEntryKind::Done {
-        step: STEP.into(),
-        result: format!("{} continues from index {}", survivor.name, survivor.last_index),
-    })?;
+    let done =
+        recover_and_record(&mut clients[client_index], &mut journal, &survivor, &ids).await?;
 
     let staying = with_timeout(NOTICED_MAX, until_lost(&mut clients[client_index], &ids)).await;
     for name in staying.unwrap_or_default() {
@@ -175,6 +125,97 @@ pub async fn run(
         ));
     }
     Ok(Exit::Done)
+}
+
+/// What the managers have said about their logs.
+struct Answers {
+    /// One reply for each manager, with the index of the client that has reached it.
+    replies: Vec<(usize, v1::RecoverReply)>,
+    /// An error message for each address that has not answered.
+    unanswered: Vec<String>,
+    /// Advice for the case that a manager runs, but cannot be reached from here.
+    hint_if_running: Option<&'static str>,
+}
+
+/// Asks each manager where its log ends, and which managers it cannot reach. Fails if the cluster
+/// still has a leader. `clients` and `addresses` have the same order.
+async fn ask_managers(
+    session: &ClusterSession,
+    clients: &mut [Client],
+    addresses: &[String],
+) -> Result<Answers, Failure> {
+    let mut replies: Vec<(usize, v1::RecoverReply)> = Vec::new();
+    let mut hint_if_running = None;
+    let mut unanswered = Vec::new();
+    for (client_index, client) in clients.iter_mut().enumerate() {
+        // With an empty list of managers to remove, the request only inquires.
+        let answer = client.recover(Vec::new()).await;
+        if answer.as_ref().map_or_else(|error| error.has_leader(), |_| true) {
+            remember_address(session, &addresses[client_index])?;
+        }
+        match answer {
+            // The cluster's public address leads to a manager that may have answered already.
+            Ok(reply) if replies.iter().any(|(_, earlier)| earlier.node == reply.node) => {}
+            Ok(reply) => replies.push((client_index, reply)),
+            Err(error) if error.has_leader() => return Err(error.failure(CANNOT_RECOVER)),
+            Err(error) => {
+                hint_if_running = hint_if_running.or(client.hint_if_running());
+                unanswered.push(format!(
+                    "{}: {}",
+                    addresses[client_index],
+                    error.failure(CANNOT_RECOVER).in_one_line()
+                ))
+            }
+        }
+    }
+    Ok(Answers { replies, unanswered, hint_if_running })
+}
+
+/// Tells the user what the recovery gives up: the newest changes, the `lost` managers, and the
+/// backups on them. `names` describes those managers. `client` is connected to the survivor.
+async fn announce_losses(
+    session: &ClusterSession,
+    client: &mut Client,
+    survivor: &v1::RecoverReply,
+    lost: &[v1::Node],
+    names: &[String],
+) {
+    session.out.say(format!(
+        "{} has the newest log of the managers that answer: it ends at index {}",
+        survivor.name, survivor.last_index
+    ));
+    session.out.say("newer changes are lost if only the lost managers had them");
+    session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
+    if let Ok(status) = client.status(true).await {
+        for node in lost {
+            backups_on(&status, &node.id).for_each(|backups| {
+                session.out.say(format!("warning: {backups} are forgotten with {}", node.name))
+            });
+        }
+    }
+}
+
+/// Tells the survivor to continue without the managers `ids`, and records the outcome in `journal`.
+async fn recover_and_record(
+    client: &mut Client,
+    journal: &mut RecoveryJournal,
+    survivor: &v1::RecoverReply,
+    ids: &[String],
+) -> Result<v1::RecoverReply, Failure> {
+    let done = match client.recover(ids.to_vec()).await {
+        Ok(done) => done,
+        Err(error) => {
+            let failure = error.failure(CANNOT_RECOVER);
+            journal
+                .end(JournalEntryKind::Failed { step: STEP.into(), why: failure.in_one_line() })?;
+            return Err(failure);
+        }
+    };
+    journal.end(JournalEntryKind::Done {
+        step: STEP.into(),
+        result: format!("{} continues from index {}", survivor.name, survivor.last_index),
+    })?;
+    Ok(done)
 }
 
 /// Waits until the new leader has marked these managers as lost, and returns the names of those
@@ -206,19 +247,23 @@ fn survivor_of(reply: &v1::RecoverReply) -> SurvivingManager<String> {
 /// The folder's journal. Before the recovery begins, the command records there which managers it is
 /// going to remove. The journal is `None` with `--socket`, and in a folder that did not create the
 /// cluster.
-struct Note(Option<Journal>);
+struct RecoveryJournal(Option<Journal>);
 
-impl Note {
+impl RecoveryJournal {
     /// Records in the folder's journal that a recovery begins, and that `survivor` will continue
     /// without the `lost` managers. Records nothing with `--socket`, or if the folder has no
     /// journal.
-    fn begin(session: &ClusterSession, survivor: &str, lost: &[String]) -> Result<Note, Failure> {
+    fn begin(
+        session: &ClusterSession,
+        survivor: &str,
+        lost: &[String],
+    ) -> Result<RecoveryJournal, Failure> {
         let path = session.context.file(JOURNAL);
         if session.context.socket.is_some() || !path.exists() {
-            return Ok(Note(None));
+            return Ok(RecoveryJournal(None));
         }
-        let journal = Journal::open(&path).context(WHAT)?;
-        let mut note = Note(Some(journal));
+        let journal = Journal::open(&path).context(CANNOT_RECOVER)?;
+        let mut note = RecoveryJournal(Some(journal));
         note.end(JournalEntryKind::Begin { step: STEP.into() })?;
         note.end(JournalEntryKind::Done {
             step: format!("{STEP}: consent"),
@@ -229,7 +274,7 @@ impl Note {
 
     fn end(&mut self, entry: JournalEntryKind) -> Result<(), Failure> {
         let Some(journal) = &mut self.0 else { return Ok(()) };
-        journal.write(now_ms(), entry).context(WHAT)
+        journal.write(now_ms(), entry).context(CANNOT_RECOVER)
     }
 }
 
@@ -247,7 +292,9 @@ fn clients(
         ));
     }
     let Some(identity) = session.context.identity()? else {
-        return Err(Failure::negative(WHAT).because("this folder has no certificate".to_owned()));
+        return Err(
+            Failure::negative(CANNOT_RECOVER).because("this folder has no certificate".to_owned())
+        );
     };
     let current = current_addresses(session).unwrap_or_else(|failure| {
         session.out.say(format!("warning: {}", failure.in_one_line()));
@@ -266,12 +313,14 @@ fn clients(
     Ok((clients, addresses))
 }
 
-/// Asks the cloud for the addresses of the running machines. A machine that was stopped and started
-/// has a new public address, which no leader could tell this folder.
+/// Asks the cloud provider for the addresses of the running machines. A machine that was stopped
+/// and started has a new public address. This folder normally learns addresses from the leader, but
+/// now there is none.
 fn current_addresses(session: &ClusterSession) -> Result<Vec<String>, Failure> {
     let Some(cluster) = session.context.own_cluster()? else { return Ok(Vec::new()) };
     let Some(id) = cluster.cluster_id() else { return Ok(Vec::new()) };
-    if !site_of(&cluster.provider)?.launches_machines() {
+    let provider = site_of(&cluster.provider)?;
+    if !provider.launches_machines() {
         return Ok(Vec::new());
     }
     let instances = machines_of(&session.context, id, &cluster)?.describe().map_err(|error| {
@@ -296,6 +345,11 @@ fn remember_address(session: &ClusterSession, address: &String) -> Result<(), Fa
 
 /// Returns a message for the user if the provider confirms that the instances of all lost managers
 /// are gone; otherwise `None`.
+///
+/// Managers that do not answer may still be running. If they formed a majority again later, there
+/// would be two clusters. So the provider must confirm two things: that their instances are
+/// terminated, and that the survivor's instance is running. If the provider cannot confirm both,
+/// the user must type the cluster's name to confirm that those managers are gone.
 async fn confirmed_by_provider(
     session: &ClusterSession,
     client: &mut Client,
@@ -308,7 +362,8 @@ async fn confirmed_by_provider(
         return Ok(None);
     };
     let provider = machines_of(&session.context, id, &cluster)?;
-    let instances = provider.describe().map_err(|e| Failure::error(WHAT).caused_by(&e))?;
+    let instances =
+        provider.describe().map_err(|e| Failure::error(CANNOT_RECOVER).caused_by(&e))?;
     // The provider must show the survivor's own instance, too: with another account's credentials,
     // it would show no instances, even if they were all running.
     let status = client.status(true).await.ok();
@@ -334,33 +389,32 @@ fn are_gone(instances: &[InstanceObservation], survivor_instance: &str, lost: &[
     state(survivor_instance) == Some(InstanceState::Running) && lost.iter().all(gone)
 }
 
+/// Returns the cluster's name from the project folder. With `--socket`, asks the node at
+/// `socket_path` instead, which answers from its own copy of the state.
+async fn cluster_name(
+    session: &ClusterSession,
+    spawner: &Spawner,
+    socket_path: &str,
+) -> Result<String, Failure> {
+    if session.context.socket.is_none()
+        && let Some(cluster) = session.context.cluster()?
+    {
+        return Ok(cluster.name);
+    }
+    let mut client =
+        Client::through_socket(PathBuf::from(socket_path), spawner).with_time_limits(TIME_LIMITS);
+    Ok(client.status(true).await.context(CANNOT_RECOVER)?.cluster)
+}
+
 /// Whether the user has confirmed the recovery with the cluster's name, in `--consent` or at a
-/// prompt.
-///
-/// A wrong name in `--consent` is an error. With `--socket`, `survivor_address` is the socket's
-/// path, through which the cluster's name is read.
+/// prompt. A wrong name in `--consent` is an error.
 async fn consented(
     session: &mut ClusterSession,
     spawner: &Spawner,
     consent: Option<String>,
     survivor_address: &str,
 ) -> Result<bool, Failure> {
-    let name = match session
-        .context
-        .socket
-        .is_none()
-        .then(|| session.context.cluster())
-        .transpose()?
-        .flatten()
-    {
-        Some(cluster) => cluster.name,
-        None => {
-            let mut client = Client::through_socket(PathBuf::from(survivor_address), spawner)
-                .with_time_limits(TIME_LIMITS);
-            client.status(true).await.context(WHAT)?.cluster
-        }
-    };
-
+    let name = cluster_name(session, spawner, survivor_address).await?;
     if let Some(typed) = consent {
         return match typed == name {
             true => Ok(true),

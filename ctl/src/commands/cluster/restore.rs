@@ -2,30 +2,7 @@
 //! backups. `PLACE` is a backup file, or a bucket or folder with backups.
 //!
 //! The services and secrets come from a snapshot of the old cluster's state. The volumes' data is
-//! backed up separately, and may be newer than that snapshot. The command runs in the user's
-//! project folder, where the script client.js describes the new cluster's machines.
-//!
-//! Each step can be repeated, so running the same command again continues an interrupted restore.
-//! It is also allowed after a restore has succeeded, and then restores only the data that is still
-//! missing.
-//!
-//! - `--endpoint` and `--region` default to `AWS_ENDPOINT_URL` and `AWS_REGION`. The new cluster
-//!   stores the user's access key only if the bucket refuses the one in the backup. On a server,
-//!   the user `disco` becomes the owner of a backup folder.
-//! - The services come from the backup. `disco plan` shows what this folder's cluster.js would
-//!   change. Finished jobs do not run again, unless they use a volume or run on every node.
-//! - A bind mount's folder counts as empty if it has only `lost+found`, `.gitkeep`, `.keep` or
-//!   `.gitignore`.
-//! - If an older image would start on newer data, `disco restore` names the service and asks for
-//!   confirmation, unless you pass `--yes`.
-//! - If a place holds several clusters, the command lists them. Choose one with `--cluster`, even
-//!   if your passphrase fits only that cluster.
-//! - You can restore backups that you have moved, even from a bucket to a folder or the reverse. If
-//!   the kind of place is unchanged, new backups go to the new location only until the next apply,
-//!   so update the location in cluster.js.
-//! - In a Compose folder without cluster.js, the restore writes that file and any missing Compose
-//!   files. If another project's folder has moved and lacks the data of a bind mount, its first
-//!   `disco up` requires confirmation on a terminal.
+//! backed up separately, and may be newer than that snapshot.
 
 use super::{
     bootstrap,
@@ -58,6 +35,30 @@ use disco_model::{base::digest::Digest, projects::project::ProjectName};
 use proto::Spawner;
 use std::collections::BTreeMap;
 
+/// Runs `disco restore` in the user's project folder, where the script client.js describes the new
+/// cluster's machines.
+///
+/// Each step can be repeated, so running the same command again continues an interrupted restore.
+/// It is also allowed after a restore has succeeded, and then restores only the data that is still
+/// missing.
+///
+/// - `--endpoint` and `--region` default to `AWS_ENDPOINT_URL` and `AWS_REGION`. The new cluster
+///   stores the user's access key only if the bucket refuses the one in the backup. On a server,
+///   the user `disco` becomes the owner of a backup folder.
+/// - The services come from the backup. `disco plan` shows what this folder's cluster.js would
+///   change. Finished jobs do not run again, unless they use a volume or run on every node.
+/// - A bind mount's folder counts as empty if it has only `lost+found`, `.gitkeep`, `.keep` or
+///   `.gitignore`.
+/// - If an older image would start on newer data, `disco restore` names the service and asks for
+///   confirmation, unless you pass `--yes`.
+/// - If a place holds several clusters, the command lists them. Choose one with `--cluster`, even
+///   if your passphrase fits only that cluster.
+/// - You can restore backups that you have moved, even from a bucket to a folder or the reverse. If
+///   the kind of place is unchanged, new backups go to the new location only until the next apply,
+///   so update the location in cluster.js.
+/// - In a Compose folder without cluster.js, the restore writes that file and any missing Compose
+///   files. If another project's folder has moved and lacks the data of a bind mount, its first
+///   `disco up` requires confirmation on a terminal.
 pub async fn run(
     global: &GlobalFlags,
     out: Out,
@@ -184,19 +185,19 @@ async fn confirm(
     }
 }
 
-/// Gives the new cluster the images and mounted files that had been uploaded to the old one, and
-/// that no registry has. They come from the backups if possible, and otherwise from this folder.
+/// Uploads the images and mounted files that were stored in the old cluster itself rather than in a
+/// registry. They come from the backups if possible, and otherwise from this folder.
 async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<(), Failure> {
     let needed = backup.state.images_to_back_up();
-    let mut in_backups: Vec<_> =
+    let mut restorable: Vec<_> =
         needed.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
-    // This removes from the list each image whose upload fails.
-    upload_images_from_backups(project, backup, &mut in_backups).await?;
+    // Afterwards, `restorable` holds only the images that the new cluster really has.
+    upload_images_from_backups(project, backup, &mut restorable).await?;
 
     // A drill (a trial restore) must prove that the backups suffice by themselves.
     let has_image_backups = backup.images.is_some();
-    let is_complete = has_image_backups && in_backups.len() >= needed.len();
-    if is_complete || project.drill.is_some() {
+    let has_restored_all = has_image_backups && restorable.len() >= needed.len();
+    if has_restored_all || project.drill.is_some() {
         return Ok(());
     }
 
@@ -207,7 +208,7 @@ async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<()
     }
     // That may have overwritten restored images with other versions, so put the backups' versions
     // back.
-    upload_images_from_backups(project, backup, &mut in_backups).await
+    upload_images_from_backups(project, backup, &mut restorable).await
 }
 
 /// Uploads the `images` from the backup locations, unless the cluster already has them with the

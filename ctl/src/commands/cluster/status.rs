@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 
-const CANNOT: &str = "cannot show the status";
+const CANNOT_SHOW: &str = "cannot show the status";
 /// How often to redraw the terminal if nothing changes. This keeps the elapsed times on the screen
 /// up to date.
 const REDRAW: Duration = Duration::from_secs(1);
@@ -53,17 +53,18 @@ pub async fn run(
         return follow(session, spawner, stale).await;
     }
 
-    let mut status = session.client.status(stale).await.context(CANNOT)?;
+    let mut status = session.client.status(stale).await.context(CANNOT_SHOW)?;
     session.remember(&status).await;
 
-    // Only the text has the notes about the loss of a node, and only the leader knows them.
-    let shows_losses = !session.out.json && !stale;
+    // The text also forecasts what would break if a node failed. Only the leader can say that.
+    // Fetch the forecast concurrently with the addresses of the public services (`public`).
+    let shows_forecast = !session.out.json && !stale;
     let mut second_client = session.client.fork();
-    let loss_notes = async {
-        if shows_losses { losses::notes(&mut second_client, &status).await } else { Vec::new() }
+    let forecast_notes = async {
+        if shows_forecast { losses::notes(&mut second_client, &status).await } else { Vec::new() }
     };
-    let (public, loss_notes) = zip(public(&mut session, &status), loss_notes).await;
-    status.notes.extend(loss_notes);
+    let (public, forecast_notes) = zip(public(&mut session, &status), forecast_notes).await;
+    status.notes.extend(forecast_notes);
 
     if session.out.json {
         session.out.document(&to_json(&status, &public))?;
@@ -75,6 +76,7 @@ pub async fn run(
         .await;
 
         let paint = session.out.paint;
+        // The output is compact unless the user has passed `--verbose`.
         let text = if compact::is_on() {
             let project = session.project().unwrap_or_default();
             screen::overview(&status, healthy(&status), &project, &public, now_ms(), paint)
@@ -165,8 +167,8 @@ async fn follow(
                     display.last = Some(status);
                     display.draw()?;
                 }
-                Ok(_) => return Err(mismatched().failure(CANNOT)),
-                Err(error) => return Err(error.failure(CANNOT)),
+                Ok(_) => return Err(mismatched().failure(CANNOT_SHOW)),
+                Err(error) => return Err(error.failure(CANNOT_SHOW)),
             }
         }
     };

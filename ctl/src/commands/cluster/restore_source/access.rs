@@ -1,8 +1,5 @@
 //! Opens the location from which `disco restore` reads backups: an S3 bucket, or a folder on this
 //! machine or on servers. Each cluster keeps its backups in a subfolder that is named after its id.
-//!
-//! An `OpenPlace` is such a location after it has been opened, with the ids of the `clusters` that
-//! have backups in it.
 
 use crate::{
     args::table::RestoreArgs,
@@ -15,7 +12,7 @@ use crate::{
     terminal::{
         message::{Failure, FailureContext as _},
         out::Out,
-        prompt::hidden,
+        prompt,
         text::plain,
     },
 };
@@ -38,7 +35,7 @@ pub(super) const SET_KEY: &str =
 
 /// A backup location that could be opened. A folder yields one of these for each server that has
 /// it.
-pub(super) struct OpenPlace {
+pub(super) struct OpenLocation {
     pub address: BackupDestination,
     pub storage: Arc<Storage>,
     pub clusters: BTreeSet<ClusterId>,
@@ -46,19 +43,24 @@ pub(super) struct OpenPlace {
     pub key: Option<SecretValue>,
 }
 
-impl OpenPlace {
+impl OpenLocation {
     /// Lists the clusters that have backups in `storage`, which also tests that it can be read.
     fn new(
         address: &BackupDestination,
         storage: Storage,
         key: Option<SecretValue>,
-    ) -> io::Result<OpenPlace> {
-        Ok(OpenPlace {
+    ) -> io::Result<OpenLocation> {
+        Ok(OpenLocation {
             address: address.clone(),
             clusters: storage.clusters()?,
             storage: Arc::new(storage),
             key,
         })
+    }
+
+    /// Opens a location for which the cluster needs no access key.
+    fn without_key(address: &BackupDestination, storage: Storage) -> io::Result<OpenLocation> {
+        OpenLocation::new(address, storage, None)
     }
 
     /// Opens a bucket with `key`, which is `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. A key with a session
@@ -67,13 +69,13 @@ impl OpenPlace {
         bucket: &Bucket,
         key: SecretValue,
         token: Option<String>,
-    ) -> io::Result<OpenPlace> {
+    ) -> io::Result<OpenLocation> {
         let (id, secret) = key.as_login().ok_or_else(|| {
             io::Error::new(ErrorKind::PermissionDenied, "a key is ACCESS_KEY_ID:SECRET_ACCESS_KEY")
         })?;
         let lasting = token.is_none().then(|| key.clone());
         let storage = Storage::with_key(bucket, Credentials::new(id.trim(), secret.trim(), token));
-        OpenPlace::new(&BackupDestination::Bucket(bucket.clone()), storage, lasting)
+        OpenLocation::new(&BackupDestination::Bucket(bucket.clone()), storage, lasting)
     }
 }
 
@@ -155,7 +157,7 @@ pub(super) async fn open(
     out: Out,
     location: &BackupDestination,
     stored_key: Option<SecretValue>,
-) -> Result<Vec<OpenPlace>, Failure> {
+) -> Result<Vec<OpenLocation>, Failure> {
     let opened = match location {
         BackupDestination::Bucket(bucket) => open_bucket(context, out, bucket, stored_key)
             .await
@@ -177,7 +179,7 @@ async fn open_bucket(
     out: Out,
     bucket: &Bucket,
     stored_key: Option<SecretValue>,
-) -> Result<OpenPlace, Failure> {
+) -> Result<OpenLocation, Failure> {
     let environment_keys = ["AWS_", ""].into_iter().filter_map(|prefix| {
         let [id, secret, token] = ["ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "SESSION_TOKEN"]
             .map(|name| variable(&format!("{prefix}{name}")));
@@ -187,15 +189,16 @@ async fn open_bucket(
         stored_key.map(|key| (key, None)).into_iter().chain(environment_keys).collect();
     keys.dedup();
 
-    // On AWS, use the provider's credentials if the bucket relies on a role or there is no key.
+    // Use the user's AWS credentials if the bucket relies on an IAM role, or if there is no key.
+    // `site_of` returns the provider that client.js has chosen.
     let is_at_aws = bucket.endpoint.ends_with(".amazonaws.com");
     if (bucket.uses_role() || is_at_aws && keys.is_empty())
-        && let Some((options, _)) = machines(context).await?
+        && let Some((options, _steps)) = dry_run_setup_script(context).await?
         && let Some(aws) = site_of(&options.provider)?.aws_client(context, &options)?
     {
         let address = BackupDestination::Bucket(bucket.clone());
         let opened = Storage::at_aws(bucket, &aws)
-            .and_then(|storage| OpenPlace::new(&address, storage, None));
+            .and_then(|storage| OpenLocation::without_key(&address, storage));
         return opened
             .map_err(|error| unreadable(error).hint("check the bucket's name and --region"));
     }
@@ -208,7 +211,7 @@ async fn open_bucket(
                      --region REGION`";
     let mut refusal = Failure::negative("it needs a key");
     for (key, token) in keys {
-        match OpenPlace::with_key(bucket, key, token) {
+        match OpenLocation::with_key(bucket, key, token) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 refusal = unreadable(error)
             }
@@ -218,8 +221,8 @@ async fn open_bucket(
 
     if io::stdin().is_terminal() {
         out.say(format!("s3://{}: {}", plain(&bucket.path), refusal.what()));
-        let key = hidden(out, "ACCESS_KEY_ID:SECRET_ACCESS_KEY").await?;
-        return OpenPlace::with_key(bucket, SecretValue::new(key), None)
+        let key = prompt::hidden(out, "ACCESS_KEY_ID:SECRET_ACCESS_KEY").await?;
+        return OpenLocation::with_key(bucket, SecretValue::new(key), None)
             .map_err(|error| unreadable(error).hint(address_hint));
     }
     Err(refusal.hint(if is_at_aws {
@@ -234,9 +237,13 @@ async fn open_bucket(
 ///
 /// The user's setup script, client.js, says which machines those are. Without that script, or with
 /// the provider `local`, only this machine is searched.
-async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<OpenPlace>, Failure> {
+async fn open_folder(
+    context: &Context,
+    out: Out,
+    path: &str,
+) -> Result<Vec<OpenLocation>, Failure> {
     let address = BackupDestination::Folder(path.into());
-    let on_this_machine = || OpenPlace::new(&address, Storage::Folder(path.into()), None);
+    let on_this_machine = || OpenLocation::without_key(&address, Storage::Folder(path.into()));
 
     // The message mentions a file because the user may have meant one: `disco restore` also accepts
     // the path of a backup file.
@@ -246,10 +253,8 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
         ))
     };
 
-    // A dry run of client.js yields the cluster's `options` and the setup `steps` that it would
-    // take.
-    let machines = machines(context).await?.filter(|(options, _)| options.provider != "local");
-    let Some((options, steps)) = machines else {
+    let setup = dry_run_setup_script(context).await?;
+    let Some((options, steps)) = setup.filter(|(options, _)| options.provider != "local") else {
         let location = on_this_machine()
             .map_err(|error| unreadable(error).hint("your user must be able to read all of it"))?;
         if location.clusters.is_empty() {
@@ -259,12 +264,14 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
         return Ok(vec![location]);
     };
 
-    // Ask the provider (`site_of`) which servers those steps use, and look for the folder on each.
+    // Look for the folder on each server that client.js would set up, without waiting for a server
+    // to boot.
     let mut locations = Vec::new();
-    for target in site_of(&options.provider)?.servers(context, &options, &steps)? {
+    let provider = site_of(&options.provider)?;
+    for target in provider.servers(context, &options, &steps)? {
         match Machine::connect(target, Duration::ZERO).await {
             Ok(machine) => locations.push(
-                OpenPlace::new(&address, Storage::Server(machine, path.into()), None)
+                OpenLocation::without_key(&address, Storage::Server(machine, path.into()))
                     .map_err(unreadable)?,
             ),
             Err(error) => out.say(format!(
@@ -284,7 +291,9 @@ async fn open_folder(context: &Context, out: Out, path: &str) -> Result<Vec<Open
 }
 
 /// What client.js says about the new machines. `None`: the folder has no client.js.
-async fn machines(context: &Context) -> Result<Option<(Options, PlannedSteps)>, Failure> {
+async fn dry_run_setup_script(
+    context: &Context,
+) -> Result<Option<(Options, PlannedSteps)>, Failure> {
     if !Script::is_there(context) {
         return Ok(None);
     }

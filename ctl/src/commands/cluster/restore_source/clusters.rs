@@ -1,7 +1,7 @@
 //! A bucket or folder for backups can hold the backups of several clusters. This module reads and
 //! describes them, and picks the one that the user wants `disco restore` to use.
 
-use super::access::OpenPlace;
+use super::access::OpenLocation;
 use crate::{
     commands::cluster::backup_file::{self, Unreadable},
     terminal::{
@@ -37,7 +37,7 @@ impl BackupFile {
 /// `at_ms` the daily backup for that time. A cluster whose backup cannot be used gets an error as
 /// its entry. Skips `new_cluster`, which an interrupted run of this restore has created.
 pub(super) fn read(
-    locations: &[OpenPlace],
+    locations: &[OpenLocation],
     passphrase: &[u8],
     new_cluster: Option<ClusterId>,
     at_ms: Option<u64>,
@@ -144,6 +144,22 @@ pub(super) fn choose(
     Err(Failure::negative(what).hint("choose one with --cluster and the beginning of its id"))
 }
 
+/// Returns a line with the size and age of the backup from which the volume `name` is restored.
+fn describe_volume(backup: &ClusterBackup, name: &str) -> String {
+    let no_backup = || format!("  volume {name}: no backup");
+    let Some(repository) = backup.source_of(name) else { return no_backup() };
+    let Some(newest) = &repository.newest else { return no_backup() };
+    let age = age(now_ms(), newest.at_ms);
+    let caveat = if repository.unverified_ms.is_some() { ", not verified" } else { "" };
+    // The id `LATEST` stands for whichever snapshot is the newest at the time of the restore. So
+    // its size is unknown, and the recorded age is only an upper bound.
+    if newest.snapshot == LATEST {
+        format!("  volume {name}: at most {age} old{caveat}")
+    } else {
+        format!("  volume {name}: {}, {age} old{caveat}", size(newest.bytes))
+    }
+}
+
 /// Prints a backup's age, contents and servers, and the age of each volume's newest backup, so that
 /// the user can recognise the cluster.
 pub(super) fn describe(out: Out, backup: &ClusterBackup) {
@@ -166,25 +182,6 @@ pub(super) fn describe(out: Out, backup: &ClusterBackup) {
         state.origin.as_ref().map(|origin| format!("  restored from cluster {}", origin.cluster)),
     );
 
-    for (name, _) in state.volumes() {
-        let Some((repository, newest)) = backup
-            .source_of(name)
-            .and_then(|repository| Some((repository, repository.newest.as_ref()?)))
-        else {
-            lines.push(format!("  volume {name}: no backup"));
-            continue;
-        };
-        // If the repository may have newer snapshots than the recorded one, restic's `latest` is
-        // restored. Its size is unknown, and the recorded age is only an upper bound.
-        let may_be_newer = newest.snapshot == LATEST;
-        let before_age =
-            if may_be_newer { "at most".into() } else { format!("{},", size(newest.bytes)) };
-        let caveat = if repository.unverified_ms.is_some() { ", not verified" } else { "" };
-        lines.push(format!(
-            "  volume {name}: {before_age} {} old{caveat}",
-            age(now_ms(), newest.at_ms)
-        ));
-    }
-
+    lines.extend(state.volumes().map(|(name, _)| describe_volume(backup, name)));
     lines.iter().for_each(|line| out.say(plain(line)));
 }

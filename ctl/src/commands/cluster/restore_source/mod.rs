@@ -1,9 +1,7 @@
-//! Finds the backup that `disco restore` starts from. This changes nothing in the backups or on any
-//! machine.
+//! Finds the backup that `disco restore` starts from, without changing anything.
 //!
-//! A *cluster backup* is an encrypted snapshot of the cluster's state: services, secrets and a list
-//! of the volumes' backups. The volumes' data is backed up separately, in restic repositories in
-//! *backup locations* (buckets or folders), and can be newer than the cluster backup. So this
+//! A *cluster backup* is an encrypted snapshot of the services and secrets. The volumes' data is
+//! backed up separately, in restic repositories in buckets or folders, and can be newer. This
 //! module compares the two, and collects warnings for the user.
 
 mod access;
@@ -21,7 +19,7 @@ use crate::{
         text::{age, plain},
     },
 };
-use access::{OpenPlace, SET_KEY};
+use access::{OpenLocation, SET_KEY};
 use clusters::{BackupFile, Clusters};
 use disco_core::logic::state::{ClusterBackup, FoundRepositories, LocationReport, NewerContent};
 use disco_model::{
@@ -52,16 +50,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     };
 
     // Read the backup that the user has named: a file, or a cluster in a backup location.
-    let ask_passphrase = async || {
-        let when = if args.at.is_some() { " at that time" } else { "" };
-        let prompt = format!("passphrase of {}{when}", args.source);
-        let input = backup_file::passphrase(out, &prompt).await?;
-        if input.is_empty() {
-            return Err(Failure::negative("no passphrase was given")
-                .hint("without a terminal, `disco` reads it from standard input"));
-        }
-        Ok(input)
-    };
+
     let path = Path::new(&args.source);
     let is_file = path.exists() && !path.is_dir();
     let at_ms = args.at.map(|at| at.at_ms(now_ms()));
@@ -70,27 +59,15 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
     let passphrase;
     let input = if is_file {
         let failed = || Failure::negative(format!("cannot use the backup {}", args.source));
-        if args.endpoint.is_some()
-            || args.region.is_some()
-            || args.cluster.is_some()
-            || at_ms.is_some()
-        {
-            return Err(Failure::error(
-                "--at, --endpoint, --region and --cluster are for a bucket or a folder, not for a \
-                 file",
-            )
-            .hint(
-                "to restore from a bucket, leave out the file: `disco restore s3://BUCKET/FOLDER`",
-            ));
-        }
+        check_no_location_flags(args)?;
         let bytes =
             read_whole(path, BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
-        passphrase = ask_passphrase().await?;
+        passphrase = ask_passphrase(out, args).await?;
         BackupFile::open(bytes, &passphrase).map_err(|error| failed().because(error.to_string()))?
     } else {
         let (address, cluster_in_path) = access::address(args)?;
         locations = access::open(context, out, &address, None).await?;
-        passphrase = ask_passphrase().await?;
+        passphrase = ask_passphrase(out, args).await?;
         stored_backups = clusters::read(&locations, &passphrase, new_cluster, at_ms);
         let folders = locations.iter().flat_map(|location| &location.clusters);
         for id in folders.filter(|id| Some(**id) != new_cluster && !stored_backups.contains_key(id))
@@ -103,20 +80,8 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
 
     // If this folder has already begun the same restore, continue with the backup chosen then.
     let cluster = input.backup.state.cluster;
-    let request = (cluster, (is_file || at_ms.is_some()).then_some(input.backup.index), args.as_is);
-
-    // The chosen backup is saved in the folder. For a restore from a file, that copy remains after
-    // the restore has finished, so that repeating the command uses the same backup.
-    let prefix = if is_file { "restored-".to_owned() } else { format!("{CHOSEN}/") };
-    let choice_file = format!("{prefix}{:x}.age", fingerprint(format!("{request:?}").as_bytes()));
-    let earlier_choice = read_whole(&context.file(&choice_file), BACKUP_BYTES_MAX as u64)
-        .ok()
-        .and_then(|bytes| BackupFile::open(bytes, &passphrase).ok());
-    if earlier_choice.is_some() {
-        out.say(
-            "resuming the restore that was started in this folder, with the same cluster backup",
-        );
-    }
+    let choice_file = choice_file_name(&input.backup, args, is_file);
+    let earlier_choice = resume_earlier_choice(context, out, &choice_file, &passphrase);
     let may_take_newer = earlier_choice.is_none() && !args.as_is;
     let BackupFile { backup, bytes } = earlier_choice.unwrap_or(input);
     let mut source = Source {
@@ -137,7 +102,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
 
     // Match what the user's location contains with the locations that the backup records.
     for location in &locations {
-        source.locate(location)?;
+        source.check_repositories(location)?;
     }
 
     // Also open the other locations that the backup names, which may hold newer data.
@@ -154,10 +119,68 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
             .extend(source.open_further_locations(context, out, &mut tried, is_file).await);
     }
     for location in &named_locations {
-        source.locate(location)?;
+        source.check_repositories(location)?;
     }
     source.name_successors(&stored_backups);
     Ok(source)
+}
+
+/// Reads the passphrase of the backup, which must not be empty.
+async fn ask_passphrase(out: Out, args: &RestoreArgs) -> Result<Vec<u8>, Failure> {
+    let when = if args.at.is_some() { " at that time" } else { "" };
+    let prompt = format!("passphrase of {}{when}", args.source);
+    let input = backup_file::passphrase(out, &prompt).await?;
+    if input.is_empty() {
+        return Err(Failure::negative("no passphrase was given")
+            .hint("without a terminal, `disco` reads it from standard input"));
+    }
+    Ok(input)
+}
+
+/// Refuses the flags that make no sense for a restore from a file.
+fn check_no_location_flags(args: &RestoreArgs) -> Result<(), Failure> {
+    if args.endpoint.is_some()
+        || args.region.is_some()
+        || args.cluster.is_some()
+        || args.at.is_some()
+    {
+        return Err(Failure::error(
+            "--at, --endpoint, --region and --cluster are for a bucket or a folder, not for a \
+             file",
+        )
+        .hint("to restore from a bucket, leave out the file: `disco restore s3://BUCKET/FOLDER`"));
+    }
+    Ok(())
+}
+
+/// Returns the name under which the project folder saves the backup that a restore has chosen.
+/// Repeating a command yields the same name, so the restore continues with the same backup.
+///
+/// For a restore from a file (`is_file`), the saved copy remains after the restore has finished.
+fn choice_file_name(backup: &ClusterBackup, args: &RestoreArgs, is_file: bool) -> String {
+    let is_specific_backup = is_file || args.at.is_some();
+    let request = (backup.state.cluster, is_specific_backup.then_some(backup.index), args.as_is);
+    let prefix = if is_file { "restored-".to_owned() } else { format!("{CHOSEN}/") };
+    format!("{prefix}{:x}.age", fingerprint(format!("{request:?}").as_bytes()))
+}
+
+/// Returns the backup that an earlier run of this restore has saved as `choice_file`, if there is
+/// one, and tells the user.
+fn resume_earlier_choice(
+    context: &Context,
+    out: Out,
+    choice_file: &str,
+    passphrase: &[u8],
+) -> Option<BackupFile> {
+    let earlier_choice = read_whole(&context.file(choice_file), BACKUP_BYTES_MAX as u64)
+        .ok()
+        .and_then(|bytes| BackupFile::open(bytes, passphrase).ok());
+    if earlier_choice.is_some() {
+        out.say(
+            "resuming the restore that was started in this folder, with the same cluster backup",
+        );
+    }
+    earlier_choice
 }
 
 /// Returns the names of the volumes whose data would be restored from `location`.
@@ -205,7 +228,7 @@ impl Source {
         out: Out,
         tried: &mut Vec<BackupDestination>,
         is_file: bool,
-    ) -> Vec<OpenPlace> {
+    ) -> Vec<OpenLocation> {
         let state = &self.backup.state;
         let mut locations = Vec::new();
         for (project, location) in state.cluster_backup_locations() {
@@ -231,8 +254,8 @@ impl Source {
                         "there may be newer backups: {}{remedy}",
                         failure.in_one_line()
                     ));
-                    // The age of the data there is unknown, so assume that it is newer than the
-                    // cluster backup's images. The user must confirm that risk.
+                    // The data there may have been written by newer container images than those
+                    // that will be restored. The user must confirm that risk.
                     let services = volumes.iter().flat_map(|volume| state.users_of_volume(volume));
                     self.services_with_newer_data.extend(services.map(str::to_owned));
                 }
@@ -334,7 +357,7 @@ impl Source {
     /// Compares the restic repositories that really exist at the backup location `location` with
     /// those that the cluster backup lists. Adds warnings about missing, moved and unknown
     /// repositories.
-    fn locate(&mut self, location: &OpenPlace) -> Result<(), Failure> {
+    fn check_repositories(&mut self, location: &OpenLocation) -> Result<(), Failure> {
         let address = &location.address;
         let mut content = FoundRepositories::new();
 
@@ -347,6 +370,7 @@ impl Source {
                 Failure::negative(plain(&format!("cannot list {address}"))).caused_by(&e)
             })?);
         }
+        // Match the repositories that were found with those that the cluster backup lists.
         let LocationReport {
             keys: access_key_secrets,
             moved_from,
@@ -358,8 +382,7 @@ impl Source {
             self.warnings.push(format!("{address} lacks the newest known backup of volume {name}"));
         }
 
-        // The backup has the bucket's access key in these secrets. If that key no longer works,
-        // arrange to replace it with the user's.
+        // These secrets of the old cluster hold the bucket's access key, which may have expired.
         for secret_name in access_key_secrets {
             self.check_key(location, secret_name)?;
         }
@@ -390,7 +413,7 @@ impl Source {
     /// Makes sure that the new cluster can access the bucket at `location`. The backup stores the
     /// bucket's access key in the secret `name`. If that key no longer works, the secret will be
     /// set to the key with which the user has opened the bucket.
-    fn check_key(&mut self, location: &OpenPlace, name: SecretName) -> Result<(), Failure> {
+    fn check_key(&mut self, location: &OpenLocation, name: SecretName) -> Result<(), Failure> {
         let BackupDestination::Bucket(bucket) = &location.address else { return Ok(()) };
         // This is `None` if the user's credentials are temporary.
         let permanent_user_key = location.key.as_ref();
@@ -398,7 +421,7 @@ impl Source {
         // Keep a stored key that works, because the user's key may have different permissions.
         if let Some(stored_key) = self.backup.secret(&name) {
             let is_user_key = Some(&stored_key) == permanent_user_key;
-            if is_user_key || OpenPlace::with_key(bucket, stored_key, None).is_ok() {
+            if is_user_key || OpenLocation::with_key(bucket, stored_key, None).is_ok() {
                 return Ok(());
             }
         }

@@ -133,29 +133,37 @@ fn chart(metric: Metric, minutes: &[Minute], step: usize) -> String {
     minutes.chunks(step).map(cell).collect()
 }
 
-/// Returns the text beside a chart: the peak and its time, and what else helps to judge it.
+/// Returns the text beside a chart, such as `peak 80 MB at 14:30, last 20 MB`. What follows the
+/// peak depends on the metric.
 fn summary(metric: Metric, minutes: &[Minute], clock: Clock) -> String {
     let value_at =
         |(value, at_ms): (f64, u64)| format!("{} at {}", metric.text(value), clock.time(at_ms));
     let values = || minutes.iter().filter_map(|it| Some((metric.value(it)?, it.at_ms)));
-    let Some(peak) = metric.peak(minutes) else { return String::new() };
-    let mut parts = vec![format!("peak {}", value_at(peak))];
+    let last = || values().next_back().map(|(value, _)| format!("last {}", metric.text(value)));
+    let Some((peak, peak_ms)) = metric.peak(minutes) else { return String::new() };
+    let mut parts = vec![format!("peak {}", value_at((peak, peak_ms)))];
     match metric {
-        Metric::Errors if peak.0 == 0.0 => return "none".into(),
+        Metric::Errors if peak == 0.0 => return "none".into(),
         Metric::Requests | Metric::Errors => {
             parts.push(format!("{} in all", values().map(|(count, _)| count).sum::<f64>()));
         }
-        Metric::Cpu => {
-            parts.extend(values().next_back().map(|it| format!("last {}", metric.text(it.0))))
-        }
+        Metric::Cpu => parts.extend(last()),
         Metric::Memory => {
-            // The last low point before the peak shows when a leak began.
-            let before_peak = values().take_while(|(_, at_ms)| *at_ms < peak.1);
-            let low = before_peak.reduce(|low, next| if next.0 <= low.0 { next } else { low });
-            if let Some(low) = low.filter(|low| peak.0 >= low.0 * 1.25) {
-                parts.push(format!("up from {}", value_at(low)));
+            // The last low point before the peak shows when a leak began. Mention it if the memory
+            // has grown by at least a quarter since then.
+            let before_peak = values().take_while(|(_, at_ms)| *at_ms < peak_ms);
+            let lowest =
+                before_peak.reduce(
+                    |(low, low_ms), (value, at_ms)| {
+                        if value <= low { (value, at_ms) } else { (low, low_ms) }
+                    },
+                );
+            if let Some((low, low_ms)) = lowest
+                && peak >= low * 1.25
+            {
+                parts.push(format!("up from {}", value_at((low, low_ms))));
             }
-            parts.extend(values().next_back().map(|it| format!("last {}", metric.text(it.0))));
+            parts.extend(last());
         }
         Metric::Latency => {
             let slowest =

@@ -10,7 +10,10 @@ mod timeline;
 use crate::{
     commands::session::ClusterSession,
     terminal::{
-        live::{ShrinkableBlock::First, frame},
+        live::{
+            ShrinkableBlock::{self, First},
+            frame,
+        },
         message::{Exit, Failure, FailureContext as _},
         table::Table,
         text::{Paint, size},
@@ -24,6 +27,11 @@ use std::{io::IsTerminal as _, time::Duration};
 
 /// Time between two measurements.
 const EVERY: Duration = Duration::from_secs(2);
+
+/// The tables of nodes (0), public services (2) and tasks (1), most important first. If the
+/// terminal is too small, the least important table is shortened first, and keeps its `First`
+/// lines.
+const TABLES_BY_IMPORTANCE: [ShrinkableBlock; 3] = [First(0), First(2), First(1)];
 
 /// Runs `disco top`. On a terminal, refreshes the figures until interrupted. Otherwise prints them
 /// once, and exits with `Exit::No` if a node did not answer. CPU use and request rates are
@@ -41,12 +49,8 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
             session.out.document(&to_json(&reply, &current, &previous))?;
         } else {
             let blocks = screen(&reply, &current, &previous, session.out.paint);
-            // The blocks are three tables: nodes (0), tasks (1) and public services (2). The list
-            // ranks them, most important first. If the terminal is too small, `frame` shortens
-            // tables from the end of the list. `First(n)` means that table `n` keeps its first
-            // lines.
             session.out.data(if is_interactive {
-                frame(blocks.into(), &[First(0), First(2), First(1)])
+                frame(blocks.into(), &TABLES_BY_IMPORTANCE)
             } else {
                 blocks.concat()
             })?;

@@ -151,21 +151,27 @@ impl Timeline {
     pub fn gaps(&self, node: &NodeHistory) -> Vec<Gap> {
         let mut gaps = Vec::<Gap>::new();
         for (minute, measured) in self.minutes.clone().zip(self.coverage(node)) {
+            if minute <= minute_of(node.joined_ms) {
+                continue;
+            }
+            // `usage` is CPU and memory, and `traffic` is the requests.
             let missing = match (measured.usage, measured.traffic) {
-                _ if minute <= minute_of(node.joined_ms) => continue,
                 (true, true) => continue,
                 (false, false) => Missing::All,
                 (false, true) => Missing::Usage,
                 (true, false) => Missing::Requests,
             };
             let (since_ms, until_ms) = (start_ms(minute), start_ms(minute + 1));
-            match gaps.last_mut() {
-                Some(last) if last.until_ms == since_ms && last.missing == missing => {
-                    last.until_ms = until_ms;
-                }
-                // The node's clock may not have reached the last minute yet.
-                _ if minute + 1 == self.minutes.end => {}
-                _ => gaps.push(Gap { since_ms, until_ms, missing }),
+            // The node's clock may not have reached the final minute yet. So that minute may extend
+            // a gap, but does not start one.
+            let is_final_minute = minute + 1 == self.minutes.end;
+            if let Some(last) = gaps.last_mut()
+                && last.until_ms == since_ms
+                && last.missing == missing
+            {
+                last.until_ms = until_ms;
+            } else if !is_final_minute {
+                gaps.push(Gap { since_ms, until_ms, missing });
             }
         }
         gaps

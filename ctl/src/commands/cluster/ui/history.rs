@@ -62,6 +62,7 @@ impl History {
         };
 
         let (mut connections, mut requests) = (0, 0);
+        // For each service: its CPU use, its memory, and its new requests.
         let mut services = BTreeMap::<String, (u64, u64, u64)>::new();
         for node in answered() {
             for task in &node.tasks {
@@ -70,15 +71,19 @@ impl History {
                 *cpu += percent(&task.task).unwrap_or(0);
                 *memory += task.memory;
             }
+            // Count the connections between services. Nodes report totals, and `growth` returns the
+            // increase since the previous measurement of the counter with this key.
             for link in &node.links {
                 connections += self
                     .connections
                     .growth([&node.node, &link.service, &link.target], link.opened + link.failed);
             }
+            // Count the requests from clients outside the cluster.
             for count in &node.visitors {
                 let new_requests =
                     self.requests.growth([&node.node, &count.service], count.requests);
-                services.entry(count.service.clone()).or_default().2 += new_requests;
+                let (_, _, service_requests) = services.entry(count.service.clone()).or_default();
+                *service_requests += new_requests;
                 requests += new_requests;
             }
         }

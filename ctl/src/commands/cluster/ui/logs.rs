@@ -59,8 +59,8 @@ impl LogSelection {
         LogSelection { request, commit, is_within_deploy_lines: false }
     }
 
-    /// Whether to show this line. All deploys of a project share one log, so call this with each
-    /// line in order to pick out one commit's lines.
+    /// Whether to show this line. All deploys of a project share one log, in which markers enclose
+    /// the lines of each commit. This function tracks those markers, so it must see every line.
     fn keeps(&mut self, line: &v1::LogLine) -> bool {
         // A line without a task says that a node's log cannot be read.
         if line.task.is_empty() {
@@ -68,15 +68,15 @@ impl LogSelection {
         }
         let Some(commit) = &self.commit else { return true };
 
-        // A deploy's lines are enclosed by a begin marker and an end marker, each followed by the
-        // commit's id. The result is `None` for a line that does not start with the marker.
-        let marker_names_commit = |marker: &str| {
-            Some(line.text.strip_prefix(marker.as_bytes())?.starts_with(commit.as_bytes()))
-        };
-        let is_shown =
-            marker_names_commit(ATTEMPT_START_PREFIX).unwrap_or(self.is_within_deploy_lines);
-        self.is_within_deploy_lines =
-            is_shown && marker_names_commit(ATTEMPT_END_PREFIX) != Some(true);
+        let names_commit = |rest: &[u8]| rest.starts_with(commit.as_bytes());
+        if let Some(rest) = line.text.strip_prefix(ATTEMPT_START_PREFIX.as_bytes()) {
+            self.is_within_deploy_lines = names_commit(rest);
+        }
+        // The end marker itself is still shown.
+        let is_shown = self.is_within_deploy_lines;
+        if line.text.strip_prefix(ATTEMPT_END_PREFIX.as_bytes()).is_some_and(names_commit) {
+            self.is_within_deploy_lines = false;
+        }
         is_shown
     }
 }

@@ -1,9 +1,6 @@
 //! `disco ui`: shows the projects and the cluster in the user's browser.
 //!
-//! This process reads the cluster's state and serves one page, so the nodes need no web server. The
-//! page's URL contains a random part, because other users of this machine can connect to the port,
-//! too. The browser runs only the page's own script: the Content Security Policy identifies that
-//! script by a nonce, which changes with each start.
+//! This process reads the cluster's state and serves one page, so the nodes need no web server.
 
 mod browser;
 mod graphs;
@@ -44,7 +41,7 @@ use std::{
 };
 
 const PAGE: &str = include_str!("page.html");
-const CANNOT: &str = "cannot show the cluster";
+const CANNOT_SHOW: &str = "cannot show the cluster";
 const EVERY: Duration = Duration::from_secs(2);
 
 /// Runs `disco ui`: serves the page on `port` of localhost until interrupted, and refreshes its
@@ -55,22 +52,22 @@ pub async fn run(
     port: u16,
     opens_browser: bool,
 ) -> Result<Exit, Failure> {
-    let listener = web::listen(([127, 0, 0, 1], port).into()).context(CANNOT)?;
+    let listener = web::listen(([127, 0, 0, 1], port).into()).context(CANNOT_SHOW)?;
     let address = listener
         .get_ref()
         .local_addr()
-        .map_err(|error| Failure::error(CANNOT).because(error.to_string()))?;
+        .map_err(|error| Failure::error(CANNOT_SHOW).because(error.to_string()))?;
 
     let site = Arc::new(Ui {
         secret: format!("{:016x}{:016x}", random(), random()),
         nonce: format!("{:016x}", random()),
         context: session.context.clone(),
         spawner: spawner.clone(),
-        program: projects::program(&session.context),
+        command_prefix: projects::program(&session.context),
         cluster: Mutex::default(),
-        redirect: Mutex::default(),
+        redirect_file: Mutex::default(),
     });
-    site.refresh(&mut session).await.context(CANNOT)?;
+    site.refresh(&mut session).await.context(CANNOT_SHOW)?;
 
     let url = format!("http://{address}/{}/", site.secret);
     if session.out.json {
@@ -80,9 +77,11 @@ pub async fn run(
         session.out.say("this page shows the cluster until you press Ctrl-C");
     }
     if opens_browser && !session.out.json {
+        // The browser may be started with a temporary file that redirects it to the URL. Keep that
+        // file until the page is requested.
         match browser::open(&url) {
             Ok(redirect) => {
-                *site.redirect.lock().unwrap_or_else(PoisonError::into_inner) = redirect
+                *site.redirect_file.lock().unwrap_or_else(PoisonError::into_inner) = redirect
             }
             Err(error) => session.out.say(format!(
                 "warning: cannot open your browser ({error}); open the address yourself"
@@ -94,7 +93,7 @@ pub async fn run(
         loop {
             async_io::Timer::after(EVERY).await;
             if let Err(error) = site.refresh(&mut session).await {
-                site.cluster().error = Some(error.failure(CANNOT).in_one_line());
+                site.cluster().error = Some(error.failure(CANNOT_SHOW).in_one_line());
             }
         }
     };
@@ -108,7 +107,7 @@ struct Cluster {
     status: v1::Status,
     usage: v1::UsageReply,
     /// The processor times of the previous measurement and of the current measurement (`usage`).
-    times: Option<(usage::UsageSample, usage::UsageSample)>,
+    last_two_samples: Option<(usage::UsageSample, usage::UsageSample)>,
     history: History,
     projects: BTreeMap<ProjectName, Details>,
     /// What the loss of each node would cost, and when that was asked.
@@ -128,14 +127,13 @@ impl Cluster {
         sample: usage::UsageSample,
         now_ms: u64,
     ) {
-        // `self.times` holds the last two samples of CPU time, as (older, newer).
-        let previous = self.times.take().map(|(_, last)| last);
+        let previous = self.last_two_samples.take().map(|(_, last)| last);
         // Processor use is the difference between two measurements, so the first measurement
         // yields no value.
         self.history.add(now_ms, &usage, |name| sample.percent(previous.as_ref()?, name));
         // The page needs a pair of samples, so the very first one is paired with itself.
         let previous = previous.unwrap_or_else(|| usage::UsageSample::of(&usage));
-        (self.status, self.usage, self.times, self.error) =
+        (self.status, self.usage, self.last_two_samples, self.error) =
             (status, usage, Some((previous, sample)), None);
     }
 
@@ -145,7 +143,7 @@ impl Cluster {
     fn to_json(&self, since_ms: u64, program: &str) -> Value {
         // Current rates, computed from the last two samples of the counters.
         let usage = self
-            .times
+            .last_two_samples
             .as_ref()
             .map(|(previous, current)| usage::to_json(&self.usage, current, previous));
         // Each node's statistics of the connections between services.
@@ -155,7 +153,7 @@ impl Cluster {
             .iter()
             .flat_map(|node| node.links.iter().map(move |counts| link::to_json(node, counts)));
         // The newest backup of each volume.
-        let copied: BTreeMap<_, _> = self
+        let newest_backups: BTreeMap<_, _> = self
             .status
             .volumes
             .iter()
@@ -168,9 +166,10 @@ impl Cluster {
         json!({
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,
             "links": links.collect::<Vec<_>>(), "points": self.history.after(since_ms),
-            "public": PublicSection::new(&self.status, &self.usage).to_json(), "copied": copied,
+            "public": PublicSection::new(&self.status, &self.usage).to_json(), "copied": newest_backups,
+            "projects": projects.collect::<Vec<_>>(),
             // The forecast of what each node's failure would break.
-            "projects": projects.collect::<Vec<_>>(), "losses": self.losses,
+            "losses": self.losses,
         })
     }
 }
@@ -190,12 +189,12 @@ struct Ui {
     secret: String,
     nonce: String,
     /// How the commands on the page begin.
-    program: String,
+    command_prefix: String,
     context: Context,
     spawner: Spawner,
     cluster: Mutex<Cluster>,
     /// Kept until the browser has followed it.
-    redirect: Mutex<Option<Redirect>>,
+    redirect_file: Mutex<Option<Redirect>>,
 }
 
 impl Ui {
@@ -210,28 +209,9 @@ impl Ui {
         let at_ms = now_ms();
         let sample = usage::UsageSample::of(&usage);
 
-        // Read from the leader if there is one. A lagging node could return an outdated list of
-        // versions, which would then stay in the cache.
-        let allow_stale = status.leader.is_none();
         let mut details_by_project = BTreeMap::new();
         for project in projects::names(&status) {
-            let mut details = self.cluster().projects.get(&project).cloned().unwrap_or_default();
-            // Fetch the project's list of versions again only if its entry in the status has
-            // changed.
-            let status_entry = Some(script_of(&status, &project));
-            if details.cached_for_status_entry != status_entry
-                && let Ok(versions) =
-                    versions::read(&mut session.client, &project, allow_stale).await
-            {
-                details.cached_for_status_entry = status_entry;
-                details.versions = versions;
-            }
-            details.git = if projects::is_from_git(&status, &project) {
-                let read = deploy::requests::read(&mut session.client, &project, true).await;
-                read.unwrap_or_default()
-            } else {
-                v1::Deploy::default()
-            };
+            let details = self.project_details(session, &status, &project).await;
             details_by_project.insert(project, details);
         }
 
@@ -250,11 +230,44 @@ impl Ui {
         Ok(())
     }
 
+    /// Returns the versions that have been deployed of `project`, and the state of its deploys from
+    /// git.
+    async fn project_details(
+        &self,
+        session: &mut ClusterSession,
+        status: &v1::Status,
+        project: &ProjectName,
+    ) -> Details {
+        // Read from the leader if there is one. A lagging node could return an outdated list of
+        // versions, which would then stay in the cache.
+        let allow_stale = status.leader.is_none();
+        let mut details = self.cluster().projects.get(project).cloned().unwrap_or_default();
+        // Fetch the project's list of versions again only if its entry in the status has
+        // changed.
+        // `script_of` returns that entry.
+        let status_entry = Some(script_of(status, project));
+        if details.cached_for_status_entry != status_entry
+            && let Ok(versions) = versions::read(&mut session.client, project, allow_stale).await
+        {
+            details.cached_for_status_entry = status_entry;
+            details.versions = versions;
+        }
+        details.git = if projects::is_from_git(status, project) {
+            // A stale answer (`true`) will do, because this is read again at each refresh.
+            let read = deploy::requests::read(&mut session.client, project, true).await;
+            read.unwrap_or_default()
+        } else {
+            v1::Deploy::default()
+        };
+        details
+    }
+
     /// Serves the HTML page, with a Content Security Policy that allows only its own script and
-    /// styles.
+    /// styles. The policy identifies them by a nonce, which changes with each start.
     fn page(&self) -> Answer {
-        // The browser has arrived, so delete the file that redirected it here.
-        self.redirect.lock().unwrap_or_else(PoisonError::into_inner).take();
+        // The browser may have come through a temporary file that redirects to this page. Dropping
+        // the value deletes that file.
+        self.redirect_file.lock().unwrap_or_else(PoisonError::into_inner).take();
         let mut page =
             answer(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace("NONCE", &self.nonce));
         let policy = format!(
@@ -292,7 +305,8 @@ impl Handler for Ui {
         match path {
             "/" => self.page(),
             "/state" => {
-                let state = self.cluster().to_json(query.parse().unwrap_or(0), &self.program);
+                let state =
+                    self.cluster().to_json(query.parse().unwrap_or(0), &self.command_prefix);
                 answer(StatusCode::OK, "application/json", state.to_string())
             }
             "/logs" => self.logs(query).await,

@@ -1,20 +1,8 @@
-//! Builds the data that the web page of `disco ui` shows for each project: its deploys and their
-//! outcomes, where their logs are, and commands that the user can copy.
+//! Builds the data that the web page of `disco ui` shows for each project: its deploys, their logs,
+//! and commands that the user can copy.
 //!
-//! The cluster does not record a deploy's outcome, so it is derived here. Each applied deploy
-//! creates a numbered version of the project, but a commit that fails to build creates none. And a
-//! version remains the current one even if its rolling update fails halfway.
-//!
-//! A deploy has failed if its commit could not be built or applied, if its script or migration
-//! failed, or if the update of a service was rolled back or has stopped. A deploy is deploying
-//! while a commit is built or tasks are replaced. The list has the versions of `disco history`, and
-//! the newest commit that failed without creating a version. A commit's log is its part of
-//! `disco logs --build`; the services `deploy-*` that write that log are not listed. For a
-//! `disco apply` from a folder, the cluster has no log, but only the output of the task that
-//! failed. The page does not show an apply that exited before it sent a version.
-//!
-//! The graphs of nodes, and a service's live graphs, begin when the command starts and cover an
-//! hour.
+//! The cluster records only a numbered version for each applied deploy. Whether the deploy has
+//! succeeded is derived here.
 
 use crate::{
     cluster::rollout::script_of,
@@ -52,14 +40,24 @@ pub struct Details {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Outcome {
+    /// A commit is being built, or tasks are being replaced.
     Deploying,
+    /// The commit could not be built or applied, its script or migration failed, or the update of a
+    /// service was rolled back or has stopped. A version remains the current one even if its
+    /// rolling update fails halfway.
     Failed,
     Deployed,
     #[default]
     Earlier,
 }
 
-/// A version, or a commit that has not become one.
+/// An entry in the page's list of deploys: a version from `disco history`, or the newest commit
+/// that has not become one, as when its build has failed. An apply that exited before it sent a
+/// version is not listed.
+///
+/// A commit's log is its part of `disco logs --build`. The services `deploy-*` that write that log
+/// are not listed. For a `disco apply` from a folder, the cluster has only the output of the task
+/// that failed.
 #[derive(Default, Serialize)]
 struct Deploy {
     version: Option<u32>,
@@ -141,7 +139,7 @@ pub fn to_json(
     };
 
     // List the versions, newest first, and merge in the commits that have failed or are building.
-    let (rollout, reason) = updates(status, project);
+    let (rollout, reason) = rollout_outcome(status, project);
     let mut deploys: Vec<Deploy> = versions.iter().rev().map(Deploy::of).collect();
     let current = versions.iter().find(|version| version.is_current).map(|version| version.number);
     if let Some(deployed) = deploys.iter_mut().find(|entry| entry.outcome == Outcome::Deployed) {
@@ -268,7 +266,7 @@ fn declared<'a>(
 }
 
 /// Returns the state of the deployed version's rollout, and the reason if it has failed.
-fn updates(status: &v1::Status, project: &ProjectName) -> (Outcome, Option<String>) {
+fn rollout_outcome(status: &v1::Status, project: &ProjectName) -> (Outcome, Option<String>) {
     let mut outcome = Outcome::Deployed;
 
     // Skip the services that have already been ready with their current configuration, because a

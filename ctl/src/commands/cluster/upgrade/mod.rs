@@ -1,13 +1,7 @@
-//! `disco upgrade`: replaces the program of the nodes (`discod`), one node after the other.
+//! `disco upgrade`: replaces the nodes' binary (`discod`), one node after the other.
 //!
-//! Workers come first and the leader last. Each node runs the new program on trial, and this
-//! command confirms to the node that the program works. Without a confirmation the node returns to
-//! its old program by itself (`node.rs`). In that case the upgrade stops, and all other nodes keep
-//! their current program. After an interruption, run the command again to resume.
-//!
-//! On machines where Disco is installed as a system service, the runner (the process that runs the
-//! tasks) belongs to root. The runner's program is replaced at the end (`runner.rs`). The nodes
-//! renew their other processes themselves (`residents.rs`).
+//! Each node runs the new binary on trial. Unless this command confirms that the binary works, the
+//! node returns to its old one by itself.
 
 pub(in crate::commands) mod node;
 mod residents;
@@ -51,17 +45,17 @@ struct Step {
     target: Target,
 }
 
-/// Runs `disco upgrade`: replaces `discod` on one node at a time, and then updates the runners (the
-/// processes that run the tasks). With `--back`, returns each node to its previous binary.
+/// Runs `disco upgrade`: replaces `discod` on one node at a time, workers first and the leader
+/// last. With `--back`, returns each node to its previous binary. If a node fails, the upgrade
+/// stops. Running the command again resumes it.
 ///
-/// A node runs a new binary on trial, and returns to its old one by itself unless this command
-/// confirms that the new one works.
+/// At the end, this updates the runners (the processes that run the tasks), which belong to root
+/// where Disco is a system service. The nodes restart their other processes themselves.
 pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit, Failure> {
     let status = session.client.status(false).await.context(WHAT)?;
     session.remember(&status).await;
     let progress = Progress::new(session.out);
     let mut programs = Programs::new(&session, &args);
-    let mut steps = Vec::new();
     let mut inspected = Vec::new();
 
     // A node that does not accept connections must not block the upgrade of the others. Such a node
@@ -84,18 +78,65 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     // restarts. The upgrade must not have another node down at that time.
     inspected.sort_by_key(|(_, running)| !running.on_trial);
 
-    // Decide which program each node must run.
-    let mut trials_ended = 0;
     let mut reached_nodes: Vec<(&v1::Node, bool)> =
         inspected.iter().map(|(node, running)| (*node, running.is_renewing.is_some())).collect();
-    let mut runner_program = Vec::new();
+    let Plan { steps, mut runner_programs, trials_ended } =
+        plan(&mut session, &progress, &mut programs, inspected, &args).await?;
+
+    let Replaced { replaced_count, not_compared } =
+        replace_all(&mut session, &progress, &steps, &args, &mut skip).await?;
+    runner_programs.retain(|wanted| !skipped.contains(&wanted.node.name));
+    if let Some(reason) = not_compared {
+        progress.line(format!(
+            "the managers' states were not compared, because the previous release cannot do that \
+             ({reason})"
+        ));
+    }
+
+    // Update future machines, the runners, and the nodes' other processes.
+    if !args.back {
+        programs.update_launch_parameters(&mut session).await?;
+    }
+    runner::renew(&mut session, &progress, runner_programs).await?;
+    reached_nodes.retain(|(node, _)| !skipped.contains(&node.name));
+    residents::await_renewal(&mut session.client, &progress, &reached_nodes).await;
+
+    report_omitted_nodes(&status, &progress, &skipped)?;
+    let message = success_message(replaced_count + trials_ended, &args);
+    if !args.back {
+        name_opened_ports(&mut session).await;
+    }
+    session.changed(&v1::WriteReply::default(), message)
+}
+
+/// What an upgrade has to do.
+struct Plan {
+    steps: Vec<Step>,
+    /// The binary that each node's runner must get.
+    runner_programs: Vec<runner::WantedProgram>,
+    /// How many nodes `--back` has already returned to their old binary, by ending their trial.
+    trials_ended: usize,
+}
+
+/// Decides which binary each node must run. `inspected` has the nodes with their reports on their
+/// current binary. With `--back`, also ends the trials that an interrupted upgrade has left.
+async fn plan(
+    session: &mut ClusterSession,
+    progress: &Progress,
+    programs: &mut Programs,
+    inspected: Vec<(&v1::Node, v1::ProgramReply)>,
+    args: &UpgradeArgs,
+) -> Result<Plan, Failure> {
+    let mut steps = Vec::new();
+    let mut trials_ended = 0;
+    let mut runner_programs = Vec::new();
     let previous_digests: Vec<String> =
         inspected.iter().map(|(_, running)| running.before.clone()).collect();
     for (node, running) in inspected {
         let target = match args.back {
             // An interrupted upgrade has left this node on trial.
             true if running.on_trial => {
-                end_trial(&mut session.client, &progress, node, &running.sha256).await?;
+                end_trial(&mut session.client, progress, node, &running.sha256).await?;
                 trials_ended += 1;
                 continue;
             }
@@ -103,7 +144,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             // the old program, which the other nodes are now going back to.
             true if previous_digests.contains(&running.sha256) => {
                 progress.line(format!("{} already runs the previous binary", node.name));
-                runner_program.push(runner::WantedProgram {
+                runner_programs.push(runner::WantedProgram {
                     node: node.clone(),
                     sha256: running.sha256,
                     program: None,
@@ -123,7 +164,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
                 Target { sha256: program.sha256.clone(), program: Some(program), returns: false }
             }
         };
-        runner_program.push(runner::WantedProgram {
+        runner_programs.push(runner::WantedProgram {
             node: node.clone(),
             sha256: target.sha256.clone(),
             program: target.program.clone(),
@@ -133,12 +174,29 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             false => steps.push(Step { node: node.clone(), target }),
         }
     }
+    Ok(Plan { steps, runner_programs, trials_ended })
+}
 
-    // Replace the program on one node at a time.
+/// The outcome of [`replace_all`].
+struct Replaced {
+    replaced_count: usize,
+    /// The reason, if the cluster has refused to compare the managers' states.
+    not_compared: Option<String>,
+}
+
+/// Replaces the binary on one node at a time, and stops at the first failure. The exception is a
+/// node that accepts no connections, whose failure is only passed to `skip`.
+async fn replace_all(
+    session: &mut ClusterSession,
+    progress: &Progress,
+    steps: &[Step],
+    args: &UpgradeArgs,
+    mut skip: impl FnMut(&v1::Node, Failure),
+) -> Result<Replaced, Failure> {
     let time_limit = Duration::from_millis(args.within_ms);
     let mut not_compared = None;
     let mut replaced_count = 0;
-    for step in &steps {
+    for step in steps {
         // Wait until the mirrors are in sync, except with `--back`: the new program may be why a
         // mirror is behind.
         let waits_for = |_: &v1::Volume| !args.back;
@@ -146,7 +204,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             progress.line(message)
         })
         .await?;
-        match replace(&mut session.client, &progress, &step.node, &step.target, time_limit).await {
+        match replace(&mut session.client, progress, &step.node, &step.target, time_limit).await {
             Ok(reason) => {
                 (not_compared, replaced_count) = (reason.or(not_compared), replaced_count + 1)
             }
@@ -163,24 +221,16 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             }
         }
     }
+    Ok(Replaced { replaced_count, not_compared })
+}
 
-    runner_program.retain(|runner_program| !skipped.contains(&runner_program.node.name));
-    if let Some(reason) = not_compared {
-        progress.line(format!(
-            "the managers' states were not compared, because the previous release cannot do that \
-             ({reason})"
-        ));
-    }
-
-    // Update future machines, the runners, and the nodes' other processes.
-    if !args.back {
-        programs.update_launch_parameters(&mut session).await?;
-    }
-    runner::renew(&mut session, &progress, runner_program).await?;
-    reached_nodes.retain(|(node, _)| !skipped.contains(&node.name));
-    residents::await_renewal(&mut session.client, &progress, &reached_nodes).await;
-
-    // Report the nodes that were left out.
+/// Names the lost nodes, which were not upgraded. Fails if nodes were `skipped` because they accept
+/// no connections.
+fn report_omitted_nodes(
+    status: &v1::Status,
+    progress: &Progress,
+    skipped: &[String],
+) -> Result<(), Failure> {
     let lost: Vec<&str> = status
         .nodes
         .iter()
@@ -202,8 +252,12 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
             "the other nodes are done; run the same command again, or replace discod there by hand",
         ));
     }
+    Ok(())
+}
 
-    let message = match (replaced_count + trials_ended, args.back) {
+/// Returns the final message of an upgrade that has changed the binary of `node_count` nodes.
+fn success_message(node_count: usize, args: &UpgradeArgs) -> String {
+    match (node_count, args.back) {
         (0, _) => "every node already has this binary".to_owned(),
         (1, true) => "1 node runs the previous binary again".to_owned(),
         (1, false) => {
@@ -218,11 +272,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
                  with `disco upgrade --back`"
             )
         }
-    };
-    if !args.back {
-        name_opened_ports(&mut session).await;
     }
-    session.changed(&v1::WriteReply::default(), message)
 }
 
 /// Warns about each port that finishing the upgrade will expose at all addresses of the nodes.
@@ -278,7 +328,7 @@ fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
 /// The new program for each architecture. Each file is read only once.
 struct Programs {
     places: SearchPaths,
-    found: BTreeMap<String, Rc<Program>>,
+    by_architecture: BTreeMap<String, Rc<Program>>,
 }
 
 impl Programs {
@@ -289,37 +339,38 @@ impl Programs {
         } else {
             SearchPaths { files, ..SearchPaths::default() }
         };
-        Programs { places, found: BTreeMap::new() }
+        Programs { places, by_architecture: BTreeMap::new() }
     }
 
     fn find(&mut self, arch: &str) -> Result<Rc<Program>, Failure> {
-        if let Some(program) = self.found.get(arch) {
+        if let Some(program) = self.by_architecture.get(arch) {
             return Ok(program.clone());
         }
         let program = Rc::new(self.places.find(arch)?);
-        self.found.insert(arch.to_owned(), program.clone());
+        self.by_architecture.insert(arch.to_owned(), program.clone());
         Ok(program)
     }
 
     /// Makes the machines that the cluster launches in future download the new `discod` too. It
     /// does so by updating the launch parameters, which the cluster passes to its cloud provider.
     async fn update_launch_parameters(&self, session: &mut ClusterSession) -> Result<(), Failure> {
-        // The parameters come from this folder's records. With `--socket`, the command may be
-        // talking to another cluster than the folder's.
+        // The parameters are built from what `disco bootstrap` has stored in this folder. With
+        // `--socket`, the command may be talking to another cluster than the folder's.
         let Some(cluster) = session.context.own_cluster()? else { return Ok(()) };
         if session.context.socket.is_some() {
             return Ok(());
         }
-        let new_programs = self.found.iter();
+        let new_programs = self.by_architecture.iter();
         let digests: Vec<(String, String)> =
             new_programs.map(|(arch, program)| (arch.clone(), program.sha256.clone())).collect();
         let provider = site_of(&cluster.provider)?;
-        // There are no parameters if, for example, the provider launches no machines.
+        // Build the launch parameters for these binaries. There are none if, for example, the
+        // provider launches no machines.
         let Some(parameters) = provider.launches_with(&session.context, &digests)? else {
             return Ok(());
         };
 
-        // The parameters also carry the user's setup script for new machines.
+        // Add the user's setup script for new machines.
         let launch = setup::added_to(&session.context, parameters)?;
         let configure = v1::ConfigureRequest { launch, ..Default::default() };
         let result = session.client.write(Op::Configure(configure)).await;

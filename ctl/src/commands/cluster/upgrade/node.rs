@@ -1,10 +1,7 @@
-//! Replaces the program of one node. The node tries the new program, and this command tells the
-//! node whether the program works.
+//! Replaces the binary (or "program") of one node.
 //!
-//! The program works if four conditions hold: the node runs the program, the node has contact with
-//! a leader, the node computes the same state as another manager, and the node's tasks kept
-//! running. Without a confirmation in time, the node returns to its old program by itself, even if
-//! this command was interrupted.
+//! The node runs the new binary on trial, while this command checks that it works. Without a
+//! confirmation in time, the node returns to its old binary, even if this command was interrupted.
 
 use super::WHAT;
 use crate::cluster::client::{CallError, Client, TimeLimits};
@@ -20,14 +17,14 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time limits for one request to a node that may be restarting.
 const TIME_LIMITS: TimeLimits =
     TimeLimits { if_reachable: Duration::from_secs(2), if_unreachable: Duration::from_secs(2) };
 /// How long to wait for a node to return to its old program after the trial has ended.
 const RETURN_MAX: Duration = Duration::from_secs(60);
 /// How long a node needs to report its tasks to the leader.
-const TASKS_TOLD: Duration = Duration::from_millis(1500);
+const TASK_REPORT_DELAY: Duration = Duration::from_millis(1500);
 
 /// The program that a node must run.
 pub struct Target {
@@ -101,7 +98,7 @@ pub async fn replace(
     let deadline = Instant::now() + within;
     let time_limits = client.time_limits();
     client.set_time_limits(TIME_LIMITS);
-    let checked = check_program(client, node, target, &tasks, deadline).await;
+    let checked = check_new_binary(client, node, target, &tasks, deadline).await;
     let outcome = match checked {
         Ok(not_compared) => {
             ask(client, node, "confirm", &target.sha256).await.map(|_| not_compared).context(WHAT)
@@ -253,21 +250,23 @@ enum Verdict {
 }
 
 /// Checks that a node works with its new binary: it has contact with a leader, computes the same
-/// state as another manager, and its tasks still have the process ids in `pids_before`. The `Ok`
-/// value holds the reason if the cluster refused to compare the states.
-async fn check_program(
+/// state as another manager, and its tasks still have the process ids in `pids_before`.
+///
+/// Some releases cannot compare states. The check then passes without that step, and returns
+/// `Ok(Some(reason))`.
+async fn check_new_binary(
     client: &mut Client,
     node: &v1::Node,
     target: &Target,
     pids_before: &BTreeMap<String, u32>,
     deadline: Instant,
 ) -> Result<Option<String>, Verdict> {
-    until_it_leads_or_follows(client, node, target, deadline).await?;
+    until_connected_to_leader(client, node, target, deadline).await?;
     let connected_at = Instant::now();
     let not_compared = compare_states(client, node, deadline).await?;
 
     // Give the node time to report its tasks to the leader.
-    async_io::Timer::at(connected_at + TASKS_TOLD).await;
+    async_io::Timer::at(connected_at + TASK_REPORT_DELAY).await;
     let Ok(status) = client.status(false).await else {
         return Err(Verdict::Fails("the cluster does not answer any more".into()));
     };
@@ -289,7 +288,7 @@ async fn check_program(
 /// The node rolls back to its old binary if it gets no confirmation by `deadline`. This fails with
 /// `Verdict::Returned` once the node reports a rollback. It waits up to `RETURN_MAX` beyond the
 /// deadline for that report.
-async fn until_it_leads_or_follows(
+async fn until_connected_to_leader(
     client: &mut Client,
     node: &v1::Node,
     target: &Target,
@@ -313,7 +312,7 @@ async fn until_it_leads_or_follows(
             return Err(Verdict::Fails(failure_reason));
         }
         // Pause before polling again.
-        async_io::Timer::after(LOOK).await;
+        async_io::Timer::after(POLL_INTERVAL).await;
     }
 }
 
@@ -375,7 +374,7 @@ async fn compare_states(
             }
             _ => {}
         }
-        async_io::Timer::after(LOOK).await;
+        async_io::Timer::after(POLL_INTERVAL).await;
     }
     Err(Verdict::Fails(format!(
         "its state could not be compared with that of {} in time",
@@ -393,7 +392,7 @@ async fn until_back(client: &mut Client, node: &v1::Node, sha256: &str, deadline
         {
             return true;
         }
-        async_io::Timer::after(LOOK).await;
+        async_io::Timer::after(POLL_INTERVAL).await;
     }
     false
 }

@@ -4,7 +4,11 @@
 //! binary.
 
 use super::program_status;
-use crate::{cluster::client::Client, render::old_processes, terminal::progress::Progress};
+use crate::{
+    cluster::client::Client,
+    render::old_processes,
+    terminal::{message::Failure, progress::Progress},
+};
 use disco_model::services::runner::OldProcessCause;
 use proto::{v1, wire::from_proto};
 use std::time::{Duration, Instant};
@@ -13,43 +17,35 @@ const RENEWED_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits while the `nodes` restart their helper processes, and then names those that still run an
-/// old binary. Each node comes with a flag, which is true if its previous release could restart
-/// helpers.
+/// old binary. Each node comes with a flag, which says whether the release that it ran before this
+/// upgrade was able to restart helpers.
 pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&v1::Node, bool)]) {
     let began = Instant::now();
     let mut outdated = Vec::new();
     let mut not_renewing = Vec::new();
-    // The status request can also ask whether a binary is stored, which is not needed here.
-    let no_digest = "";
     for (node, could_renew_before) in nodes {
-        loop {
-            match program_status(client, node, no_digest).await {
-                Ok(report)
-                    if report.is_renewing == Some(true) && began.elapsed() < RENEWED_WITHIN =>
-                {
-                    async_io::Timer::after(POLL_INTERVAL).await;
-                    continue;
-                }
-                // A release that cannot restart helpers omits `is_renewing`. So this node was
-                // downgraded, and the user must stop its helpers.
-                Ok(report) if report.is_renewing.is_none() && *could_renew_before => {
-                    not_renewing.push(node.name.as_str())
-                }
-                Ok(mut report) => {
-                    // Omit the runners that only root can replace, because `runner::renew` has
-                    // already reported them.
-                    report.old_processes.retain(|outdated| {
-                        from_proto::old_process(outdated)
-                            .is_none_or(|outdated| outdated.reason != OldProcessCause::NeedsRoot)
-                    });
-                    outdated.push((node.name.as_str(), report.old_processes));
-                }
-                Err(failure) => progress.line(failure.in_one_line()),
+        let mut report = match report_after_renewal(client, node, began).await {
+            Ok(report) => report,
+            Err(failure) => {
+                progress.line(failure.in_one_line());
+                continue;
             }
-            break;
+        };
+        // Only a release that can restart helpers reports `is_renewing` at all.
+        let can_renew = report.is_renewing.is_some();
+        if *could_renew_before && !can_renew {
+            // The node was downgraded, so the user must stop its helpers.
+            not_renewing.push(node.name.as_str());
+            continue;
         }
+        // `runner::renew` has already reported the runners that only root can replace.
+        let needs_root = |process: &_| {
+            from_proto::old_process(process)
+                .is_some_and(|it| it.reason == OldProcessCause::NeedsRoot)
+        };
+        report.old_processes.retain(|process| !needs_root(process));
+        outdated.push((node.name.as_str(), report.old_processes));
     }
-
     for line in
         old_processes::lines(outdated.iter().map(|(node, processes)| (*node, &processes[..])))
     {
@@ -61,5 +57,21 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
              {}, they keep their current binary until you stop them there",
             not_renewing.join(", ")
         ));
+    }
+}
+
+/// Polls `node` until it has finished restarting its helpers, and returns its last report. Stops
+/// waiting once `RENEWED_WITHIN` has passed since `began`.
+async fn report_after_renewal(
+    client: &mut Client,
+    node: &v1::Node,
+    began: Instant,
+) -> Result<v1::ProgramReply, Failure> {
+    loop {
+        let report = program_status(client, node, "").await?;
+        if report.is_renewing != Some(true) || began.elapsed() >= RENEWED_WITHIN {
+            return Ok(report);
+        }
+        async_io::Timer::after(POLL_INTERVAL).await;
     }
 }
