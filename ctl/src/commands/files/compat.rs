@@ -21,7 +21,7 @@ use std::{
     process::{Child, ChildStdin, Command, Stdio},
 };
 
-const AHEAD: usize = 4;
+const QUEUE_LENGTH: usize = 4;
 /// How much of an archive may wait for the program that unpacks it.
 const WAITING_BYTES: usize = 256 * 1024;
 
@@ -50,7 +50,7 @@ pub(super) async fn upload(
     what: &str,
 ) -> Result<Exit, Failure> {
     let failed = |error: ProgramError| Failure::negative(what).because(error);
-    let (folder, name) = parts(file).map_err(|reason| failed(reason.into()))?;
+    let (folder, name) = split_parent(file).map_err(|reason| failed(reason.into()))?;
     let pack_command = pack(&folder, &name);
     let local = spawn("tar", &pack_command[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
     feed(session, task, unpack(path, &name), move |sender| send(local, sender), what).await
@@ -80,10 +80,10 @@ async fn feed(
     what: &str,
 ) -> Result<Exit, Failure> {
     let failed = |error: ProgramError| Failure::negative(what).because(error);
-    let start = start(session.service_name(task).await?, command);
-    // This channel carries the command's standard input, and buffers `AHEAD` messages.
-    let (input, inputs) = async_channel::bounded(AHEAD);
-    let outputs = session.client.exec(start, inputs).await.context(what)?;
+    let request = exec_request(session.service_name(task).await?, command);
+    // This channel carries the command's standard input, and buffers `QUEUE_LENGTH` messages.
+    let (input, inputs) = async_channel::bounded(QUEUE_LENGTH);
+    let outputs = session.client.exec(request, inputs).await.context(what)?;
     // Closing the channel would end the request. Give the thread a clone, so that `input` keeps the
     // request open after the thread has finished, until the command's result arrives.
     let sender = input.clone();
@@ -108,28 +108,30 @@ pub(super) async fn download(
 ) -> Result<Exit, Failure> {
     let failed = |error: ProgramError| Failure::negative(what).because(error);
     // Split the path into its parent folder and its last component.
-    let (folder, name) = parts(path).map_err(|reason| failed(reason.into()))?;
+    let (folder, name) = split_parent(path).map_err(|reason| failed(reason.into()))?;
     let unpack_command = unpack(file, &name);
     let mut local = spawn(&unpack_command[0], &unpack_command[1..], Stdio::piped(), Stdio::null())
         .map_err(failed)?;
-    // The remote `tar` gets no input, but the request stays open only until `_input` is dropped.
-    let (_input, inputs) = async_channel::bounded(AHEAD);
-    let start = start(session.service_name(task).await?, pack(&folder, &name));
-    let outputs = session.client.exec(start, inputs).await.context(what)?;
+    // The remote `tar` gets no input. Keep the sender anyway, because dropping it would end the
+    // request.
+    let (_input, inputs) = async_channel::bounded(QUEUE_LENGTH);
+    let request = exec_request(session.service_name(task).await?, pack(&folder, &name));
+    let outputs = session.client.exec(request, inputs).await.context(what)?;
     // Feed the local `tar` from another thread, through a buffer of `WAITING_BYTES`.
     let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
     let received = ProgressBar::default().during("copying", receive(outputs, archive)).await;
-    // If the transfer has succeeded, the result is that of the local `tar`, for which `end` waits.
-    received.map_err(ProgramError::Other).and(end(&mut local)).map(|()| Exit::Done).map_err(failed)
+    // Always wait for the local `tar`, but report an error of the transfer first.
+    let unpacked = wait_for_success(&mut local);
+    received.map_err(ProgramError::Other).and(unpacked).map(|()| Exit::Done).map_err(failed)
 }
 
-fn start(task: String, command: Vec<String>) -> Input {
+fn exec_request(task: String, command: Vec<String>) -> Input {
     Input::Start(v1::ExecStart { task, command, ..Default::default() })
 }
 
 /// Splits a path into its parent folder and its last component. `folder/.` means the content of the
 /// folder.
-fn parts(path: &Path) -> Result<(String, String), String> {
+fn split_parent(path: &Path) -> Result<(String, String), String> {
     if path.to_string_lossy().ends_with("/.") {
         return Ok((path.to_string_lossy().into_owned(), ".".into()));
     }
@@ -171,10 +173,10 @@ fn send(mut local: Child, sender: &Sender<Input>) -> Result<(), ProgramError> {
         // This ends the request, and so the program that waits for the rest.
         sender.close();
     }
-    sent.and(end(&mut local))
+    sent.and(wait_for_success(&mut local))
 }
 
-fn end(local: &mut Child) -> Result<(), ProgramError> {
+fn wait_for_success(local: &mut Child) -> Result<(), ProgramError> {
     match local.wait() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("the program on this machine failed with {status}").into()),

@@ -2,25 +2,7 @@
 //! volumes, and out of backups.
 //!
 //! One side packs a tar archive, and the other unpacks it by the rules of `docker cp`. The archive
-//! always passes through this process. As in `exec`, whatever may block runs on another thread.
-//!
-//! If TO is a folder, FROM is copied into it; `FROM/.` copies only a folder's contents. Otherwise
-//! FROM is copied as TO, but a folder cannot replace a file. A replaced file keeps its owner.
-//!
-//! - The parent folder of TO must exist. Sockets and devices are skipped, with a warning.
-//! - Symbolic links are copied as links. If FROM itself is a link, `-L` follows it. Links and `..`
-//!   never lead out of the container or the volume.
-//! - Each file appears at its destination only when it is complete. If the command fails, the files
-//!   copied so far remain.
-//! - `-a` preserves the owners and extended attributes of FROM. They are always preserved when you
-//!   copy from a volume or a backup to a destination in the cluster. On a rootless node, root
-//!   becomes the owner of files whose user id is above 65536.
-//! - A relative path starts at the task's working folder. Paths in a volume start at the volume's
-//!   root. `data.3@volume:` reads a volume in the trash.
-//! - In a stopped container, you can reach its own files, volumes and bind mounts, but not its
-//!   `tmpfs` or secrets. A container's restart is delayed while you copy into it.
-//! - For a task without a container, paths refer to the node's file system, with the permissions of
-//!   the task's user.
+//! always passes through this process, which does blocking I/O on other threads.
 
 use super::{
     compat,
@@ -50,20 +32,20 @@ use std::{
 };
 
 /// Bytes of the archive in one message.
-const PIECE: usize = 64 << 10;
+const PIECE_BYTES: usize = 64 << 10;
 /// How many messages may be queued.
-const AHEAD: usize = 4;
+const QUEUE_LENGTH: usize = 4;
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
 /// One side of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operand {
-    Here(PathBuf),
+    Local(PathBuf),
     /// `-`: a tar archive on standard input or output.
     Stream,
-    There(Holder, String),
+    Remote(Holder, String),
     /// Paths on this machine, each with its name in the archive. A folder comes without its content.
-    Listed(Vec<(PathBuf, PathBuf)>),
+    LocalFiles(Vec<(PathBuf, PathBuf)>),
 }
 
 impl Operand {
@@ -74,7 +56,7 @@ impl Operand {
     /// `/` and does not name a bind mount with `@volume` or `@backup`.
     fn parse(text: &str) -> Operand {
         let Some((name, path)) = text.split_once(':') else {
-            return if text == "-" { Operand::Stream } else { Operand::Here(text.into()) };
+            return if text == "-" { Operand::Stream } else { Operand::Local(text.into()) };
         };
         let holder = match name.rsplit_once('@') {
             _ if name.is_empty() || name.starts_with('.') => None,
@@ -83,12 +65,30 @@ impl Operand {
             _ if name.starts_with('/') || path.is_empty() => None,
             _ => Some(Holder::Task(name.into())),
         };
-        holder.map_or(Operand::Here(text.into()), |holder| Operand::There(holder, path.into()))
+        holder.map_or(Operand::Local(text.into()), |holder| Operand::Remote(holder, path.into()))
     }
 }
 
 /// Runs `disco cp`: parses the two arguments, rejects the combinations that are not supported, and
 /// copies.
+///
+/// If TO is a folder, FROM is copied into it; `FROM/.` copies only a folder's contents. Otherwise
+/// FROM is copied as TO, but a folder cannot replace a file. A replaced file keeps its owner.
+///
+/// - The parent folder of TO must exist. Sockets and devices are skipped, with a warning.
+/// - Symbolic links are copied as links. If FROM itself is a link, `-L` follows it. Links and `..`
+///   never lead out of the container or the volume.
+/// - Each file appears at its destination only when it is complete. If the command fails, the files
+///   copied so far remain.
+/// - `-a` preserves the owners and extended attributes of FROM. They are always preserved when you
+///   copy from a volume or a backup to a destination in the cluster. On a rootless node, root
+///   becomes the owner of files whose user id is above 65536.
+/// - A relative path starts at the task's working folder. Paths in a volume start at the volume's
+///   root. `data.3@volume:` reads a volume in the trash.
+/// - In a stopped container, you can reach its own files, volumes and bind mounts, but not its
+///   `tmpfs` or secrets. A container's restart is delayed while you copy into it.
+/// - For a task without a container, paths refer to the node's file system, with the permissions of
+///   the task's user.
 pub async fn run(
     session: ClusterSession,
     from: &str,
@@ -98,16 +98,16 @@ pub async fn run(
     let what = format!("cannot copy `{from}` to `{to}`");
     let (from, to) = (Operand::parse(from), Operand::parse(to));
     let usage_error = |problem: &str, hint: &str| Err(Failure::error(problem).hint(hint));
-    let is_backup = matches!(from, Operand::There(Holder::Backup(_), _));
+    let is_backup = matches!(from, Operand::Remote(Holder::Backup(_), _));
     match (&from, &to) {
-        (Operand::Here(_) | Operand::Stream, Operand::Here(_) | Operand::Stream) => usage_error(
+        (Operand::Local(_) | Operand::Stream, Operand::Local(_) | Operand::Stream) => usage_error(
             "neither side is a task, a volume or a backup",
             "write one of them as web:/srv/file, data@volume:/file or data@backup:/file",
         ),
-        (Operand::There(Holder::Task(_), _), Operand::There(Holder::Task(_), _)) => {
+        (Operand::Remote(Holder::Task(_), _), Operand::Remote(Holder::Task(_), _)) => {
             usage_error("both sides are tasks", "copy it to this machine first")
         }
-        (_, Operand::There(Holder::Backup(name), _)) => usage_error(
+        (_, Operand::Remote(Holder::Backup(name), _)) => usage_error(
             "a backup cannot be changed",
             &format!("{name}@volume:PATH is the volume itself"),
         ),
@@ -127,18 +127,21 @@ pub async fn into_task(
     path: &Path,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot copy `{}` to `{task}`", file.display());
-    let to = Operand::There(Holder::Task(task.into()), path.to_string_lossy().into_owned());
-    copy(session, (Operand::Here(file.into()), to), CopyOptions::default(), Shape::One, &what).await
+    let to = Operand::Remote(Holder::Task(task.into()), path.to_string_lossy().into_owned());
+    copy(session, (Operand::Local(file.into()), to), CopyOptions::default(), Shape::One, &what)
+        .await
 }
 
-/// Copies local files into `task`, and creates any missing folders. Each pair has a local path and
-/// its destination in the task. The destinations must be all absolute or all relative.
+/// Copies the local files that the user has edited into `task`, and creates any missing folders.
+/// Each pair has a local path and its destination in the task. The destinations must be all
+/// absolute or all relative.
 pub async fn files_into_task(
     session: ClusterSession,
     mut files: Vec<(PathBuf, PathBuf)>,
     task: &str,
 ) -> Result<Exit, Failure> {
     let what = format!("cannot copy the edits to `{task}`");
+    // Names in an archive are relative, so unpack absolute destinations at `/`.
     let mut base_folder = ".";
     for (_, to) in &mut files {
         if let Ok(name) = to.strip_prefix("/") {
@@ -146,8 +149,8 @@ pub async fn files_into_task(
             base_folder = "/";
         }
     }
-    let to = Operand::There(Holder::Task(task.into()), base_folder.into());
-    copy(session, (Operand::Listed(files), to), CopyOptions::default(), Shape::Arbitrary, &what)
+    let to = Operand::Remote(Holder::Task(task.into()), base_folder.into());
+    copy(session, (Operand::LocalFiles(files), to), CopyOptions::default(), Shape::Arbitrary, &what)
         .await
 }
 
@@ -172,10 +175,12 @@ pub async fn export(
         )));
     }
     let holder = if backup.is_some() { Holder::Backup(name) } else { Holder::Volume(name) };
-    let target = if to == "-" { Operand::Stream } else { Operand::Here(to.into()) };
+    let target = if to == "-" { Operand::Stream } else { Operand::Local(to.into()) };
     let options =
         CopyOptions { archive: true, follow_link: false, backup: backup.unwrap_or_default() };
-    copy(session, (Operand::There(holder, "/".into()), target), options, Shape::Whole, &what).await
+    let source = Operand::Remote(holder, "/".into());
+    // With `Shape::Whole`, the target folder also gets the owner and mode of the volume's root.
+    copy(session, (source, target), options, Shape::Whole, &what).await
 }
 
 /// Copies `from` to `to` by streaming a tar archive through this process. Either side may be local
@@ -193,23 +198,11 @@ async fn copy(
             .hint("add `> FILE.tar`, or `| tar -xO` to see the content"));
     }
 
-    // These sources supply a ready-made archive, which the destination extracts into a folder.
-    let is_archive = matches!(from, Operand::Stream | Operand::Listed(_));
-    let action = if is_archive { FilesAction::Extract } else { FilesAction::Write };
-    let mut source = remote(&mut session, &from, &options, FilesAction::Read, what).await?;
-    let mut target = remote(&mut session, &to, &options, action, what).await?;
-    if let (Some(source), Some(target)) = (&mut source, &mut target) {
-        // A folder that is copied into itself would grow without end.
-        if source.is_part_of(target) || target.is_part_of(source) {
-            return Err(Failure::error("both sides have the same volume")
-                .hint("copy it to this machine first"));
-        }
-        target.files.keep_owners = true;
-    }
+    let [source, target] = remote_sides(&mut session, &from, &to, &options, what).await?;
 
     // Open the remote sides. A node of an earlier release needs the fallback that runs `tar`.
     let (_reading, no_input) = async_channel::bounded(1);
-    let (pieces, piece_receiver) = async_channel::bounded(AHEAD);
+    let (pieces, piece_receiver) = async_channel::bounded(QUEUE_LENGTH);
     let mut opened = [None, None];
     for (side, (remote, inputs)) in
         [(&source, no_input), (&target, piece_receiver.clone())].into_iter().enumerate()
@@ -217,19 +210,12 @@ async fn copy(
         let Some(remote) = remote else { continue };
         opened[side] = remote.open(&mut session, inputs, what).await?;
         if opened[side].is_none() {
-            return with_older_node(session, (from, to), &options, what).await;
+            return copy_with_older_node(session, (from, to), &options, what).await;
         }
     }
     let [reading, writing] = opened;
 
-    let keeps_owners = options.archive && rustix::process::geteuid().is_root();
-    if options.archive && !keeps_owners && matches!(to, Operand::Here(_)) {
-        session.out.say(
-            "warning: the files will belong to you, and have no ACLs or extended attributes; to \
-             keep their owners and these, run this as root, or write an archive with `-`",
-        );
-    }
-    let owners = if keeps_owners { Owners::FromArchive } else { Owners::CurrentUser };
+    let owners = choose_owners(&session, &options, &to);
 
     // Pack and unpack concurrently, with the archive passing through `pieces`.
     let failed = |error: io::Error| Failure::negative(what).because(error.to_string());
@@ -257,7 +243,9 @@ async fn copy(
             None => {
                 let archive =
                     Incoming { arriving: piece_receiver, piece: Cursor::default(), is_over: false };
-                smol::unblock(move || keep(archive, &to, shape, owners)).await.map_err(failed)
+                smol::unblock(move || unpack_locally(archive, &to, shape, owners))
+                    .await
+                    .map_err(failed)
             }
         }
     };
@@ -271,6 +259,44 @@ async fn copy(
     Ok(Exit::Done)
 }
 
+/// Decides who owns the files that are unpacked on this machine. Only root can keep their owners,
+/// so other users get a warning if they have asked for that with `-a`.
+fn choose_owners(session: &ClusterSession, options: &CopyOptions, to: &Operand) -> Owners {
+    let keeps_owners = options.archive && rustix::process::geteuid().is_root();
+    if options.archive && !keeps_owners && matches!(to, Operand::Local(_)) {
+        session.out.say(
+            "warning: the files will belong to you, and have no ACLs or extended attributes; to \
+             keep their owners and these, run this as root, or write an archive with `-`",
+        );
+    }
+    if keeps_owners { Owners::FromArchive } else { Owners::CurrentUser }
+}
+
+/// Prepares the requests that read `from` and write `to`, in this order. A side on this machine
+/// gets `None`. Fails if both sides are in the same volume.
+async fn remote_sides(
+    session: &mut ClusterSession,
+    from: &Operand,
+    to: &Operand,
+    options: &CopyOptions,
+    what: &str,
+) -> Result<[Option<Remote>; 2], Failure> {
+    // These sources supply a ready-made archive, which the destination extracts into a folder.
+    let is_archive = matches!(from, Operand::Stream | Operand::LocalFiles(_));
+    let action = if is_archive { FilesAction::Extract } else { FilesAction::Write };
+    let mut source = remote(session, from, options, FilesAction::Read, what).await?;
+    let mut target = remote(session, to, options, action, what).await?;
+    if let (Some(source), Some(target)) = (&mut source, &mut target) {
+        // A folder that is copied into itself would grow without end.
+        if source.is_part_of(target) || target.is_part_of(source) {
+            return Err(Failure::error("both sides have the same volume")
+                .hint("copy it to this machine first"));
+        }
+        target.files.keep_owners = true;
+    }
+    Ok([source, target])
+}
+
 /// Resolves an operand that is in the cluster, and prepares the request that performs `action` on
 /// it. Returns `None` for an operand on this machine.
 async fn remote(
@@ -280,7 +306,7 @@ async fn remote(
     action: FilesAction,
     what: &str,
 ) -> Result<Option<Remote>, Failure> {
-    let Operand::There(holder, path) = operand else { return Ok(None) };
+    let Operand::Remote(holder, path) = operand else { return Ok(None) };
     let mut remote = Remote::find(session, (holder, path), &options.backup, action, what).await?;
     remote.files.follow_link = options.follow_link;
     remote.files.keep_owners = options.archive;
@@ -289,7 +315,9 @@ async fn remote(
 
 /// Copies with `tar` in the task's environment, for a node whose release cannot serve file
 /// requests. This works only between local files and a task, and without options.
-async fn with_older_node(
+///
+/// `operands` are the source and the destination, and `what` is the first line of an error.
+async fn copy_with_older_node(
     session: ClusterSession,
     operands: (Operand, Operand),
     options: &CopyOptions,
@@ -297,15 +325,15 @@ async fn with_older_node(
 ) -> Result<Exit, Failure> {
     match operands {
         _ if *options != CopyOptions::default() => Err(too_old(what)),
-        (Operand::Here(file), Operand::There(Holder::Task(task), path)) => {
+        (Operand::Local(file), Operand::Remote(Holder::Task(task), path)) => {
             compat::upload(session, &file, &task, Path::new(&path), what).await
         }
-        (Operand::Listed(files), Operand::There(Holder::Task(task), path)) => {
+        (Operand::LocalFiles(files), Operand::Remote(Holder::Task(task), path)) => {
             let mut archive = Vec::new();
             pack_listed(&files, &mut archive).map_err(|e| Failure::negative(what).caused_by(&e))?;
             compat::extract(session, archive, &task, Path::new(&path), what).await
         }
-        (Operand::There(Holder::Task(task), path), Operand::Here(file)) => {
+        (Operand::Remote(Holder::Task(task), path), Operand::Local(file)) => {
             compat::download(session, &task, Path::new(&path), &file, what).await
         }
         _ => Err(too_old(what)),
@@ -328,18 +356,19 @@ async fn receive(mut replies: Replies, sender: &Sender<Input>) -> Result<u64, Fa
     }
 }
 
-/// Writes a tar archive of the local operand `from` to `sender`. An archive on standard input is
-/// passed on, and decompressed if it is gzipped. Returns how many files were skipped, such as
-/// sockets and devices. Blocks the thread.
+/// Writes a tar archive of `from` to `sender`: a local path, a list of local files, or an archive
+/// on standard input, which is decompressed if it is gzipped. Returns how many files were skipped,
+/// such as sockets and devices. Blocks the thread.
 fn send(from: &Operand, follows_link: bool, sender: Sender<Input>) -> io::Result<u64> {
-    let mut archive = BufWriter::with_capacity(PIECE, Outgoing(sender));
+    let mut archive = BufWriter::with_capacity(PIECE_BYTES, Outgoing(sender));
     let mut skipped_count = 0;
-    if let Operand::Here(path) = from {
+    if let Operand::Local(path) = from {
+        // `true` asks for the files' contents, and not only their metadata.
         skipped_count = pack::walk(path, follows_link, true, &mut |entry, content| {
             pack::write(&mut archive, entry, content)
         })?;
         archive.write_all(&pack::END)?;
-    } else if let Operand::Listed(files) = from {
+    } else if let Operand::LocalFiles(files) = from {
         pack_listed(files, &mut archive)?;
     } else {
         let mut input = io::stdin().lock();
@@ -361,8 +390,13 @@ fn pack_listed(files: &[(PathBuf, PathBuf)], to: &mut impl Write) -> io::Result<
 
 /// Unpacks `archive` at the local path `to`, or writes it to standard output if `to` is `-`.
 /// Returns how many entries were skipped. Blocks the thread.
-fn keep(mut archive: Incoming, to: &Operand, shape: Shape, owners: Owners) -> io::Result<u64> {
-    if let Operand::Here(path) = to {
+fn unpack_locally(
+    mut archive: Incoming,
+    to: &Operand,
+    shape: Shape,
+    owners: Owners,
+) -> io::Result<u64> {
+    if let Operand::Local(path) = to {
         return place(archive, path, shape, owners);
     }
     let mut output = io::stdout().lock();
@@ -373,7 +407,7 @@ struct Outgoing(Sender<Input>);
 
 impl Write for Outgoing {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE)];
+        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
         let sent = self.0.send_blocking(Input::Data(piece.to_vec()));
         sent.map(|()| piece.len()).map_err(|_| ErrorKind::BrokenPipe.into())
     }
@@ -417,10 +451,10 @@ mod tests {
             ("data@volume:", Holder::Volume("data".into()), ""),
             ("/mnt/photos@backup:a:b", Holder::Backup("/mnt/photos".into()), "a:b"),
         ] {
-            assert_eq!(Operand::parse(text), Operand::There(holder, path.into()));
+            assert_eq!(Operand::parse(text), Operand::Remote(holder, path.into()));
         }
         for here in ["file", "./a:b", "/a:b", "../x", ":x", "a:", "./a@volume:b", "./-"] {
-            assert_eq!(Operand::parse(here), Operand::Here(here.into()), "{here}");
+            assert_eq!(Operand::parse(here), Operand::Local(here.into()), "{here}");
         }
     }
 }

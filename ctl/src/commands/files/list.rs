@@ -30,9 +30,12 @@ pub async fn run(
     let choice = backup.unwrap_or_default();
     let remote =
         Remote::find(&mut session, (&holder, path), &choice, FilesAction::List, &what).await?;
-    let (_open, inputs) = async_channel::bounded(1);
-    let mut replies =
-        remote.open(&mut session, inputs, &what).await?.ok_or_else(|| too_old(&what))?;
+    // There is nothing to send, but dropping the sender would end the request.
+    let (_sender, inputs) = async_channel::bounded(1);
+    let Some(mut replies) = remote.open(&mut session, inputs, &what).await? else {
+        // The node's release does not know this request.
+        return Err(too_old(&what));
+    };
     let out = session.out;
     let mut text = String::new();
     while let Output::Entry(entry) = replies.next().await? {

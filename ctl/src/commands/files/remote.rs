@@ -30,7 +30,7 @@ pub(super) enum Holder {
 
 /// A path in the cluster.
 pub(super) struct Remote {
-    ask: v1::VolumeAsk,
+    base_request: v1::VolumeAsk,
     pub files: v1::FilesAsk,
     /// The services that use the volume, if it is one.
     pub used_by: Vec<String>,
@@ -50,7 +50,7 @@ impl Remote {
         what: &str,
     ) -> Result<Remote, Failure> {
         let mut remote = Remote {
-            ask: v1::VolumeAsk { work: "files".into(), ..Default::default() },
+            base_request: v1::VolumeAsk { work: "files".into(), ..Default::default() },
             files: v1::FilesAsk {
                 action: action.as_str().into(),
                 path: if path.is_empty() { "/" } else { path }.into(),
@@ -105,7 +105,8 @@ impl Remote {
                 .hint(format!("`disco volume restore {name}` brings it back")));
         }
 
-        (remote.ask.name, remote.ask.number) = (volume.name.clone(), volume.number);
+        (remote.base_request.name, remote.base_request.number) =
+            (volume.name.clone(), volume.number);
         remote.used_by = volume.used_by.clone();
         remote.hint = Some(format!(
             "paths begin at the top of the volume; `disco volume files {name}` lists them"
@@ -117,7 +118,7 @@ impl Remote {
     pub(super) fn is_part_of(&self, other: &Remote) -> bool {
         let task = &other.files.task;
         let service = task.rsplit_once('.').map_or(&**task, |(service, _)| service);
-        !self.ask.name.is_empty() && self.ask == other.ask
+        !self.base_request.name.is_empty() && self.base_request == other.base_request
             || self.used_by.iter().any(|user| user == service)
     }
 
@@ -133,12 +134,14 @@ impl Remote {
         what: &str,
     ) -> Result<Option<Replies>, Failure> {
         // Add the file operation to the base request, which identifies the target.
-        let request = v1::VolumeAsk { files: Some(self.files.clone()), ..self.ask.clone() };
+        let request =
+            v1::VolumeAsk { files: Some(self.files.clone()), ..self.base_request.clone() };
         let mut stream = match session.client.volume(request, inputs).await {
             // A node of an earlier release rejects file requests as invalid, either here or in its
             // first reply.
             Err(CallError::Refused { code: Code::InvalidArgument, .. }) => return Ok(None),
-            // The user may have mistyped the service's name, so suggest a similar one.
+            // `files.task` is the task or service that the user has named. It may be mistyped, so
+            // suggest a similar name.
             Err(error) if !self.files.task.is_empty() => {
                 return Err(or_misspelt(session, &self.files.task, error.failure(what)).await);
             }
@@ -148,7 +151,8 @@ impl Remote {
         let replies = Replies { stream, what: what.into(), hint: self.hint.clone() };
         match first {
             Err(status) if status.code() == Code::InvalidArgument => Ok(None),
-            first => replies.output_of(first).map(|_| Some(replies)),
+            // The first reply only says that the node is ready.
+            first => replies.output_of(first).map(|_ready| Some(replies)),
         }
     }
 }
