@@ -25,7 +25,7 @@ use proto::{
     v1::{self, write_request::Op},
 };
 
-const CANNOT: &str = "cannot replace machines";
+const CANNOT_REPLACE: &str = "cannot replace machines";
 
 /// Runs `disco instance replace`: replaces the machines `ids`, or all machines if none is named,
 /// one at a time. For each one, the cluster grows by a node, the volumes and tasks move there, and
@@ -42,15 +42,15 @@ pub(in crate::commands) async fn run(
         .transpose()?
         .is_some_and(|site| site.scales_from_here())
     {
-        return Err(Failure::negative(CANNOT)
+        return Err(Failure::negative(CANNOT_REPLACE)
             .because("this cluster does not launch its own machines")
             .hint("list the new host in hosts.js, and run `disco bootstrap`"));
     }
 
-    let status = ties::fresh_status(&mut session.client).await.context(CANNOT)?;
-    let targets = chosen(&status, &ids)?;
+    let status = ties::fresh_status(&mut session.client).await.context(CANNOT_REPLACE)?;
+    let targets = select_instances(&status, &ids)?;
     for (_, node) in &targets {
-        Folders::on(&status, node).check(&mut session.client).await.context(CANNOT)?;
+        Folders::on(&status, node).check(&mut session.client).await.context(CANNOT_REPLACE)?;
     }
 
     let names: Vec<String> =
@@ -84,7 +84,7 @@ pub(in crate::commands) async fn run(
     let desired_count = status.desired_nodes;
     let mut reply = v1::WriteReply::default();
     for (index, (id, node)) in targets.iter().enumerate() {
-        let before = session.client.status(false).await.context(CANNOT)?;
+        let before = session.client.status(false).await.context(CANNOT_REPLACE)?;
         session
             .client
             .write(growth(&before, desired_count + 1, node))
@@ -119,7 +119,10 @@ fn growth(status: &v1::Status, nodes: u32, old: &v1::Node) -> Op {
 /// Returns the ids and nodes of the instances to replace, after checking that each can be removed.
 /// `ids` are instance ids or node names, and an empty list selects all instances. The leader comes
 /// last, so that the cluster holds as few elections as possible.
-fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>, Failure> {
+fn select_instances(
+    status: &v1::Status,
+    ids: &[String],
+) -> Result<Vec<(String, v1::Node)>, Failure> {
     let launched = status
         .nodes
         .iter()
@@ -137,28 +140,25 @@ fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>
     if let Some(reason) =
         unknown.or(selected.is_empty().then(|| "the cluster has not launched any instances".into()))
     {
-        return Err(Failure::negative(CANNOT)
+        return Err(Failure::negative(CANNOT_REPLACE)
             .because(reason)
             .hint("`disco instance ls` lists them"));
     }
-    // Check that no service needs something that only this node has, such as a device. `None`
-    // leaves the target for its volumes open. On failure, add the commands for a manual
-    // replacement.
+    // Check that no service needs something that only this node has, such as a device. The new
+    // machine does not exist yet, so no target node is given.
     for (_, node) in &selected {
         ties::check_can_leave(status, node, None).map_err(|failure| {
-            failure.inside(CANNOT).because(by_hand(status.desired_nodes, node))
+            failure.inside(CANNOT_REPLACE).because(manual_steps(status.desired_nodes, node))
         })?;
     }
-    // Check that the leader would really terminate each node when the cluster shrinks. The empty
-    // string says that no node has been drained yet.
-    selected.iter().try_for_each(|(_, node)| check_can_end(status, node, ""))?;
+    selected.iter().try_for_each(|(_, node)| check_would_be_terminated(status, node, None))?;
     selected.sort_by_key(|(_, node)| node.leader);
     Ok(selected)
 }
 
 /// Returns the commands with which the user can replace the node `old` manually, in a cluster of
 /// `nodes` nodes.
-fn by_hand(nodes: u32, old: &v1::Node) -> String {
+fn manual_steps(nodes: u32, old: &v1::Node) -> String {
     format!(
         "to prepare the new machine yourself, run `disco scale {}`, later `disco node drain {} \
          --volumes` and `disco scale {nodes}`",
@@ -170,16 +170,18 @@ fn by_hand(nodes: u32, old: &v1::Node) -> String {
 /// Checks that scaling down would terminate `old`. The leader picks another machine if `old` has
 /// data that must stay, or if another node is not ready.
 ///
-/// Once `old` has been drained, it is no longer ready itself. The caller then passes its id as
-/// `drained` to exempt it, and an empty string before that.
-fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(), Failure> {
-    let refuse =
-        |reason: String, hint: &str| Err(Failure::negative(CANNOT).because(reason).hint(hint));
-    if let Some(node) = status
-        .nodes
-        .iter()
-        .find(|node| !is_ready(node) && !node.is(NodeState::Left) && node.id != drained)
-    {
+/// `drained` is the id of a node that this command has drained, which need not be ready.
+fn check_would_be_terminated(
+    status: &v1::Status,
+    old: &v1::Node,
+    drained: Option<&str>,
+) -> Result<(), Failure> {
+    let refuse = |reason: String, hint: &str| {
+        Err(Failure::negative(CANNOT_REPLACE).because(reason).hint(hint))
+    };
+    if let Some(node) = status.nodes.iter().find(|node| {
+        !is_ready(node) && !node.is(NodeState::Left) && Some(node.id.as_str()) != drained
+    }) {
         return refuse(
             format!("node {} is {}", node.name, node.state),
             "all nodes must be ready; see `disco status`",
@@ -188,6 +190,7 @@ fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(
 
     // The backups of a removed volume outlive it, and would be lost with this machine.
     let removed_volumes = &status.left_copies;
+    // `copies` are the backup repositories. An `at_ms` of 0 means that one is empty.
     let has_backups_here = |volume: &&v1::Volume| {
         volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
     };
@@ -233,7 +236,7 @@ async fn replace(
     let progress = Progress::new(session.out);
     let desired_count = before.desired_nodes;
     until_ready(session, desired_count + 1).await?;
-    let mut status = ties::fresh_status(&mut session.client).await.context(CANNOT)?;
+    let mut status = ties::fresh_status(&mut session.client).await.context(CANNOT_REPLACE)?;
     let is_new = |node: &&v1::Node| {
         node.is(NodeState::Ready) && before.nodes.iter().all(|earlier| earlier.id != node.id)
     };
@@ -247,10 +250,10 @@ async fn replace(
     // Check again now that the new machine's folders are known. On a refusal, remove that machine.
     if let Err(refusal) = retire::check(session, &status, old, Some(&new_node)).await {
         let drain = v1::NodeDrain { node: new_node.id.clone(), drain: true };
-        session.client.write(Op::NodeDrain(drain)).await.context(CANNOT)?;
-        node_count::set(&mut session.client, desired_count).await.context(CANNOT)?;
+        session.client.write(Op::NodeDrain(drain)).await.context(CANNOT_REPLACE)?;
+        node_count::set(&mut session.client, desired_count).await.context(CANNOT_REPLACE)?;
         until_ready(session, desired_count).await?;
-        return Err(refusal.because(by_hand(desired_count, old)));
+        return Err(refusal.because(manual_steps(desired_count, old)));
     }
 
     retire::move_services(session, old, Some(&new_node)).await?;
@@ -265,7 +268,7 @@ async fn replace(
 
     // Make a new backup elsewhere for each volume with backups on the old node, or only on its own
     // disk.
-    let status = session.client.status(false).await.context(CANNOT)?;
+    let status = session.client.status(false).await.context(CANNOT_REPLACE)?;
     let has_backups = |volume: &&v1::Volume| {
         volume.copies.iter().any(|backups| backups.node == old.id && backups.at_ms > 0)
             || volumes::has_only_own_disk(volume)
@@ -281,9 +284,13 @@ async fn replace(
     }
 
     // Scale back down, which terminates the drained machine.
-    check_can_end(&session.client.status(false).await.context(CANNOT)?, old, &old.id)?;
+    check_would_be_terminated(
+        &session.client.status(false).await.context(CANNOT_REPLACE)?,
+        old,
+        Some(&old.id),
+    )?;
     let removal = Op::NodeRemove(v1::NodeRemove { node: old.id.clone() });
-    session.client.check_all(&[removal]).await.context(CANNOT)?;
+    session.client.check_all(&[removal]).await.context(CANNOT_REPLACE)?;
     let reply = node_count::set(&mut session.client, desired_count)
         .await
         .with_context(|| format!("cannot scale to {desired_count}"))?;

@@ -4,9 +4,9 @@ use crate::{
     args::GlobalFlags,
     cluster::{
         access::logins,
-        node_count::{set, until_ready},
+        node_count::{self, until_ready},
     },
-    commands::session::{ClusterSession, at},
+    commands::session::{ClusterSession, at as print_json_index},
     folder::context::Context,
     project::{Project, scale_down, steps::BRIEFLY},
     provider::site_of,
@@ -31,12 +31,8 @@ pub async fn run(
     let context = Context::new(global)?;
     // With `--socket`, the command talks to that node, and ignores the folder's own cluster.
     let cluster = if context.socket.is_some() { None } else { context.cluster()? };
-    // Look up the provider's implementation (`site_of`), to see whether `disco` must do the work.
-    if cluster
-        .map(|cluster| site_of(&cluster.provider))
-        .transpose()?
-        .is_some_and(|site| site.scales_from_here())
-    {
+    let provider = cluster.map(|cluster| site_of(&cluster.provider)).transpose()?;
+    if provider.is_some_and(|provider| provider.scales_from_here()) {
         let mut project = Project::open(context, out, spawner, site_of)?;
         // If the cluster answers within a short timeout, ask the user before endangering data.
         if let Some(status) = project.status(BRIEFLY).await? {
@@ -49,26 +45,31 @@ pub async fn run(
             .await?;
         }
         let reply = project.backend()?.scale(&mut project, None, nodes).await?;
-        // With `--json`, print the log index of the change.
-        return at(out, &reply).map(|()| Exit::Done);
+        return print_json_index(out, &reply).map(|()| Exit::Done);
     }
     // Otherwise the leader does the scaling.
-    ask(ClusterSession::open(global, out, spawner)?, nodes, yes).await
+    scale_through_leader(ClusterSession::open(global, out, spawner)?, nodes, yes).await
 }
 
 /// Asks the leader to scale the cluster to `nodes` nodes, and waits until they are ready. Confirms
 /// first if data is endangered, and afterwards warns about the backups that were lost with removed
 /// nodes.
-async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit, Failure> {
+async fn scale_through_leader(
+    mut session: ClusterSession,
+    nodes: u32,
+    yes: bool,
+) -> Result<Exit, Failure> {
     let what = format!("cannot scale to {nodes}");
     // `false` forbids a stale status.
     let before = session.client.status(false).await.context(&what)?;
+    // Check that copies of bind-mounted folders on other nodes are complete.
     scale_down::check_folders(&mut session.client, &before, nodes).await?;
     scale_down::confirm(session.out, yes, &before, &scale_down::endangered(&before, nodes)).await?;
-    let reply = set(&mut session.client, nodes).await.context(&what)?;
+    let reply = node_count::set(&mut session.client, nodes).await.context(&what)?;
     let progress = Progress::new(session.out);
     let reached = until_ready(&mut session.client, nodes, |message| progress.line(message)).await;
     let status = reached.map_err(|e| e.failure(nodes))?;
+    // Store the managers' new addresses in the project folder.
     session.remember(&status).await;
     for removed in
         before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id))
@@ -87,8 +88,7 @@ async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit,
     if let Some(note) = more_than_wanted(&status) {
         session.out.say(note);
     }
-    // With `--json`, print the log index of the change.
-    at(session.out, &reply).map(|()| Exit::Done)
+    print_json_index(session.out, &reply).map(|()| Exit::Done)
 }
 
 /// Returns a note if nodes that were started by hand make the cluster larger than requested. The

@@ -218,16 +218,14 @@ fn issue_admin_certificate(
     context: &Context,
     out: Out,
     authority: &Authority,
-    name: &str,
+    cluster_name: &str,
     seeds: Vec<String>,
 ) -> Result<Option<v1::IssueAdminRequest>, Failure> {
     let cluster = ClusterFile {
         id: authority.cluster().to_string(),
-        name: name.to_owned(),
+        name: cluster_name.to_owned(),
         provider: String::new(),
     };
-    let pki_failure =
-        |e: PkiError| Failure::error("cannot make this folder's certificate").caused_by(&e);
 
     // Reuse the folder's key if it already belongs to this cluster.
     let key = match (context.cluster()?, context.key()?) {
@@ -243,27 +241,7 @@ fn issue_admin_certificate(
             context.write_seeds(&seeds)?;
             pem::key_from_pem(key.as_bytes(), "key in admin.key").map_err(pki_failure)?
         }
-        _ => {
-            // Create a key, and sign its certificate with the image's CA.
-            let key = disco_pki::new_key();
-            let certificate = disco_pki::public_key(&key)
-                .and_then(|public| authority.sign_admin(&public, now_ms()))
-                .map_err(pki_failure)?;
-            let identity = Identity {
-                ca_pem: pem::certificate_to_pem(authority.certificate()),
-                certificate_pem: pem::certificate_to_pem(&certificate),
-                key_pem: pem::key_to_pem(&key),
-                managers: Vec::new(),
-                // A new cluster counts as "upgraded": unlike in old releases, its managers'
-                // certificates state their role. So `disco` can insist on that role when it
-                // connects.
-                is_upgraded: true,
-            };
-            Access::new(cluster, Vec::new(), identity).with_seeds(seeds).write(context)?;
-            // Store the `is_upgraded` flag on disk for later commands.
-            context.write_upgraded()?;
-            key
-        }
+        _ => create_identity(context, authority, cluster, seeds)?,
     };
 
     Ok(Some(v1::IssueAdminRequest {
@@ -271,6 +249,38 @@ fn issue_admin_certificate(
         name: own_name(),
         ..Default::default()
     }))
+}
+
+/// Creates a key, signs an administrator's certificate for it with `authority`, and stores both in
+/// the project folder, with the `cluster` and its `seeds`. Returns the key.
+fn create_identity(
+    context: &Context,
+    authority: &Authority,
+    cluster: ClusterFile,
+    seeds: Vec<String>,
+) -> Result<Vec<u8>, Failure> {
+    let key = disco_pki::new_key();
+    let certificate = disco_pki::public_key(&key)
+        .and_then(|public| authority.sign_admin(&public, now_ms()))
+        .map_err(pki_failure)?;
+    let identity = Identity {
+        ca_pem: pem::certificate_to_pem(authority.certificate()),
+        certificate_pem: pem::certificate_to_pem(&certificate),
+        key_pem: pem::key_to_pem(&key),
+        managers: Vec::new(),
+        // Unlike in old releases, the managers' certificates will state their role. This flag lets
+        // `disco` insist on that role when it connects.
+        is_upgraded: true,
+    };
+    // No manager has a known address yet, so the folder relies on the seeds.
+    Access::new(cluster, Vec::new(), identity).with_seeds(seeds).write(context)?;
+    // Store the `is_upgraded` flag on disk for later commands.
+    context.write_upgraded()?;
+    Ok(key)
+}
+
+fn pki_failure(error: PkiError) -> Failure {
+    Failure::error("cannot make this folder's certificate").caused_by(&error)
 }
 
 /// Writes the configuration for volunteers' machines into `folder`. It gets the seeds (the
@@ -293,7 +303,7 @@ fn write_for_volunteers(image_folder: &Path, folder: &Path) -> Result<(), Failur
     config.insert("seeds".into(), seeds_in(&read_config(image_folder)?).into());
     config.insert("token".into(), token.trim().into());
     config.entry("data_dir").or_insert(DATA_DIR.into());
-    // By default, a node that shuts down stops its tasks first.
+    // `leave` makes a node that shuts down stop its tasks first. Keep any value that the user set.
     config.entry("on_stop").or_insert("leave".into());
     fs::create_dir_all(folder).map_err(unwritable(folder))?;
     hide_from_git(folder).map_err(unwritable(folder))?;

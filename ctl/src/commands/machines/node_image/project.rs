@@ -1,10 +1,6 @@
 //! Packs a project into a machine image (such as a VM image), so that the cluster which boots from
-//! that image deploys the project by itself. The pack holds what `disco apply` would upload: the
-//! scripts, the mounted files and the locally made container images.
-//!
-//! Normally, the cluster's leader evaluates the project's script, cluster.js, and says what to
-//! upload. This cluster does not exist yet, so the script is evaluated on this machine, in a dry
-//! run that may neither start programs nor make HTTP requests.
+//! it deploys the project by itself. The pack holds the scripts, the mounted files and the locally
+//! made container images.
 
 use super::unwritable;
 use crate::{
@@ -44,6 +40,9 @@ pub struct EvaluatedProject {
 impl EvaluatedProject {
     /// Runs cluster.js against an empty cluster. `cluster` is the cluster's name, unless cluster.js
     /// sets one.
+    ///
+    /// Normally the leader evaluates that script, but this cluster does not exist yet. So this is a
+    /// dry run, which may neither start programs nor make HTTP requests.
     pub async fn of(
         context: &Context,
         out: Out,
@@ -110,6 +109,7 @@ impl EvaluatedProject {
         }
         // Machines boot one by one, and by default, services do not wait for `min_nodes` of them.
         let needs_several_nodes = declaration.settings.min_nodes > Some(1);
+        // `Keep`, the default, keeps services running while there are too few nodes.
         let runs_with_fewer = matches!(declaration.settings.below_min, None | Some(BelowMin::Keep));
         if needs_several_nodes && runs_with_fewer {
             messages.push(
@@ -181,8 +181,10 @@ impl EvaluatedProject {
 }
 
 /// Validates the project as the cluster would. The first machine that boots deploys it unattended,
-/// so an error would go unnoticed there. `draft` is the project's upload, and must already list the
-/// packed files.
+/// so an error would go unnoticed there.
+///
+/// `declaration` is what the project's script has declared. `draft` is the upload, and must already
+/// list the packed files.
 fn validate_project(out: Out, mut declaration: Declaration, draft: &Draft) -> Result<(), Failure> {
     let refused = |reason: String| {
         Failure::negative("the cluster would refuse this project").because(plain(&reason))
@@ -191,7 +193,8 @@ fn validate_project(out: Out, mut declaration: Declaration, draft: &Draft) -> Re
     let file_list = draft.files.clone();
     let packed_secrets = draft.request(&default_project).secrets;
 
-    // Connect mounts like `./site:/srv` to the packed files, as in a cluster that is still empty.
+    // Check that each mount like `./site:/srv` has its packed files. The new cluster has no volumes
+    // yet, and no service that fails over.
     let existing_volumes = Default::default();
     let services_with_failover = BTreeSet::new();
     file_list
@@ -228,10 +231,9 @@ fn validate_project(out: Out, mut declaration: Declaration, draft: &Draft) -> Re
 fn plan_file_uploads(declaration: &Declaration) -> v1::PlanReply {
     let specs = || declaration.services.values();
 
-    // A path is writable in two cases. The first is that a service mounts it writable itself.
     let writable_paths = local_files::written(specs());
-    // The second is that it shares a volume with such a path. For example, if `./data` is mounted
-    // writable, it becomes a volume, which also holds a read-only mount of `./data/media`.
+    // A folder that is mounted writable becomes a volume. So a path also counts as writable if it
+    // lies in such a folder: `./data/media` is part of the volume for `./data`.
     let existing_volumes = Default::default();
     let volume_folders = VolumeRoots::new(specs(), &existing_volumes);
     let request_for = |path: String| {
