@@ -169,10 +169,12 @@ impl Forward {
                         return Ok(true);
                     }
                     // The local program may close the connection before it has read everything.
-                    Ok(Some(piece)) if socket.write_all(&piece.data).await.is_err() => {
-                        return Ok(false);
+                    Ok(Some(piece)) => {
+                        let written = socket.write_all(&piece.data).await;
+                        if written.is_err() {
+                            return Ok(false);
+                        }
                     }
-                    Ok(Some(_)) => {}
                     Ok(None) => {
                         let _ = socket.get_ref().shutdown(Shutdown::Both);
                         return Ok(false);
@@ -185,8 +187,10 @@ impl Forward {
             }
         };
 
-        if zip(send, receive).await.1? {
-            // Dropping the reply would cancel the call, with the data that is still on its way.
+        let ((), task_may_still_read) = zip(send, receive).await;
+        if task_may_still_read? {
+            // End our half, and wait until the node ends the call. Returning at once would drop
+            // `replies`, which cancels the call and loses the data that is still on its way.
             sender.close();
             while replies.message().await.map_err(connection_lost)?.is_some() {}
         }

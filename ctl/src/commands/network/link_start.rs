@@ -10,7 +10,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::network::link::link_variable;
+use disco_model::{network::link::link_variable, projects::project::ProjectName};
 use proto::v1;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -29,9 +29,8 @@ pub async fn run(
     let what = format!("cannot start `{}`", plain(name));
     let refused = |reason: String| Failure::negative(what.as_str()).because(plain(&reason));
     let status = session.client.status(false).await.context(&what)?;
-    let find_service = |name: &str| {
-        status.services.iter().find(|find_service| find_service.name == project.full_name(name))
-    };
+    let find_service =
+        |name: &str| status.services.iter().find(|service| service.name == project.full_name(name));
     if find_service(name).is_some() {
         return Err(refused("a service has this name".into())
             .hint("`disco link -t LINK SERVICE` adds a link to it"));
@@ -46,7 +45,7 @@ pub async fn run(
         let mut target =
             if find_service(&resolved).is_some() { resolved } else { link.target.clone() };
         if find_service(&target).is_none() {
-            let (node, container) = only_one(&containers, &target)
+            let (node, container) = find_container(&containers, &target)
                 .map_err(|reason| refused(reason).hint("`disco list` shows what runs"))?;
             target = target.replace('.', "-");
             if target == name
@@ -58,14 +57,7 @@ pub async fn run(
                     link.target
                 )));
             }
-            let mut ports = Vec::from_iter(
-                links
-                    .iter()
-                    .filter(|other| other.target == link.target)
-                    .filter_map(|other| other.port),
-            );
-            ports.sort_unstable();
-            ports.dedup();
+            let ports = linked_ports(links, &link.target);
             if find_service(&target).is_none() {
                 external_services.insert(target.clone(), json!({ "external": { "docker": link.target, "node": node.name }, "ports": ports }));
             }
@@ -76,27 +68,12 @@ pub async fn run(
         spec["links"][&link.name] = target.into();
     }
 
-    // Declare the services through the leader, which checks them and finds the image as for
-    // cluster.js. If one fails, remove those already created.
     let declarations =
         external_services.iter().map(|(name, spec)| (name.as_str(), spec)).chain([(name, &spec)]);
     let calls: Vec<String> = declarations
         .map(|(name, spec)| format!("cluster.service({}, {spec})", json!(name)))
         .collect();
-    for (created_count, call) in calls.iter().enumerate() {
-        if let Err(failure) = evaluate(&mut session.client, &project, call).await {
-            for name in external_services.keys().take(created_count) {
-                evaluate(
-                    &mut session.client,
-                    &project,
-                    &format!("cluster.service({}).remove()", json!(name)),
-                )
-                .await?;
-            }
-            return Err(refused(failure.in_one_line()));
-        }
-    }
-
+    create_services(session, &project, &calls, &external_services, &what).await?;
     if wait {
         let progress = Progress::new(session.out);
         rollout::until_rolled(&mut session.client, &[project.full_name(name)], |message| {
@@ -119,14 +96,51 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Finds the only Docker container called `name`, and its node. Otherwise returns a message, which
-/// also says if the list of containers is incomplete.
-fn only_one<'a>(
+/// Evaluates the script `calls` that declare the services: first the `external_services`, then the
+/// new service. The leader checks them and finds the image, as for cluster.js. If a call fails,
+/// removes the services that were already created.
+async fn create_services(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    calls: &[String],
+    external_services: &BTreeMap<String, Value>,
+    what: &str,
+) -> Result<(), Failure> {
+    for (created_count, call) in calls.iter().enumerate() {
+        if let Err(failure) = evaluate(&mut session.client, project, call).await {
+            for name in external_services.keys().take(created_count) {
+                evaluate(
+                    &mut session.client,
+                    project,
+                    &format!("cluster.service({}).remove()", json!(name)),
+                )
+                .await?;
+            }
+            return Err(Failure::negative(what).because(plain(&failure.in_one_line())));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the distinct ports that `links` name for `target`, in ascending order.
+fn linked_ports(links: &[v1::LinkChange], target: &str) -> Vec<u32> {
+    let mut ports = Vec::from_iter(
+        links.iter().filter(|other| other.target == target).filter_map(|other| other.port),
+    );
+    ports.sort_unstable();
+    ports.dedup();
+    ports
+}
+
+/// Finds the only Docker container called `name`, and its node. The caller has found no service of
+/// that name, which the error message mentions too.
+fn find_container<'a>(
     containers: &'a docker::Containers,
     name: &str,
 ) -> Result<(&'a v1::Node, &'a v1::DockerContainer), String> {
     let mut named = containers.all.iter().filter(|(_, container)| container.name == name);
-    match (named.next(), named.next(), containers.gaps.first()) {
+    let why_list_is_incomplete = containers.gaps.first();
+    match (named.next(), named.next(), why_list_is_incomplete) {
         (Some((node, container)), None, _) => Ok((node, container)),
         (Some(_), Some(_), _) => Err(format!(
             "several nodes have a container `{name}`: declare a service with `external.node` for \
