@@ -66,13 +66,13 @@ impl ChangedUploads {
     /// from those in this folder. Returns `None` if nothing differs or the comparison fails,
     /// because the calling commands must also work in a broken folder.
     pub async fn find(session: &mut ClusterSession, service: &str) -> Option<ChangedUploads> {
-        // Compare only if the service comes from this folder. So the folder must define a project,
-        // through a cluster.js or through Compose files. The command must not have selected another
-        // project with `--project`, and the service must belong to this one.
+        // Compare only if the service comes from this folder.
         let project = session.project().ok()?;
         let context = &session.context;
-        let defines_project = Modules::are_there(context) || context.call.project.is_some();
-        if !defines_project || !session.is_about_folder() || !project.owns(service) {
+        let has_cluster_js_or_compose =
+            Modules::are_there(context) || context.call.project.is_some();
+        // `is_about_folder` is false if `--project` has selected another project.
+        if !has_cluster_js_or_compose || !session.is_about_folder() || !project.owns(service) {
             return None;
         }
 
@@ -83,16 +83,14 @@ impl ChangedUploads {
         let history = UploadHistory::read(context, &project);
         let mut uploads = Vec::new();
         for mount in &deployed.container.as_ref()?.mounts {
-            // `files` describes the upload that the service has now.
-            let MountSource::Local(files) = &mount.source else { continue };
-            let path = files.declared_path();
+            let MountSource::Local(uploaded) = &mount.source else { continue };
+            let path = uploaded.declared_path();
             // Pack the local files as an upload would. The result is `None` if the path does not
             // exist.
             let (folder, owned_path) = (context.folder.clone(), path.to_owned());
             let packed = smol::unblock(move || pack_user_files(&folder, &owned_path));
             let Ok(packed) = packed.await else { continue };
 
-            // Note for the result whether the user has edited the files since their last upload.
             let is_edited =
                 packed.as_ref().is_some_and(|it| !history.is_latest(path, &name, it.fingerprint));
             // Treat a missing path as an empty folder.
@@ -100,15 +98,16 @@ impl ChangedUploads {
 
             // Skip the mount if the local files equal the deployed ones. Also skip an empty local
             // folder if a volume holds the data, because a deploy would leave that volume alone.
-            let is_only_in_volume = packed.is_folder && packed.is_empty && files.volume.is_some();
-            if is_only_in_volume || packed.matches(files) {
+            let is_only_in_volume =
+                packed.is_folder && packed.is_empty && uploaded.volume.is_some();
+            if is_only_in_volume || packed.matches(uploaded) {
                 continue;
             }
             uploads.push(ChangedUpload {
-                deployed: files.clone(),
+                deployed: uploaded.clone(),
                 is_read_only: mount.read_only,
                 // Did this folder upload what the service has now, or did somebody else?
-                was_deployed_from_here: files
+                was_deployed_from_here: uploaded
                     .fingerprint
                     .is_some_and(|it| history.contains(path, it)),
                 is_edited_since_last_apply: is_edited,

@@ -47,7 +47,7 @@ const COMPARE_FILES_WITHIN: Duration = Duration::from_secs(2);
 pub async fn run(mut session: ClusterSession, args: ExecArgs) -> Result<Exit, Failure> {
     let task = session.service_name(&args.task).await?;
     let error_summary = format!("cannot run a program in task `{task}`");
-    let command = program(&session.context, &args)?;
+    let command = wrapped_command(&session.context, &args)?;
 
     if stderr().is_terminal() {
         proto::with_timeout(COMPARE_FILES_WITHIN, warn_of_older_files(&mut session, &task)).await;
@@ -67,26 +67,18 @@ async fn detach(
     args: ExecArgs,
     error_summary: &str,
 ) -> Result<Exit, Failure> {
-    let start = |command| v1::ExecStart { task: task.clone(), command, ..Default::default() };
-
     // With `-w` or `-e`, a shell starts the program, and nobody would see that shell's errors. So
     // first check in a trial run that the shell finds the folder and the program.
-    if command != args.command {
-        const FIND: &str = r#"case $0 in */*) test -f "$0" && test -x "$0" ;; *) command -v -- "$0" >/dev/null ;; esac ||
-            { echo "$0: not found, or not executable" >&2; exit 127; }"#;
-        let find = ["/bin/sh", "-c", FIND, args.command[0].as_str()].map(str::to_owned).into();
-        let trial = program(&session.context, &ExecArgs { command: find, ..args.clone() })?;
-        let trial = first_input(start(trial), args.user.clone());
-        match until_exit(&mut session, trial).await {
-            Ok(true) => {}
-            Ok(false) => return Err(Failure::negative(error_summary)),
-            Err(error) => return Err(refusal(&mut session, &task, error, error_summary).await),
-        }
+    let is_wrapped_in_shell = command != args.command;
+    if is_wrapped_in_shell {
+        check_program_exists(&mut session, &task, &args, error_summary).await?;
     }
 
+    let start = v1::ExecStart { task: task.clone(), command, ..Default::default() };
     let user = args.user.unwrap_or_default();
-    let request = Input::StartDetached(v1::ExecStartAs { start: Some(start(command)), user });
-    match until_exit(&mut session, request).await {
+    let request = Input::StartDetached(v1::ExecStartAs { start: Some(start), user });
+    // For a detached program, the node reports exit code 0 once the program has started.
+    match exits_with_zero(&mut session, request).await {
         Ok(true) => Ok(Exit::Done),
         Ok(false) => Err(Failure::negative("lost the connection to the program")),
         Err(CallError::Refused { code: Code::InvalidArgument, .. }) => {
@@ -96,7 +88,27 @@ async fn detach(
     }
 }
 
-fn first_input(start: v1::ExecStart, user: Option<String>) -> Input {
+/// Fails unless a shell in `task` finds the working folder and the program of `args`. The shell
+/// prints what is missing.
+async fn check_program_exists(
+    session: &mut ClusterSession,
+    task: &str,
+    args: &ExecArgs,
+    error_summary: &str,
+) -> Result<(), Failure> {
+    const FIND: &str = r#"case $0 in */*) test -f "$0" && test -x "$0" ;; *) command -v -- "$0" >/dev/null ;; esac ||
+            { echo "$0: not found, or not executable" >&2; exit 127; }"#;
+    let find = ["/bin/sh", "-c", FIND, args.command[0].as_str()].map(str::to_owned).into();
+    let trial = wrapped_command(&session.context, &ExecArgs { command: find, ..args.clone() })?;
+    let start = v1::ExecStart { task: task.to_owned(), command: trial, ..Default::default() };
+    match exits_with_zero(session, start_request(start, args.user.clone())).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Failure::negative(error_summary)),
+        Err(error) => Err(refusal(session, task, error, error_summary).await),
+    }
+}
+
+fn start_request(start: v1::ExecStart, user: Option<String>) -> Input {
     match user {
         Some(user) => Input::StartAs(v1::ExecStartAs { start: Some(start), user }),
         None => Input::Start(start),
@@ -126,15 +138,15 @@ async fn warn_of_older_files(session: &mut ClusterSession, task: &str) {
     let service = task.split_once('.').map_or(task, |(service, _)| service);
     let mut paths = Vec::new();
     if let Some(mut changed) = ChangedUploads::find(session, service).await {
-        // Keep the differences that stem from this folder. If the files here are unedited and the
-        // deployed ones came from elsewhere, a colleague has simply deployed newer files.
+        // Warn if the user has edited the files since the last apply, or if the deployed files are
+        // an upload from this folder. Any other difference is a colleague's newer deploy.
         changed
             .uploads
             .retain(|upload| upload.is_edited_since_last_apply || upload.was_deployed_from_here);
         paths.extend(changed.uploads.iter().map(|it| it.deployed.declared_path().to_owned()));
     }
-    // A node does not apply uploaded changes that would overwrite what the service itself has
-    // written. Such changes count as deployed, but are not in the container either.
+    // A node holds back uploaded changes (`held_files`) that would overwrite what the service
+    // itself has written. They count as deployed, but are not in the container either.
     if let Ok(status) = session.client.status(false).await {
         let matching = status.services.into_iter().filter(|it| it.name == service);
         paths.extend(matching.flat_map(|it| it.held_files).map(|held| held.path));
@@ -151,7 +163,7 @@ async fn warn_of_older_files(session: &mut ClusterSession, task: &str) {
 }
 
 /// Returns the command line, wrapped in a shell if a working directory or variables must be set.
-fn program(context: &Context, args: &ExecArgs) -> Result<Vec<String>, Failure> {
+fn wrapped_command(context: &Context, args: &ExecArgs) -> Result<Vec<String>, Failure> {
     const SCRIPT: &str = r#"cd -- "$1" || exit; shift; while [ "$1" != -- ]; do export "$1"; shift; done; shift; exec "$@""#;
     let command =
         if args.command.is_empty() { vec!["/bin/sh".into()] } else { args.command.clone() };
@@ -209,7 +221,7 @@ pub async fn attach(
     let has_user = user.is_some();
 
     let mut outputs =
-        match session.client.exec_through_outages(first_input(start, user), inputs).await {
+        match session.client.exec_through_outages(start_request(start, user), inputs).await {
             Ok(outputs) => outputs,
             Err(CallError::Refused { code: Code::InvalidArgument, .. }) if has_user => {
                 return Err(too_old_for("--user", error_summary));
@@ -280,14 +292,14 @@ pub async fn without_input(
     let error_summary = format!("`{}` has failed in {task}", command.join(" "));
     let start =
         v1::ExecStart { task: session.service_name(task).await?, command, ..Default::default() };
-    let request = first_input(start, user.map(str::to_owned));
-    let has_succeeded = until_exit(&mut session, request).await.context(&error_summary)?;
+    let request = start_request(start, user.map(str::to_owned));
+    let has_succeeded = exits_with_zero(&mut session, request).await.context(&error_summary)?;
     if has_succeeded { Ok(()) } else { Err(Failure::negative(error_summary)) }
 }
 
 /// Sends the request `first` with an empty stdin, and prints the output. Returns whether the
 /// program has exited with code 0.
-async fn until_exit(session: &mut ClusterSession, first: Input) -> Result<bool, CallError> {
+async fn exits_with_zero(session: &mut ClusterSession, first: Input) -> Result<bool, CallError> {
     let (input, inputs) = async_channel::bounded(1);
     let _ = input.try_send(Input::End(v1::Done {}));
     let mut outputs = session.client.exec_through_outages(first, inputs).await?;

@@ -16,7 +16,7 @@ use crate::{
 use disco_model::{
     projects::{builds::BUILDER, project::ProjectName},
     services::image::{full_name, owner},
-    volumes::local_files::is_image_name,
+    volumes::local_files,
 };
 use proto::v1::{self, write_reply, write_request};
 
@@ -106,6 +106,29 @@ async fn remove(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     session.changed(&reply, format!("image {name} is removed"))
 }
 
+/// Removes from `names` the images that were copied from Docker when a Compose stack was migrated
+/// to Disco. After `disco down` nothing uses them, but they may be the last copies.
+async fn exclude_migrated(
+    session: &mut ClusterSession,
+    projects: &[v1::Project],
+    names: &mut Vec<String>,
+    error_summary: &str,
+) -> Result<(), Failure> {
+    for project in projects.iter().filter_map(|project| ProjectName::parse(&project.name)) {
+        let migrations =
+            taken_over::read_all(&mut session.client, &project).await.context(error_summary)?;
+        for service in migrations.iter().flat_map(|migration| migration.services.values()) {
+            // `stands_for` holds the image's original tag until the service is rebuilt or pulled
+            // again, which makes the copy obsolete.
+            let is_still_current = service.stands_for.is_some();
+            if is_still_current && let Some(image) = &service.image {
+                names.retain(|name| *name != full_name(image));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Runs `disco image prune`: removes the images that no service uses, after asking unless `yes` is
 /// set. Without `all`, removes only those that `disco apply` has made from a project's files.
 async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit, Failure> {
@@ -114,29 +137,15 @@ async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit
     let unused = status.images.into_iter().filter(|image| image.used_by.is_empty());
     let mut names: Vec<String> = unused.map(|image| image.name).collect();
     names.retain(|name| {
-        // Only those images have a name like `blog/./app.tar`, from which `owner` reads the
-        // project.
+        // An image from a project's files has a name like `blog/./app.tar`, with an owning project.
         let is_made_from_project_files = owner(name).is_some();
-        // Two kinds of internal images always stay: the one that runs builds (`BUILDER`), and those
-        // that store uploaded files for mounts, whose names `is_image_name` recognizes.
-        let is_internal = name == BUILDER || is_image_name(name);
+        // Internal images always stay: the one that runs builds, and those that store mounted
+        // files.
+        let is_internal = name == BUILDER || local_files::is_image_name(name);
         (all || is_made_from_project_files) && !is_internal
     });
 
-    // Keep the images that were copied from Docker when a Compose stack was migrated. After `disco
-    // down` nothing uses them, but they may be the last copies.
-    for project in status.projects.iter().filter_map(|project| ProjectName::parse(&project.name)) {
-        let migrations =
-            taken_over::read_all(&mut session.client, &project).await.context(error_summary)?;
-        for service in migrations.iter().flat_map(|migration| migration.services.values()) {
-            // `stands_for` is the tag in whose place the service runs the copied image. It is
-            // cleared once the service has been rebuilt or pulled again.
-            let is_still_current = service.stands_for.is_some();
-            if is_still_current && let Some(image) = &service.image {
-                names.retain(|name| *name != full_name(image));
-            }
-        }
-    }
+    exclude_migrated(&mut session, &status.projects, &mut names, error_summary).await?;
     if names.is_empty() {
         return session.changed(&v1::WriteReply::default(), "there is no image to remove");
     }

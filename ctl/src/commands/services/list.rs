@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 struct Row<'a> {
     /// A task has no `id`.
-    what: v1::DockerContainer,
+    container: v1::DockerContainer,
     node: &'a str,
     services: Vec<&'a v1::Service>,
 }
@@ -32,6 +32,7 @@ pub async fn run(
     let status = session.client.status(stale).await.context("cannot list the tasks")?;
     session.remember(&status).await;
     let containers = docker::containers(&mut session.client, &status).await?;
+    // A gap says why the containers of some node are missing from the list.
     containers.gaps.iter().for_each(|gap| session.out.say(format!("warning: {}", plain(gap))));
 
     let mut rows = Vec::new();
@@ -44,20 +45,22 @@ pub async fn run(
                 .map(|task| of_task(&status, service, task)),
         );
     }
+    // A service can represent a Docker container, so that other services can link to it. The row
+    // then shows the links of those services.
     for (node, container) in containers.all {
         let services = status
             .services
             .iter()
             .filter(|service| docker::stands_for(service, node, &container))
             .collect();
-        rows.push(Row { what: container, node: &node.name, services });
+        rows.push(Row { container, node: &node.name, services });
     }
 
     if let Some(name) = name {
         let full_name = session.service_name(name).await?;
         rows.retain(|row| {
-            row.what.name == name
-                || row.what.name == full_name
+            row.container.name == name
+                || row.container.name == full_name
                 || row.services.iter().any(|service| service.name == full_name)
         });
         if rows.is_empty() {
@@ -103,11 +106,7 @@ fn of_task<'a>(status: &'a v1::Status, service: &'a v1::Service, task: &'a v1::T
     let image = service.image_name.clone();
     let ip = task.ip.clone();
     let container = v1::DockerContainer { name, id: String::new(), image, state, ip, ports };
-    Row {
-        what: container,
-        node: node.map_or(&task.node, |node| &node.name),
-        services: vec![service],
-    }
+    Row { container, node: node.map_or(&task.node, |node| &node.name), services: vec![service] }
 }
 
 fn targets(service: &v1::Service) -> impl Iterator<Item = &str> {
@@ -127,7 +126,7 @@ impl Row<'_> {
     }
 
     fn to_json(&self, status: &v1::Status) -> Value {
-        let v1::DockerContainer { name, id, image, state, ip, ports } = &self.what;
+        let v1::DockerContainer { name, id, image, state, ip, ports } = &self.container;
         let [id, image, ip] =
             [id, image, ip].map(|text| Some(text).filter(|text| !text.is_empty()));
         let ports = ports.iter().map(|port| json!({ "port": port.port, "published": port.published, "protocol": port.protocol }));
@@ -139,6 +138,8 @@ impl Row<'_> {
     }
 }
 
+/// Builds the table of `disco list`. Cells are stripped of control characters (`plain`), and an
+/// empty cell shows `-`.
 fn table(rows: &[Row], status: &v1::Status) -> Table {
     let port = |port: &v1::ContainerPort| {
         let published = port.published.map(|published| format!("{published}:")).unwrap_or_default();
@@ -154,10 +155,11 @@ fn table(rows: &[Row], status: &v1::Status) -> Table {
                 format!("{direction} {}", Vec::from_iter(names).join(", "))
             }))
             .join("; ");
-        let id = String::from_iter(row.what.id.chars().take(12));
-        let ports = Vec::from_iter(row.what.ports.iter().map(port)).join(", ");
+        let id = String::from_iter(row.container.id.chars().take(12));
+        let ports = Vec::from_iter(row.container.ports.iter().map(port)).join(", ");
         let cells =
-            [row.what.name.as_str(), row.node, &id, &row.what.state, &ports, &links].map(plain);
+            [row.container.name.as_str(), row.node, &id, &row.container.state, &ports, &links]
+                .map(plain);
         table.row(&cells.each_ref().map(|cell| if cell.is_empty() { "-" } else { cell.as_str() }));
     }
     table

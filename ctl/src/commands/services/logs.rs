@@ -116,7 +116,7 @@ pub async fn run_with(
     opened: Option<OpenedLog>,
 ) -> Result<Exit, Failure> {
     let mut request = logs_request(&session.project()?, &args, now_ms());
-    let (status, mut open_stream) = match opened {
+    let (status, open_stream) = match opened {
         Some(OpenedLog { status, stream }) => (status, Some(stream)),
         None => (session.client.status(false).await.context(CANNOT)?, None),
     };
@@ -151,20 +151,7 @@ pub async fn run_with(
     request.follow &= until_ms > now_ms();
 
     let tail = if is_script { None } else { ReplicaTail::of(&status, &request) };
-    let mut printer = Printer {
-        until_ms,
-        has_prefix: !args.no_prefix,
-        nodes: status.nodes,
-        times: args.times,
-        seen: PrintedOffsets::default(),
-        missing: BTreeSet::new(),
-        has_gap: false,
-        have_dropped: BTreeSet::new(),
-        width: 0,
-        unwritten: Vec::new(),
-        held: None,
-    };
-
+    let mut printer = Printer::new(&args, status.nodes, until_ms);
     // `--tail` can choose its lines only when all have arrived. A followed stream never ends, so
     // with `-f` the lines are chosen from a separate request.
     match &tail {
@@ -175,17 +162,42 @@ pub async fn run_with(
         None => {}
     }
 
-    // Each round reads one stream. With `-f`, a broken stream is reopened.
+    let target = LogTarget { is_script, task_is_known, unknown_service_error, idle_nodes };
+    print_streams(&mut session, &args, request, &target, open_stream, tail, &mut printer).await
+}
+
+/// What the cluster's status says about the service or task whose log is requested.
+struct LogTarget {
+    /// The log belongs to a script, and not to a service.
+    is_script: bool,
+    task_is_known: bool,
+    /// The error to report if no line arrives, because there is no such service.
+    unknown_service_error: Option<Failure>,
+    /// The ids of the nodes that have no task of the service.
+    idle_nodes: BTreeSet<String>,
+}
+
+/// Prints the log, beginning with `open_stream` if there is one. With `-f`, reopens a broken stream
+/// until the service is removed or `--until` has passed. Returns `Exit::No` if lines are missing.
+async fn print_streams(
+    session: &mut ClusterSession,
+    args: &LogsArgs,
+    mut request: v1::LogsRequest,
+    target: &LogTarget,
+    mut open_stream: Option<Streaming<v1::LogLine>>,
+    tail: Option<ReplicaTail>,
+    printer: &mut Printer,
+) -> Result<Exit, Failure> {
+    let LogTarget { is_script, task_is_known, unknown_service_error, idle_nodes } = target;
     let mut next_request = request.clone();
     loop {
-        let stream_result =
-            print_all(&mut session, &next_request, open_stream.take(), &mut printer).await;
+        let stream_result = print_all(session, &next_request, open_stream.take(), printer).await;
         if let Some(tail) = &tail {
-            printer.print_held(&session, tail).await?;
+            printer.print_held(session, tail).await?;
         }
-        request.follow &= until_ms > now_ms();
+        request.follow &= printer.until_ms > now_ms();
         printer.write(session.out).await?;
-        if let Some(unknown_service_error) = &unknown_service_error
+        if let Some(unknown_service_error) = unknown_service_error
             && printer.seen.printed_to.is_empty()
         {
             return Err(unknown_service_error.clone());
@@ -205,7 +217,7 @@ pub async fn run_with(
 
                 // A node without a task of the service rarely has any lines, so its silence does
                 // not make the output incomplete.
-                let is_complete = printer.missing.is_subset(&idle_nodes) && !printer.has_gap;
+                let is_complete = printer.missing.is_subset(idle_nodes) && !printer.has_gap;
                 return Ok(if is_complete { Exit::Done } else { Exit::No });
             }
             Err(StreamError::Failed(failure)) => return Err(failure),
@@ -240,20 +252,18 @@ pub async fn run_with(
     }
 }
 
-/// Validates `request`, and returns whether the cluster knows the task that it names. The log of an
-/// unknown task may still exist, because nodes keep the log of a forgotten task for a while.
+/// Validates `request`, and returns whether the cluster knows the task that it names, or `true` if
+/// it names none. An unknown task is no error, because nodes keep a forgotten task's log for a
+/// while.
 ///
-/// Fails if there is no such service, if the task's name is impossible for it, or if `--requests`
-/// is used on a service that is not public.
+/// # Errors
+/// There is no such service, the task is neither `NUMBER` nor `SERVICE.NUMBER`, or `--requests` is
+/// used on a service that is not public.
 fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool, Failure> {
     let service = service::find(&status.services, &request.service)?;
 
-    // Only a public service has visitors. The exception is the service that deploys from git, whose
-    // name begins with `SERVICE_PREFIX`: its webhook gets requests, but has no public name.
-    if request.requests && service.public.is_empty() && !service.name.starts_with(SERVICE_PREFIX) {
-        let failure =
-            Failure::negative(format!("service `{}` has no clients from outside", service.name));
-        return Err(failure.hint("the option `public` in cluster.js opens a service to them"));
+    if request.requests {
+        check_has_visitors(service)?;
     }
     let task_name = &request.task;
     let number = task_name.strip_prefix(&format!("{}.", service.name)).unwrap_or(task_name);
@@ -272,6 +282,18 @@ fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool,
     };
     Err(Failure::negative(format!("service `{}` has no task `{task_name}`", service.name))
         .hint(hint))
+}
+
+/// Fails unless clients outside the cluster can send requests to `service`, as `--requests` needs.
+fn check_has_visitors(service: &v1::Service) -> Result<(), Failure> {
+    // Only a public service has visitors. The exception is the service that deploys from git, whose
+    // name begins with `SERVICE_PREFIX`: its webhook gets requests, but has no public name.
+    if service.public.is_empty() && !service.name.starts_with(SERVICE_PREFIX) {
+        let failure =
+            Failure::negative(format!("service `{}` has no clients from outside", service.name));
+        return Err(failure.hint("the option `public` in cluster.js opens a service to them"));
+    }
+    Ok(())
 }
 
 /// Returns the ids of the nodes that have no task of the service, and so can only have logs of
@@ -454,6 +476,23 @@ struct Printer {
 }
 
 impl Printer {
+    /// Creates a printer for the lines before `until_ms`, in the format that `args` ask for.
+    fn new(args: &LogsArgs, nodes: Vec<v1::Node>, until_ms: u64) -> Printer {
+        Printer {
+            until_ms,
+            has_prefix: !args.no_prefix,
+            nodes,
+            times: args.times,
+            seen: PrintedOffsets::default(),
+            missing: BTreeSet::new(),
+            has_gap: false,
+            have_dropped: BTreeSet::new(),
+            width: 0,
+            unwritten: Vec::new(),
+            held: None,
+        }
+    }
+
     /// Prints those of the held lines that are within the limit of `--tail`.
     async fn print_held(
         &mut self,

@@ -19,7 +19,10 @@ use crate::{
         session::ClusterSession,
     },
     compat::conditions::StallTimer,
-    folder::{context::Context, modules::Modules},
+    folder::{
+        context::Context,
+        modules::{Draft, Modules},
+    },
     review::{Caller, Command, Intent, guards},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
@@ -32,6 +35,7 @@ use crate::{
 };
 use disco_model::{
     base::codec,
+    projects::project::ProjectName,
     services::{
         container::TextOrSecret,
         service::{ServiceSpec, detached_name, is_detached, one_off_name},
@@ -60,24 +64,7 @@ pub async fn run(
         args.service.clone_from(service);
     }
 
-    // Turn the flags for mounts and ports into overrides of the Compose file.
-    let adjustments = &mut global.compose.adjustments;
-    adjustments.named.push(args.service.clone());
-    adjustments.overrides.extend(
-        args.changes
-            .volumes
-            .iter()
-            .map(|mount| (args.service.clone(), json!({ "volumes": [mount] }))),
-    );
-    if !args.changes.publish.is_empty() {
-        if !args.changes.has_ports {
-            let closed = json!({ "ports": null });
-            adjustments.overrides.push((args.service.clone(), closed));
-        }
-        adjustments
-            .overrides
-            .push((args.service.clone(), json!({ "ports": args.changes.publish })));
-    }
+    add_compose_overrides(&mut global, &args);
 
     // As with Compose, the folder need not have been started before, so prepare its cluster.
     let context = Context::new(&global)?;
@@ -103,7 +90,7 @@ pub async fn run(
     // Use the folder's current declaration of the service if possible, and otherwise the deployed
     // one.
     let intent = Intent::new(Command::Run, Caller::detect(args.yes));
-    let attempt = async || declared(&mut session, &service, &args, intent).await;
+    let attempt = async || task_from_folder(&mut session, &service, &args, intent).await;
     let run = retry_while_stale(out, attempt).await?;
     let reply = match run {
         Some(run) => session.client.change(&project, Change::Run(run)).await,
@@ -139,7 +126,7 @@ pub async fn run(
 /// Prepares a task from the service's current declaration in the folder: starts its dependencies,
 /// and uploads its images and files. Returns `None` if the deployed declaration should be used
 /// instead, as for a cluster.js service without flags.
-async fn declared(
+async fn task_from_folder(
     session: &mut ClusterSession,
     service: &str,
     args: &RunArgs,
@@ -150,15 +137,7 @@ async fn declared(
     let has_flags = args.changes != Default::default();
     let name = project.short_name(service).into_owned();
     let is_folder_service = project.owns(service) && session.is_about_folder();
-    let has_stacks = || {
-        std::fs::read_to_string(session.context.folder.join("cluster.js"))
-            .map_or(true, |text| !crate::folder::modules::stacks_of(&text).is_empty())
-    };
-    if !has_flags
-        && !(is_folder_service
-            && (session.context.call.project.is_some()
-                || Modules::are_there(&session.context) && has_stacks()))
-    {
+    if !(has_flags || is_folder_service && uses_compose(&session.context)) {
         return Ok(None);
     }
 
@@ -175,14 +154,7 @@ async fn declared(
     }
     let mut dependencies_draft = draft.clone();
 
-    // Find out whether the cluster can plan a single service. Any plan's reply says so, so send a
-    // script that fails at once.
-    let probe = v1::PlanRequest {
-        files: [("cluster.js".into(), "throw 0".into())].into(),
-        project: project.name().into(),
-        ..Default::default()
-    };
-    if !has_flags && !session.client.plan(probe).await.is_ok_and(|reply| reply.knows_scopes) {
+    if !has_flags && !can_plan_single_service(session, &project).await {
         out.say(format!(
             "warning: {name} runs as it was applied, without later changes to its Compose file: \
              using those needs `disco upgrade --finish`"
@@ -221,11 +193,65 @@ async fn declared(
 
     // Take the service's spec from the plan, and apply the command's flags to it.
     let spec = plan.reply.chosen.get(service).and_then(|bytes| codec::decode(bytes).ok());
-    let mut spec: ServiceSpec = spec.ok_or_else(|| {
+    let spec: ServiceSpec = spec.ok_or_else(|| {
         Failure::negative("cannot read the plan")
             .hint("use a `disco` that is as new as the cluster")
     })?;
 
+    build_task(&session.context, &project, service, spec, args, &draft).map(Some)
+}
+
+/// Turns the flags for mounts and ports into overrides of the Compose file.
+fn add_compose_overrides(global: &mut GlobalFlags, args: &RunArgs) {
+    let adjustments = &mut global.compose.adjustments;
+    adjustments.named.push(args.service.clone());
+    adjustments.overrides.extend(
+        args.changes
+            .volumes
+            .iter()
+            .map(|mount| (args.service.clone(), json!({ "volumes": [mount] }))),
+    );
+    if !args.changes.publish.is_empty() {
+        if !args.changes.has_ports {
+            let closed = json!({ "ports": null });
+            adjustments.overrides.push((args.service.clone(), closed));
+        }
+        adjustments
+            .overrides
+            .push((args.service.clone(), json!({ "ports": args.changes.publish })));
+    }
+}
+
+/// Whether the cluster's release can plan a single service. Any plan's reply says so, so this sends
+/// a script that fails at once.
+async fn can_plan_single_service(session: &mut ClusterSession, project: &ProjectName) -> bool {
+    let probe = v1::PlanRequest {
+        files: [("cluster.js".into(), "throw 0".into())].into(),
+        project: project.name().into(),
+        ..Default::default()
+    };
+    session.client.plan(probe).await.is_ok_and(|reply| reply.knows_scopes)
+}
+
+/// Whether the folder is a Compose project, or has a cluster.js that may import Compose files.
+fn uses_compose(context: &Context) -> bool {
+    let imports_compose_files = || {
+        std::fs::read_to_string(context.folder.join("cluster.js"))
+            .map_or(true, |text| !crate::folder::modules::stacks_of(&text).is_empty())
+    };
+    context.call.project.is_some() || (Modules::are_there(context) && imports_compose_files())
+}
+
+/// Builds the request for the one-off task from the planned `spec` of `service`, the command's
+/// flags, and the secrets in `draft`.
+fn build_task(
+    context: &Context,
+    project: &ProjectName,
+    service: &str,
+    mut spec: ServiceSpec,
+    args: &RunArgs,
+    draft: &Draft,
+) -> Result<v1::RunTask, Failure> {
     // A container resolves its own host name to itself. If the run were named after the service,
     // `psql -h db` in a run of `db` would not reach the running service.
     if let Some(container) = &mut spec.container
@@ -235,22 +261,22 @@ async fn declared(
         container.hostname = None;
     }
 
-    let env = exec::variables(&session.context, &args.changes.env)?;
-    let renamed = change(&mut spec, args, &env, draft.secrets());
+    let env = exec::variables(context, &args.changes.env)?;
+    let renamed = apply_flags(&mut spec, args, &env, draft.secrets());
     let compositions = renamed
         .iter()
         .filter_map(|(old_name, secret)| {
             Some((secret.name.clone(), draft.modules.composition(old_name)?))
         })
         .collect();
-    Ok(Some(v1::RunTask {
+    Ok(v1::RunTask {
         service: service.into(),
         spec: codec::encode(&spec),
         secrets: renamed.into_values().collect(),
         compositions,
         has_ports: args.changes.has_ports || !args.changes.publish.is_empty(),
         detached: args.changes.detach,
-    }))
+    })
 }
 
 /// Returns whether `service`, such as `shop-db`, has `host_name` only because that is its name in a
@@ -265,10 +291,10 @@ fn is_default_host_name(modules: &Modules, service: &str, host_name: &str) -> bo
 
 /// Applies the flags of `disco run` and the variables `env` to the service's `spec`.
 ///
-/// `secret_values` holds the local values of secrets, by name. The run gets private copies of
-/// those, so that the service's regular tasks keep their values. Returns the copies, keyed by their
-/// old names.
-fn change(
+/// `secret_values` holds the values that this folder has for secrets, by name. The run gets its own
+/// copies of those secrets under new names, so that the service's regular tasks keep their values.
+/// Returns a map from each original name to the copy that must be stored.
+fn apply_flags(
     spec: &mut ServiceSpec,
     RunArgs { changes, command, .. }: &RunArgs,
     env: &BTreeMap<String, String>,
@@ -282,7 +308,8 @@ fn change(
         if value.is_empty() {
             spec.env.insert(name.clone(), String::new());
         } else {
-            // The `=` keeps this name apart from real secrets. It is replaced at the end.
+            // No real secret has a `=` in its name. `use_private_secrets` gives the secret its
+            // final name.
             let temporary_name = format!("={name}");
             secrets.insert(name.clone(), temporary_name.clone());
             secret_values.insert(temporary_name, value.clone().into_bytes());

@@ -176,12 +176,12 @@ async fn update(
     update::run(session, names, wait).await
 }
 
-/// Runs `disco service accept`: tells the cluster that new tasks of the service need not listen on
-/// the ports that its earlier tasks have used.
+/// Runs `disco service accept`. The cluster normally expects new tasks of a service to listen on
+/// the ports that its earlier tasks have used. This command lifts that expectation.
 async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let name = session.service_name(name).await?;
     let error_summary = format!("cannot accept the ports of service `{name}`");
-    known(&mut session, &name, &error_summary).await?;
+    require_service(&mut session, &name, &error_summary).await?;
     let change = Change::ServicesAccept(v1::ServiceNames { names: vec![name.clone()] });
     let reply = session
         .client
@@ -232,34 +232,21 @@ async fn change(
 
     let reply = match session.client.write(op).await {
         Ok(reply) => reply,
-        // There is no such service. `known` looks the name up, only for its better error, which
-        // suggests a similar name.
+        // Look the name up, to fail with an error that suggests a similar name.
         Err(error) if error.is_not_found() => {
-            known(&mut session, &name, error_summary).await?;
+            require_service(&mut session, &name, error_summary).await?;
             return Err(error.failure(error_summary));
         }
         Err(error) => return Err(error.failure(error_summary)),
     };
 
-    let status = match wait {
-        true => {
-            let status =
-                session.client.status(false).await.context("cannot read the cluster's status")?;
-            let mut names = vec![name];
-            names.extend(rollout::scope::restarted_with(&status, &names));
-            // The closure's argument is a progress line of the rollout. Despite its name, it is not
-            // this function's `success_message`.
-            Some(
-                rollout::until_rolled(&mut session.client, &names, |success_message| {
-                    progress.line(success_message)
-                })
-                .await?,
-            )
-        }
-        // The command has already succeeded, so ignore an error here. The status is read only so
-        // that `remember` can refresh the managers' addresses and our certificate in `.disco/`.
-        false => session.client.status(false).await.ok(),
+    let status = if wait {
+        Some(wait_for_rollout(&mut session, name, &progress).await?)
+    } else {
+        // The command has already succeeded, so ignore an error here.
+        session.client.status(false).await.ok()
     };
+    // Refresh the managers' addresses and our certificate in the project folder.
     if let Some(status) = status {
         session.remember(&status).await;
     }
@@ -268,10 +255,23 @@ async fn change(
     session.changed(&reply, success_message)
 }
 
+/// Waits for the rollout of the service `name`, and of the services that restart with it. Returns
+/// the final status.
+async fn wait_for_rollout(
+    session: &mut ClusterSession,
+    name: String,
+    progress: &Progress,
+) -> Result<v1::Status, Failure> {
+    let status = session.client.status(false).await.context("cannot read the cluster's status")?;
+    let mut names = vec![name];
+    names.extend(rollout::scope::restarted_with(&status, &names));
+    rollout::until_rolled(&mut session.client, &names, |line| progress.line(line)).await
+}
+
 async fn remove(mut session: ClusterSession, name: String, yes: bool) -> Result<Exit, Failure> {
     let name = session.project()?.full_name(&name);
     let error_summary = format!("cannot remove service `{name}`");
-    let service = known(&mut session, &name, &error_summary).await?;
+    let service = require_service(&mut session, &name, &error_summary).await?;
     let tasks = service.tasks.iter().filter(|task| task.wanted).count();
     if !ask(session.out, yes, &format!("Remove service `{name}` and stop its tasks ({tasks})?"))
         .await?
@@ -302,7 +302,7 @@ pub async fn or_misspelt(session: &mut ClusterSession, name: &str, failure: Fail
 
 /// Returns the status of the service with the full `name`, or an error that suggests a similar
 /// name.
-async fn known(
+async fn require_service(
     session: &mut ClusterSession,
     name: &str,
     error_summary: &str,
@@ -318,37 +318,41 @@ async fn known(
 /// # Errors
 /// There is no service with this name. The error suggests the most similar name.
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
-    services.iter().find(|s| s.name == name).ok_or_else(|| {
-        let project = ProjectName::from_full_name(name);
-        let short = project.short_name(name);
-        let in_project = services.iter().filter(|service| project.owns(&service.name));
+    services.iter().find(|s| s.name == name).ok_or_else(|| no_such_service(services, name))
+}
 
-        // Some commands display short names, like `web` for `shop-web`. If this one does, use them
-        // in the error and the suggestion too.
-        let is_shortened =
-            in_project.clone().any(|service| names::shown(&service.name) != service.name);
-        let failure = Failure::negative(format!(
-            "there is no service `{}`",
-            crate::terminal::text::plain(if is_shortened { &short } else { name })
-        ))
-        .not_found(Some(RefusalReason::NoService { service: name.into() }));
-        let suggestion = if is_shortened {
-            // Compare with the project's short names.
-            names::likeliest(&short, in_project.map(|service| names::shown(&service.name)))
-        } else if stderr().is_terminal()
-            && let Some(suggestion) = with_similar_end(&short, in_project)
-        {
-            // For a person at a terminal, also match the ends of names: `wbe` finds `shop-web`.
-            Some(suggestion)
-        } else {
-            // Compare with the full names of all services, by edit distance.
-            nearest(name, services.iter().map(|s| s.name.clone()))
-        };
-        match suggestion {
-            Some(suggestion) => failure.hint(format!("did you mean `{suggestion}`?")),
-            None => failure.hint("`disco service ls` lists them"),
-        }
-    })
+/// Returns the error for an unknown service `name`, with a suggestion in the form in which this
+/// command displays names.
+fn no_such_service(services: &[v1::Service], name: &str) -> Failure {
+    let project = ProjectName::from_full_name(name);
+    let short = project.short_name(name);
+    let in_project = services.iter().filter(|service| project.owns(&service.name));
+
+    // `names::shown` shortens `shop-web` to `web` if the command has turned that on. Use such names
+    // in the error and the suggestion too.
+    let is_shortened =
+        in_project.clone().any(|service| names::shown(&service.name) != service.name);
+    let failure = Failure::negative(format!(
+        "there is no service `{}`",
+        crate::terminal::text::plain(if is_shortened { &short } else { name })
+    ))
+    .not_found(Some(RefusalReason::NoService { service: name.into() }));
+    let suggestion = if is_shortened {
+        // Compare with the project's short names.
+        names::likeliest(&short, in_project.map(|service| names::shown(&service.name)))
+    } else if stderr().is_terminal()
+        && let Some(suggestion) = with_similar_end(&short, in_project)
+    {
+        // For a person at a terminal, also match the ends of names: `wbe` finds `shop-web`.
+        Some(suggestion)
+    } else {
+        // Compare with the full names of all services, by edit distance.
+        nearest(name, services.iter().map(|s| s.name.clone()))
+    };
+    match suggestion {
+        Some(suggestion) => failure.hint(format!("did you mean `{suggestion}`?")),
+        None => failure.hint("`disco service ls` lists them"),
+    }
 }
 
 /// Suggests a Compose service whose name ends in something like `typed`, such as `shop-web` for
