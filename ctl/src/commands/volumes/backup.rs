@@ -24,8 +24,10 @@ use proto::v1::{self, write_request::Op};
 const CLUSTER_BACKUP_MAX: std::time::Duration = std::time::Duration::from_secs(180);
 
 /// Runs `disco volume backup`: backs up the volume `name` now, and waits for the result. The backup
-/// goes to the node `to`, or to where the cluster normally sends it. With `accept`, the user
-/// confirms that a large loss of data in the volume is intended.
+/// goes to the node `to`, or to where the cluster normally sends it.
+///
+/// If a volume loses most of its data, the cluster protects its last full backup from expiry.
+/// `accept` says that the loss is intended, which ends that protection.
 pub async fn run(
     mut session: ClusterSession,
     name: &str,
@@ -61,33 +63,17 @@ pub async fn make(
     let error_summary = format!("cannot back up volume `{name}`");
     let status = session.client.status(false).await.context(&error_summary)?;
 
-    let volume_named = |full_name: &str| {
-        status
-            .volumes
-            .iter()
-            .find(|volume| volume.name.trim_end_matches('/') == full_name.trim_end_matches('/'))
-    };
-
-    // Find the volume's full name. `/data` may be the path of a bind mount, but it also means the
-    // volume `data` of the cluster's first project.
-    let [full_name, first_project_name] =
-        [session.project()?.volume_name(name), session.project()?.full_name(name)];
-    let exact = status
-        .volumes
-        .iter()
-        .find(|volume| volume.name == first_project_name)
-        .or(status.volumes.iter().find(|volume| volume.name == full_name));
-    let full_name =
-        exact.or(volume_named(&full_name)).map_or(full_name, |volume| volume.name.clone());
+    let full_name = full_name_of(session, &status, name)?;
+    let volume = volume_named(&status, &full_name);
 
     // Remember the existing snapshots, to recognize the new one.
-    let old_snapshots: Vec<&str> = volume_named(&full_name)
+    let old_snapshots: Vec<&str> = volume
         .iter()
         .flat_map(|volume| &volume.copies)
         .map(|backups| backups.snapshot.as_str())
         .collect();
 
-    let pause = volume_named(&full_name)
+    let pause = volume
         .and_then(volumes::pause)
         .map(|pause| format!("; the last backup paused its services for {pause}"));
     let node = to
@@ -99,8 +85,7 @@ pub async fn make(
     // Accept the loss both before the backup, which may fail, and after it, because this backup may
     // be the first to detect the loss.
     let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full_name.clone() });
-    let accepts_now =
-        accept && volume_named(&full_name).and_then(volumes::backup_before_data_loss).is_some();
+    let accepts_now = accept && volume.and_then(volumes::backup_before_data_loss).is_some();
     let mut writes = Vec::from_iter(accepts_now.then(acceptance));
     writes.push(Op::VolumeCopy(v1::VolumeCopy { name: full_name.clone(), node }));
     let reply = session.client.write_all(writes).await.context(&error_summary)?;
@@ -123,24 +108,7 @@ pub async fn make(
         let due = repositories.iter().find(|backups| backups.due);
         if let Some(due) = due {
             awaited_repository = Some(due.repository);
-            if let Some(down_node) =
-                status.nodes.iter().find(|node| node.id == due.node && !is_alive(node))
-            {
-                return Err(Failure::negative(error_summary)
-                    .because(format!("the target node {} is {}", down_node.name, down_node.state))
-                    .hint("try again: the cluster then sends the backup to another node"));
-            }
-            if let Some(down_node) = status
-                .nodes
-                .iter()
-                .find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node))
-            {
-                let reason =
-                    format!("{}, which has the volume, is {}", down_node.name, down_node.state);
-                return Err(Failure::negative(error_summary)
-                    .because(reason)
-                    .hint("the cluster makes the backup when the node is back"));
-            }
+            check_nodes_are_up(status, volume, due, &error_summary)?;
             if !std::mem::replace(&mut has_announced, true) {
                 progress.line(format!(
                     "{full_name} is being backed up to {}{}",
@@ -152,30 +120,8 @@ pub async fn make(
             continue;
         }
 
-        // The backup may have finished before this process saw it in progress. In that case
-        // `waits_for` is `None`, so use the most recently changed repository. After damage, the
-        // backup has gone into a new repository, which has a higher number.
-        let completed = repositories
-            .iter()
-            .filter(|backups| awaited_repository.is_none_or(|number| backups.repository >= number))
-            .max_by_key(|repository| repository.changed_ms);
-        let completed = completed.ok_or_else(|| {
-            Failure::negative(error_summary.as_str()).because("the volume was removed meanwhile")
-        })?;
-        if !completed.problem.is_empty() {
-            return Err(Failure::negative(error_summary).because(completed.problem.as_str()));
-        }
-
-        // Report success only for an undamaged snapshot that did not exist before.
-        if completed.damaged
-            || completed.snapshot.is_empty()
-            || old_snapshots.contains(&completed.snapshot.as_str())
-        {
-            return Err(Failure::negative(error_summary)
-                .because("the volume or its backups have changed meanwhile")
-                .hint("try again"));
-        }
-
+        let completed =
+            completed_backup(repositories, awaited_repository, &old_snapshots, &error_summary)?;
         match volume.and_then(volumes::shrunk) {
             _ if accept => {
                 session.client.write(acceptance()).await.context(&error_summary)?;
@@ -184,13 +130,7 @@ pub async fn make(
             None => {}
         }
 
-        let caveat = if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, completed)) {
-            "; that is its own node, so this backup is lost if that node's disk fails"
-        } else if completed.unverified_ms > 0 {
-            "; it is NOT verified, because it could not be read back from the bucket"
-        } else {
-            ""
-        };
+        let caveat = caveat_of(volume, completed);
         let message = format!(
             "volume {full_name} is backed up to {} ({}){caveat}",
             keeper_of(completed, status),
@@ -215,6 +155,105 @@ impl RestoreTarget<'_> {
     pub fn names_backup(&self) -> bool {
         self.at_ms.is_some() || self.snapshot.is_some()
     }
+}
+
+/// Fails if the backup that is `due` cannot proceed, because its target node or the node of the
+/// `volume` is down.
+fn check_nodes_are_up(
+    status: &v1::Status,
+    volume: Option<&v1::Volume>,
+    due: &v1::VolumeCopies,
+    error_summary: &str,
+) -> Result<(), Failure> {
+    if let Some(down_node) = status.nodes.iter().find(|node| node.id == due.node && !is_alive(node))
+    {
+        return Err(Failure::negative(error_summary)
+            .because(format!("the target node {} is {}", down_node.name, down_node.state))
+            .hint("try again: the cluster then sends the backup to another node"));
+    }
+    if let Some(down_node) = status
+        .nodes
+        .iter()
+        .find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node))
+    {
+        let reason = format!("{}, which has the volume, is {}", down_node.name, down_node.state);
+        return Err(Failure::negative(error_summary)
+            .because(reason)
+            .hint("the cluster makes the backup when the node is back"));
+    }
+    Ok(())
+}
+
+/// Returns the repository that has received the requested backup, or the reason why it has failed.
+/// `awaited_repository` is the number of the repository for which the backup was last seen to be
+/// due. `old_snapshots` are the ids from before the request.
+fn completed_backup<'a>(
+    repositories: &'a [v1::VolumeCopies],
+    awaited_repository: Option<u64>,
+    old_snapshots: &[&str],
+    error_summary: &str,
+) -> Result<&'a v1::VolumeCopies, Failure> {
+    // The backup may have finished before this process saw it in progress. In that case
+    // no repository is awaited, so use the most recently changed repository. After damage, the
+    // backup has gone into a new repository, which has a higher number.
+    let completed = repositories
+        .iter()
+        .filter(|backups| awaited_repository.is_none_or(|number| backups.repository >= number))
+        .max_by_key(|repository| repository.changed_ms);
+    let completed = completed.ok_or_else(|| {
+        Failure::negative(error_summary).because("the volume was removed meanwhile")
+    })?;
+    if !completed.problem.is_empty() {
+        return Err(Failure::negative(error_summary).because(completed.problem.as_str()));
+    }
+
+    // Report success only for an undamaged snapshot that did not exist before.
+    if completed.damaged
+        || completed.snapshot.is_empty()
+        || old_snapshots.contains(&completed.snapshot.as_str())
+    {
+        return Err(Failure::negative(error_summary)
+            .because("the volume or its backups have changed meanwhile")
+            .hint("try again"));
+    }
+    Ok(completed)
+}
+
+/// Returns the end of the success message if the `completed` backup is less safe than usual, and
+/// otherwise an empty string.
+fn caveat_of(volume: Option<&v1::Volume>, completed: &v1::VolumeCopies) -> &'static str {
+    if volume.is_some_and(|volume| volumes::is_on_own_disk(volume, completed)) {
+        "; that is its own node, so this backup is lost if that node's disk fails"
+    } else if completed.unverified_ms > 0 {
+        "; it is NOT verified, because it could not be read back from the bucket"
+    } else {
+        ""
+    }
+}
+
+/// Returns the full name of the volume that the user calls `name`. `/data` may be the path of a
+/// bind mount, but it also means the volume `data` of the cluster's default project.
+fn full_name_of(
+    session: &ClusterSession,
+    status: &v1::Status,
+    name: &str,
+) -> Result<String, Failure> {
+    let [full_name, first_project_name] =
+        [session.project()?.volume_name(name), session.project()?.full_name(name)];
+    let exact = status
+        .volumes
+        .iter()
+        .find(|volume| volume.name == first_project_name)
+        .or(status.volumes.iter().find(|volume| volume.name == full_name));
+    Ok(exact.or(volume_named(status, &full_name)).map_or(full_name, |volume| volume.name.clone()))
+}
+
+/// Finds a volume by its full name, ignoring slashes at the end.
+fn volume_named<'a>(status: &'a v1::Status, full_name: &str) -> Option<&'a v1::Volume> {
+    status
+        .volumes
+        .iter()
+        .find(|volume| volume.name.trim_end_matches('/') == full_name.trim_end_matches('/'))
 }
 
 /// Chooses the backup of `volume` to restore: the one whose id begins with `snapshot`, else the
@@ -308,7 +347,7 @@ pub(super) fn warn_of_failed_jobs(out: Out, volume: &v1::Volume, status: &v1::St
     for job in failed_jobs(volume, status) {
         out.say(format!(
             "warning: the job {job} has failed, and runs again on the restored data; if it did \
-                 the damage, first apply a version without it"
+             the damage, first apply a version without it"
         ));
     }
 }
@@ -323,7 +362,7 @@ pub async fn restore(
     target: RestoreTarget<'_>,
 ) -> Result<Exit, Failure> {
     let error_summary = format!("cannot restore volume `{}` from a backup", volume.name);
-    let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
+
     let volume =
         &unlisted::include(&mut session, status, volume, target.snapshot, &error_summary).await?;
     let (backup, is_exact) =
@@ -344,24 +383,7 @@ pub async fn restore(
 
     let node = match target.to {
         Some(to) => node_named(status, to)?,
-        None => {
-            // If the volume's node is down, prefer a node that has another volume of the same
-            // service. The other volume may have been restored already, and a service needs all its
-            // volumes on one node.
-            let sibling_volumes = status
-                .volumes
-                .iter()
-                .filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
-            let ready =
-                status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
-            let mut candidates = [volume]
-                .into_iter()
-                .chain(sibling_volumes)
-                .map(|volume| &volume.node)
-                .chain([&backups.node])
-                .chain(ready);
-            node_named(status, candidates.find(|id| is_alive(id)).unwrap_or(&volume.node))?
-        }
+        None => default_target(status, volume, backups)?,
     };
 
     let backup_age = age(now_ms(), backup.at_ms);
@@ -485,26 +507,12 @@ pub(super) async fn fill(
                 session.out.say(format!(
                     "warning: the newest backup ({backup_age} old) is damaged, so this is the newest \
                      sound one"
-                ));
+));
             } else if let Some(problem) = problem
                 && is_damaged
                 && name != volume.name
             {
-                // A restore under another name salvages the readable files of a damaged backup.
-                let lost_list = format!(
-                    ".{}.lost",
-                    volumes::numbered(new_volume).rsplit('/').next().unwrap_or_default()
-                );
-                let hint = format!(
-                    "the file {lost_list} on {} lists the affected files; it is next to the folder \
-                     that `disco volume inspect {name}` shows",
-                    node.name
-                );
-                return Err(Failure::negative(format!(
-                    "volume {name} has only a part of the backup"
-                ))
-                .because(problem)
-                .hint(hint));
+                return Err(partly_restored(new_volume, node, problem));
             }
             let backup_age = age(now_ms(), restored_backup.at_ms);
             let description = restored_backup.describe();
@@ -516,30 +524,83 @@ pub(super) async fn fill(
         }
 
         // The restore has failed. Its last attempt may have used another repository.
-        let failed = current_volume
-            .copies
-            .iter()
-            .filter(|backups| !backups.problem.is_empty())
-            .max_by_key(|backups| backups.changed_ms);
-        let problem = problem.or(failed.map(|backups| backups.problem.as_str()));
+        let problem = problem.or(latest_problem(current_volume));
         let failure = Failure::negative(error_summary)
             .because(problem.unwrap_or("the new volume was removed meanwhile"));
-        let salvage = if name == volume.name {
-            ", and `--as NAME` restores the readable files into another volume"
-        } else {
-            ""
-        };
-        let fallback_hint = if is_exact {
-            "`--at TIME` selects another backup"
-        } else {
-            "no older backup could be used instead"
-        };
+
         return Err(if is_damaged {
-            failure.hint(format!("{fallback_hint}{salvage}"))
+            failure.hint(damaged_backup_hint(volume, name, is_exact))
         } else {
             failure
         });
     }
+}
+
+/// Chooses the node on which to restore `volume` from the repository `backups`, normally the
+/// volume's own node.
+fn default_target<'a>(
+    status: &'a v1::Status,
+    volume: &v1::Volume,
+    backups: &v1::VolumeCopies,
+) -> Result<&'a v1::Node, Failure> {
+    let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
+    // If the volume's node is down, prefer a node that has another volume of the same
+    // service. The other volume may have been restored already, and a service needs all its
+    // volumes on one node.
+    let sibling_volumes = status
+        .volumes
+        .iter()
+        .filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
+    let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
+    let mut candidates = [volume]
+        .into_iter()
+        .chain(sibling_volumes)
+        .map(|volume| &volume.node)
+        .chain([&backups.node])
+        .chain(ready);
+    node_named(status, candidates.find(|id| is_alive(id)).unwrap_or(&volume.node))
+}
+
+/// Returns the error for a restore under another name, which has salvaged only the readable files
+/// of a damaged backup into `new_volume`.
+fn partly_restored(new_volume: &v1::Volume, node: &v1::Node, problem: &str) -> Failure {
+    let name = &new_volume.name;
+    let lost_list =
+        format!(".{}.lost", volumes::numbered(new_volume).rsplit('/').next().unwrap_or_default());
+    let hint = format!(
+        "the file {lost_list} on {} lists the affected files; it is next to the folder \
+         that `disco volume inspect {name}` shows",
+        node.name
+    );
+    Failure::negative(format!("volume {name} has only a part of the backup"))
+        .because(problem)
+        .hint(hint)
+}
+
+/// Returns the most recent problem of any of the volume's backup repositories.
+fn latest_problem(volume: &v1::Volume) -> Option<&str> {
+    let failed = volume
+        .copies
+        .iter()
+        .filter(|backups| !backups.problem.is_empty())
+        .max_by_key(|backups| backups.changed_ms);
+    failed.map(|backups| backups.problem.as_str())
+}
+
+/// Returns the hint for a failed restore of a damaged backup of `volume` under `name`. `is_exact`
+/// says that no other backup was allowed.
+fn damaged_backup_hint(volume: &v1::Volume, name: &str, is_exact: bool) -> String {
+    let salvage = if name == volume.name {
+        ", and `--as NAME` restores the readable files into another volume"
+    } else {
+        ""
+    };
+    let fallback_hint = if is_exact {
+        "`--at TIME` selects another backup"
+    } else {
+        "no older backup could be used instead"
+    };
+    format!("{fallback_hint}{salvage}")
 }
 
 pub fn is_alive(node: &v1::Node) -> bool {

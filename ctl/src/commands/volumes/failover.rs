@@ -5,10 +5,14 @@
 //! the option `on_loss`, and `disco volume accept --failover` acknowledges the writes lost that
 //! way.
 
-use super::{backup, ties::fresh_status, users::until_running};
+use super::{
+    backup,
+    ties::fresh_status,
+    users::{Cause, until_running},
+};
 use crate::{
     commands::session::ClusterSession,
-    render::volumes,
+    render::volumes::{self, ListedBackup},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         out::now_ms,
@@ -50,50 +54,12 @@ pub(in crate::commands) async fn restore(
         session.out.say(format!("{name} may not need a restore: {advice}"));
     }
 
-    // Choose a backup and a target node for each volume, from the leader's forecast.
-    let forecasts = session.client.losses(Some(node)).await.map_err(|error| {
-        error
-            .failure(error_summary.as_str())
-            .hint("`disco volume restore NAME` restores a single volume")
-    })?;
-    let mut restores = Vec::new();
-    let mut obstacles = Vec::new();
-    for loss in forecasts.iter().flat_map(|forecast| &forecast.volumes) {
-        let Some(volume) = volumes::on(status, &node.id).find(|it| it.name == loss.volume) else {
-            continue;
-        };
-        match &loss.restore_on {
-            Ok(target) => {
-                let target = backup::node_named(status, &target.to_string())?;
-                restores.push((
-                    volume,
-                    backup::choose(volume, status, (None, None), &error_summary)?,
-                    target,
-                ));
-            }
-            Err(reason) => {
-                obstacles.push(format!("volume {} stays on {name}: {reason}", volume.name))
-            }
-        }
-    }
+    let Plan { restores, mut obstacles } = plan(&mut session, status, node, &error_summary).await?;
     if restores.is_empty() && !obstacles.is_empty() {
         return Err(Failure::negative(error_summary).because(obstacles.join("; ")).hint(WAYS_OUT));
     }
 
-    for (volume, (backup, is_exact), target) in &restores {
-        let backup_age = age(now_ms(), backup.at_ms);
-        session.out.say(format!(
-            "{}: its backup is {backup_age} old, and will be restored on {}",
-            volume.name, target.name
-        ));
-        if !is_exact && let Some(warning) = volumes::doubt(volume) {
-            session.out.say(warning);
-        }
-        backup::warn_of_failed_jobs(session.out, volume, status);
-    }
-    for obstacle in &obstacles {
-        session.out.say(format!("warning: {obstacle}"));
-    }
+    describe_plan(&session, status, &restores, &obstacles);
     let question = format!(
         "Later writes stay on {name}, and its services keep writing there unless its machine is \
          off. Continue with these backups (or older ones, if they are damaged)?"
@@ -105,7 +71,7 @@ pub(in crate::commands) async fn restore(
     let mut reply = v1::WriteReply::default();
     let mut moved_services: BTreeSet<&String> = BTreeSet::new();
     let mut failed_services: BTreeSet<&String> = BTreeSet::new();
-    for (volume, choice, target) in restores {
+    for PlannedRestore { volume, backup, is_exact, target } in restores {
         let current_status = session.client.status(false).await.context(&error_summary)?;
         let is_back =
             current_status.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
@@ -119,8 +85,15 @@ pub(in crate::commands) async fn restore(
         } else if volume.used_by.iter().any(|user| failed_services.contains(user)) {
             Err("another volume of its services is not restored".into())
         } else {
-            let outcome =
-                backup::fill(&mut session, status, volume, choice, &volume.name, target, true);
+            let outcome = backup::fill(
+                &mut session,
+                status,
+                volume,
+                (backup, is_exact),
+                &volume.name,
+                target,
+                true,
+            );
             outcome.await.map_err(|failure| failure.in_one_line())
         };
         match outcome {
@@ -143,30 +116,100 @@ pub(in crate::commands) async fn restore(
     }
     let success_message = format!("no volume is left to restore from node {name}");
 
-    // Wait for the services that had a task on the lost node. Those tasks stay listed, so a
-    // repeated command waits for the same services. Also wait for services that repeat a migration
-    // or restart because of the restore. Nodes of release 0.2.0 show that only through a service's
-    // version and condition.
+    // Wait for the services that had a task on the lost node, or that the restore affects. Those
+    // tasks stay listed, so a repeated command waits for the same services.
     let current_status = session.client.status(false).await.context(&success_message)?;
     let is_awaited = |service: &&v1::Service| {
         let had_task = service.tasks.iter().any(|task| task.node == node.id);
-        let migrates =
-            current_status.services.iter().filter(|current| current.name == service.name).any(
-                |current| {
-                    current.catching_up
-                        || current.version != service.version
-                        || current
-                            .condition()
-                            .cause()
-                            .is_some_and(|cause| cause.reason == Reason::Migrating)
-                },
-            );
+        let migrates = migrates_or_restarts(service, &current_status);
         !service.stopped && (had_task || migrates || moved_services.contains(&service.name))
     };
     let services = status.services.iter().filter(is_awaited).map(|it| it.name.clone()).collect();
     let running = wait_for_unblocked_services(&mut session, status, services, name).await;
     running.with_context(|| format!("{success_message}, but not all services run as before"))?;
     session.changed(&reply, success_message)
+}
+
+/// The restores that a failover will attempt.
+struct Plan<'a> {
+    restores: Vec<PlannedRestore<'a>>,
+    /// A message for each volume that cannot be restored.
+    obstacles: Vec<String>,
+}
+
+struct PlannedRestore<'a> {
+    volume: &'a v1::Volume,
+    backup: ListedBackup<'a>,
+    /// Whether exactly this backup is required. Otherwise an older one may replace a damaged one.
+    is_exact: bool,
+    target: &'a v1::Node,
+}
+
+/// Chooses a backup and a target node for each volume of the lost `node`, from the leader's
+/// forecast.
+async fn plan<'a>(
+    session: &mut ClusterSession,
+    status: &'a v1::Status,
+    node: &'a v1::Node,
+    error_summary: &str,
+) -> Result<Plan<'a>, Failure> {
+    let name = &node.name;
+    let forecasts = session.client.losses(Some(node)).await.map_err(|error| {
+        error.failure(error_summary).hint("`disco volume restore NAME` restores a single volume")
+    })?;
+    let mut restores = Vec::new();
+    let mut obstacles = Vec::new();
+    for loss in forecasts.iter().flat_map(|forecast| &forecast.volumes) {
+        let Some(volume) = volumes::on(status, &node.id).find(|it| it.name == loss.volume) else {
+            continue;
+        };
+        match &loss.restore_on {
+            Ok(target) => {
+                let target = backup::node_named(status, &target.to_string())?;
+                let (backup, is_exact) =
+                    backup::choose(volume, status, (None, None), error_summary)?;
+                restores.push(PlannedRestore { volume, backup, is_exact, target });
+            }
+            Err(reason) => {
+                obstacles.push(format!("volume {} stays on {name}: {reason}", volume.name))
+            }
+        }
+    }
+    Ok(Plan { restores, obstacles })
+}
+
+/// Prints which backup will be restored where, with any warnings.
+fn describe_plan(
+    session: &ClusterSession,
+    status: &v1::Status,
+    restores: &[PlannedRestore<'_>],
+    obstacles: &[String],
+) {
+    for PlannedRestore { volume, backup, is_exact, target } in restores {
+        let backup_age = age(now_ms(), backup.at_ms);
+        session.out.say(format!(
+            "{}: its backup is {backup_age} old, and will be restored on {}",
+            volume.name, target.name
+        ));
+        if !is_exact && let Some(warning) = volumes::doubt(volume) {
+            session.out.say(warning);
+        }
+        backup::warn_of_failed_jobs(session.out, volume, status);
+    }
+    for obstacle in obstacles {
+        session.out.say(format!("warning: {obstacle}"));
+    }
+}
+
+/// Whether a service repeats a migration or restarts because of a restore. `before` is its status
+/// from before the restore. Nodes of release 0.2.0 show this only through the service's version and
+/// condition.
+fn migrates_or_restarts(before: &v1::Service, status: &v1::Status) -> bool {
+    status.services.iter().filter(|current| current.name == before.name).any(|current| {
+        current.catching_up
+            || current.version != before.version
+            || current.condition().cause().is_some_and(|cause| cause.reason == Reason::Migrating)
+    })
 }
 
 /// After a failover, waits for those of `services` that can run without the lost `node`. Then fails
@@ -189,8 +232,7 @@ async fn wait_for_unblocked_services(
         }
     }
 
-    let is_failover = true;
-    until_running(session, before, services.clone(), is_failover).await?;
+    until_running(session, before, services.clone(), Cause::Failover).await?;
     if blocked_reasons.is_empty() {
         // A failover does not restore bind mounts, so check that no service has started on a host
         // folder with different or missing files.

@@ -3,11 +3,6 @@
 //!
 //! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the
 //! node each keep only a few chunks in memory.
-//!
-//! An import preserves extended attributes, even `security.capability`, and fails if the node
-//! cannot store one.
-//! A failed or interrupted import leaves nothing behind. An archive preserves ACLs and attributes
-//! if it is packed and unpacked with `tar --xattrs --xattrs-include='*'`, and without `--acls`.
 
 use crate::{
     cluster::taken_over::mounts,
@@ -42,7 +37,7 @@ use std::{
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;
 /// How many messages may be queued.
-const AHEAD: usize = 4;
+const QUEUE_LENGTH: usize = 4;
 /// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 /// The prefix of `from` that marks a Docker volume.
@@ -63,6 +58,8 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     if let Some(disk) = from.strip_prefix(EBS) {
         let (context, out) = (session.context.clone(), session.out);
+        // `with_mounted` mounts the disk on a machine, and calls this closure with that machine and
+        // the mount point. The closure streams the files from there.
         let import = async |machine: Machine, folder: String| {
             let pack = move |pieces: &Sender<Input>, bytes_sent: &AtomicU64| {
                 smol::block_on(send_remote_folder(&machine, &folder, pieces, bytes_sent))
@@ -106,6 +103,11 @@ fn cannot_import(name: &str, from: &str) -> String {
 ///
 /// `pack` runs on its own thread. It must send the archive, count the bytes, and send `Input::End`
 /// only if the archive is complete.
+///
+/// An import preserves extended attributes, even `security.capability`, and fails if the node
+/// cannot store one.
+/// A failed or interrupted import leaves nothing behind. An archive preserves ACLs and attributes
+/// if it is packed and unpacked with `tar --xattrs --xattrs-include='*'`, and without `--acls`.
 async fn fill(
     mut session: ClusterSession,
     typed_name: &str,
@@ -127,7 +129,7 @@ async fn fill(
         node: node.unwrap_or_default().into(),
         ..Default::default()
     };
-    let (pieces, piece_receiver) = async_channel::bounded(AHEAD);
+    let (pieces, piece_receiver) = async_channel::bounded(QUEUE_LENGTH);
     let mut replies =
         session.client.volume(request, piece_receiver).await.context(&error_summary)?;
 
@@ -177,10 +179,22 @@ async fn fill(
     };
     drop((meter, replies));
 
-    let message = format!("volume {name} has {} now", volumes::amount(&data));
+    report(&mut session, typed_name, &name, &data, replace).await
+}
+
+/// Reports that the volume has received `data`. If it has replaced another volume, first waits for
+/// its services. Otherwise warns if no service uses it. `name` is the full form of `typed_name`.
+async fn report(
+    session: &mut ClusterSession,
+    typed_name: &str,
+    name: &str,
+    data: &v1::VolumeData,
+    replace: bool,
+) -> Result<Exit, Failure> {
+    let message = format!("volume {name} has {} now", volumes::amount(data));
     if replace {
-        super::users::wait_for_services_of_volume(&mut session, &name, &message).await?;
-    } else if !is_mounted(&mut session, &name).await? {
+        super::users::wait_for_services_of_volume(session, name, &message).await?;
+    } else if !is_mounted(session, name).await? {
         session.out.say(format!(
             "warning: no service uses volume {typed_name} yet; `disco plan` lists the volumes that \
              would begin empty; give this volume one of those names with `disco volume rename`"
@@ -196,7 +210,8 @@ async fn fill(
     Ok(Exit::Done)
 }
 
-/// Sends an archive of a folder on another machine, and ends it only if `tar` succeeds there.
+/// Runs `tar` on a folder of another machine, and forwards the archive to `pieces`. Sends the `End`
+/// marker only if `tar` succeeds, so that the receiving node never keeps a partial archive.
 async fn send_remote_folder(
     machine: &Machine,
     folder: &str,
@@ -207,7 +222,7 @@ async fn send_remote_folder(
         "tar --create --file=- --numeric-owner --xattrs --xattrs-include='*' --directory {} .",
         quoted(folder)
     );
-    let (sink, output) = smol::channel::bounded::<Vec<u8>>(AHEAD);
+    let (sink, output) = smol::channel::bounded::<Vec<u8>>(QUEUE_LENGTH);
     let forward = async move {
         while let Ok(piece) = output.recv().await {
             bytes_sent.fetch_add(piece.len() as u64, Ordering::Relaxed);
@@ -218,11 +233,12 @@ async fn send_remote_folder(
     };
     let packing = machine.stream_as_root("pack the files", &tar, sink);
     let (packed, ()) = futures_lite::future::zip(packing, forward).await;
-    // If the node has refused the data, its answer says why.
-    if !pieces.is_closed() {
-        packed.map_err(|error| ProgramError::from(error.to_string()))?;
-        drop(pieces.send(Input::End(v1::Done {})).await);
+    if pieces.is_closed() {
+        // The node has refused the data. The caller reports the reason from the node's answer.
+        return Ok(());
     }
+    packed.map_err(|error| ProgramError::from(error.to_string()))?;
+    drop(pieces.send(Input::End(v1::Done {})).await);
     Ok(())
 }
 
@@ -240,12 +256,15 @@ fn writer_of(from: &str) -> Option<String> {
     }
 }
 
-/// Whether a service of the cluster or of the folder's Compose files mounts this volume.
+/// Whether a service mounts the volume with this full name, either in the cluster or in the Compose
+/// files of the user's project folder.
 async fn is_mounted(session: &mut ClusterSession, name: &str) -> Result<bool, Failure> {
     let short_name = session.project()?.short_name(name);
     let declared = session.declared();
     let mut services = declared.stacks.iter().flat_map(|stack| &stack.services);
     let is_declared = services.any(|(service, options)| {
+        // A mount's source is a volume's name, or a relative path: `./data` becomes the volume
+        // `data`.
         let names_volume = |source: &str| {
             source == short_name || source.starts_with('.') && volume_name(source) == short_name
         };

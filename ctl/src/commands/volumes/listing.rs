@@ -1,9 +1,9 @@
 //! `disco volume copies [NAME]` and `disco backup list`: list the backups of volumes.
 
-use super::lookup::with_backups;
+use super::lookup;
 use crate::{
     commands::session::ClusterSession,
-    render::volumes::{ListedBackup, copies, copies_table},
+    render::volumes::{ListedBackup, copies as backups_of, copies_table},
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         out::now_ms,
@@ -20,15 +20,16 @@ pub(super) async fn run(mut session: ClusterSession, name: Option<&str>) -> Resu
         Some(name) => format!("cannot list the backups of volume `{name}`"),
         None => "cannot list the backups".to_owned(),
     })?;
+    let removed_volumes = &status.left_copies;
     let volumes: Vec<&v1::Volume> = match name {
-        Some(name) => vec![with_backups(&status, &session.project()?, name)?],
-        None => status.volumes.iter().chain(&status.left_copies).collect(),
+        Some(name) => vec![lookup::with_backups(&status, &session.project()?, name)?],
+        None => status.volumes.iter().chain(removed_volumes).collect(),
     };
 
     let out = session.out;
     if out.json {
         let documents = volumes.iter().flat_map(|volume| {
-            copies(volume).into_iter().map(|backup| document(&volume.name, &backup))
+            backups_of(volume).into_iter().map(|backup| document(&volume.name, &backup))
         });
         return out.document(&documents.collect()).map(|()| Exit::Done);
     }
@@ -40,7 +41,9 @@ pub(super) async fn run(mut session: ClusterSession, name: Option<&str>) -> Resu
         let table = copies_table(volume, &status, now_ms(), out.paint);
         match name {
             Some(_) => table,
-            None if copies(volume).is_empty() => format!("{}: no backups\n", plain(&volume.name)),
+            None if backups_of(volume).is_empty() => {
+                format!("{}: no backups\n", plain(&volume.name))
+            }
             None => format!("{}:\n{table}", plain(&volume.name)),
         }
     };

@@ -10,12 +10,15 @@ use proto::v1;
 pub fn unknown(status: &v1::Status, name: &str) -> Failure {
     let failure = Failure::negative(format!("there is no volume `{name}`"))
         .not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
-    if status.left_copies.iter().any(|removed| removed.name == name) {
+    let removed_with_backups = &status.left_copies;
+    if removed_with_backups.iter().any(|removed| removed.name == name) {
         return failure.hint(format!(
             "`disco volume restore {name}` brings it back, and `disco volume forget {name}` \
              deletes its backups"
         ));
     }
+    // A short name does not match another project's volume, even if that has exactly this name.
+    // Never suggest the name that the user has typed.
     let others =
         status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
 
@@ -75,12 +78,13 @@ pub fn find_trashed<'a>(
 
     // The list also has volumes whose data is still arriving (`import`). They are not trash.
     let named = volumes.iter().filter(|volume| volume.name == full_name && volume.import.is_none());
-    // Without a number, consider only volumes that were simply removed. That excludes outdated data
-    // which a move or a restore has `replaced`, and data that is kept indefinitely. `deleted_ms` is
-    // the time when the data will be deleted, or 0 for never.
-    let is_meant = |volume: &&v1::Volume| {
-        number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number)
+    // `deleted_ms` is the future time at which the data will be deleted, or 0 for never.
+    let is_meant = |volume: &&v1::Volume| match number {
+        Some(number) => volume.number == number,
+        // Only a volume that a user has removed, and not the old data of a move or a restore.
+        None => volume.deleted_ms > 0 && !volume.replaced,
     };
+    // The volume that will be deleted last was removed last.
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }
 

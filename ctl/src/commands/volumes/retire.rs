@@ -6,7 +6,12 @@
 //! again. The backups move last, because until then the node may still receive new ones. Each step
 //! looks at what is left, so the command can be interrupted and repeated.
 
-use super::{backup::is_alive, ties, users::until_running, volume::move_to};
+use super::{
+    backup::is_alive,
+    ties,
+    users::{Cause, until_running},
+    volume::move_to,
+};
 use crate::{
     cluster::{drain, mirrors, status_watch::StatusWatch},
     commands::session::ClusterSession,
@@ -26,6 +31,7 @@ use proto::{
     states::NodeState,
     v1::{self, write_request::Op},
 };
+use std::cmp::Reverse;
 
 /// Runs `disco node drain --volumes`: moves all volumes, tasks, mirrors and backups off `node`, and
 /// confirms that it can then be removed. The volumes go to the node `to`, if given. Asks before it
@@ -131,7 +137,7 @@ pub(in crate::commands) async fn until_moved_run(
                 .any(|moved| moved.used_by.contains(&service.name))
     };
     let services = before.services.iter().filter(was_here).map(|service| service.name.clone());
-    until_running(session, before, services.collect(), false)
+    until_running(session, before, services.collect(), Cause::MoveOrRestore)
         .await
         .with_context(|| format!("node {} is drained, but not all services run", node.name))
 }
@@ -257,10 +263,11 @@ async fn move_volumes(
 ) -> Result<(), Failure> {
     loop {
         let status = status_of(session).await?;
-        let remaining = volumes::on(&status, &from.id);
+        let remaining = || volumes::on(&status, &from.id);
 
         // Begin with a volume that is already moving.
-        let Some(volume) = remaining.min_by_key(|volume| volume.moves_to.is_empty()) else {
+        let moving = remaining().find(|volume| !volume.moves_to.is_empty());
+        let Some(volume) = moving.or_else(|| remaining().next()) else {
             return Ok(());
         };
         let mut nodes = to.map_or_else(|| targets(&status, from), |to| vec![to]);
@@ -268,14 +275,14 @@ async fn move_volumes(
         // Prefer the target of an interrupted move, then the node with the volume's mirror, then a
         // node that does not hold its backups.
         nodes.sort_by_key(|node| {
-            (
-                node.id != volume.moves_to,
-                !mirrors::is_on(volume, &node.id),
-                volume.copies.iter().any(|backups| backups.node == node.id),
-            )
+            let is_current_target = node.id == volume.moves_to;
+            let has_mirror = mirrors::is_on(volume, &node.id);
+            let has_backups = volume.copies.iter().any(|backups| backups.node == node.id);
+            Reverse((is_current_target, has_mirror, !has_backups))
         });
         let moved = try_each(session.out, &nodes, async |node| {
-            Ok(move_to(session, &volume.name, node).await?.1)
+            let (_reply, message) = move_to(session, &volume.name, node).await?;
+            Ok(message)
         })
         .await;
         moved.map_err(|failure| match from.state() {

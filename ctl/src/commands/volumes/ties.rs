@@ -19,17 +19,16 @@ pub async fn fresh_status(client: &mut Client) -> Result<v1::Status, CallError> 
 
 /// Checks that `volume` can move to the node `to`, before the user is asked to confirm.
 ///
-/// The volume's services move with it. Suppose that one of them also bind-mounts the host folder
-/// `/srv/media`. After the move, it would see the folder of that name on `to`. If that has files
-/// too, it must include all the files that the service has now, or the check fails.
+/// The volume's services move with it, but their bind mounts do not. Suppose that a service mounts
+/// the host folder `/srv/media`. The check fails if `/srv/media` on `to` has files, but lacks some
+/// that the old node has.
 pub async fn check_move(
     client: &mut Client,
     status: &v1::Status,
     volume: &v1::Volume,
     to: &v1::Node,
 ) -> Result<(), Failure> {
-    // `kinds_allowed` is the cluster's feature level, which rises with upgrades. Below the level
-    // `TIES`, the cluster cannot make a dry run of a move, so skip the check.
+    // A cluster that is not yet upgraded to the feature `TIES` cannot make a dry run of a move.
     if status.kinds_allowed < kinds::TIES {
         return Ok(());
     }
@@ -40,8 +39,8 @@ pub async fn check_move(
     client.check_all(&[op]).await.context(&error_summary)?;
     let Some(from) = status.nodes.iter().find(|node| node.id == volume.node) else { return Ok(()) };
 
-    // Take the host folders that the volume's services mount on the old node, and compare them with
-    // the same paths on `to` alone.
+    // Compare the host folders of these services with the same paths on `to`. Copies on other nodes
+    // do not help.
     let folders = Folders::on(status, from)
         .used_by(&volume.used_by)
         .counting_only_copies_on(|node| node.id == to.id);

@@ -21,7 +21,8 @@ pub async fn include(
 ) -> Result<v1::Volume, Failure> {
     let mut volume = volume.clone();
     let Some(id) = snapshot.filter(|id| *id != LATEST) else { return Ok(volume) };
-    let is_listed = volumes::copies(&volume).iter().any(|backup| backup.has_id(id));
+    let listed_backups = volumes::copies(&volume);
+    let is_listed = listed_backups.iter().any(|backup| backup.has_id(id));
     // The cluster can restore an unlisted backup only once it is fully upgraded to a release with
     // that feature.
     let can_restore_unlisted = status.kinds_allowed >= kinds::UNLISTED_BACKUPS;
@@ -37,9 +38,11 @@ pub async fn include(
         if repository.at_ms == 0 {
             continue;
         }
-        match find(session, repository.repository, id, error_summary).await {
+        let repository_number = repository.repository;
+        match find_snapshots(session, repository_number, id, error_summary).await {
             Ok(snapshots) if snapshots.is_empty() => {}
             Ok(snapshots) => {
+                // `earlier` lists the repository's backups other than its newest one.
                 repository.earlier.extend(snapshots);
                 unreadable = None;
                 break;
@@ -58,7 +61,7 @@ pub(super) fn id_of(backup: &ListedBackup<'_>, status: &v1::Status) -> Option<St
 }
 
 /// Asks the cluster for the snapshots in the backup `repository` whose ids begin with `id`.
-async fn find(
+async fn find_snapshots(
     session: &mut ClusterSession,
     repository: u64,
     id: &str,

@@ -15,6 +15,14 @@ use crate::{
 use disco_model::problem::Problem;
 use proto::{states::Roll, v1};
 
+/// Why the services of a volume restart.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    MoveOrRestore,
+    /// The volume's node was lost, and the volume was restored on another node.
+    Failover,
+}
+
 /// Waits until the services that use the volume run. `name` is the volume's full name, and `done`
 /// describes the completed operation for error messages.
 ///
@@ -45,11 +53,11 @@ pub(super) async fn wait_for_services_of_volume(
 
     // A service takes all its volumes along when it moves, and that moves their other users too.
     // For example, if `db` shares a second volume with `backup`, also wait for `backup`.
-    let moved_along = status.volumes.iter().filter(|other| {
+    let moved_volumes = status.volumes.iter().filter(|other| {
         other.node == volume.node && other.used_by.iter().any(|user| awaited.contains(user))
     });
-    let moved_along: Vec<&String> = moved_along.flat_map(|other| &other.used_by).collect();
-    for service in moved_along {
+    let their_services: Vec<&String> = moved_volumes.flat_map(|other| &other.used_by).collect();
+    for service in their_services {
         if !awaited.contains(service)
             && other_volume_to_restore_first(&status, volume, service).is_none()
         {
@@ -57,37 +65,35 @@ pub(super) async fn wait_for_services_of_volume(
         }
     }
 
-    let is_failover = false;
-    until_running(session, &status, awaited, is_failover).await.context(&error_summary)?;
+    until_running(session, &status, awaited, Cause::MoveOrRestore).await.context(&error_summary)?;
 
     // Warn if the volume should have a mirror on a second node, but that cannot be set up yet.
     if volume.mirror.is_some()
         && let Ok(status) = session.client.status(false).await
     {
-        mirrors::warn_of_postponed(session.out, &status, |other| other == name);
+        mirrors::warn_of_postponed(session.out, &status, |volume_name| volume_name == name);
     }
     Ok(())
 }
 
-/// Waits until `services` run after their volume was moved or restored. `is_failover` says that the
-/// restore was caused by the loss of a node.
+/// Waits until `services` run after their volume was moved or restored.
 pub(super) async fn until_running(
     session: &mut ClusterSession,
     status: &v1::Status,
     mut services: Vec<String>,
-    is_failover: bool,
+    cause: Cause,
 ) -> Result<(), Failure> {
+    let is_failover = cause == Cause::Failover;
     // Do not wait for a service whose rolling update had already failed and halted
     // (`Roll::Stopped`) in `status`; only warn. That update never finishes, and says nothing about
     // the move or restore.
-    let had_stopped = |service: &&v1::Service| {
-        // A failover restores older data. The cluster then repeats the service's schema migration,
-        // if it has one, and restarts it. While that is pending (`catching_up`), the service is
-        // worth waiting for.
+    let has_halted_update = |service: &&v1::Service| {
+        // The exception is a service that is `catching_up` after a failover: the cluster repeats
+        // its database migration on the restored data, and then restarts it.
         let will_start_again = is_failover && service.catching_up;
         service.roll() == Roll::Stopped && !will_start_again
     };
-    for service in status.services.iter().filter(had_stopped) {
+    for service in status.services.iter().filter(has_halted_update) {
         if let Some(index) = services.iter().position(|name| *name == service.name) {
             let name = services.remove(index);
             session.out.say(format!(
@@ -105,29 +111,29 @@ pub(super) async fn until_running(
     settled.await.map(drop)
 }
 
-/// After `volume` has been restored, returns another volume that must be restored too before the
-/// service named `user` can run. There is then no point in waiting for that service yet.
+/// After `volume` has been restored, returns another volume that must be restored too before
+/// `service` can run. There is then no point in waiting for that service yet.
 fn other_volume_to_restore_first(
     status: &v1::Status,
     volume: &v1::Volume,
-    user: &String,
+    service: &String,
 ) -> Option<String> {
-    // A service needs all its volumes on one node. So look for one that is still on another node. A
-    // volume on a cloud `disk` does not count, because it is not in a node's own storage.
+    // A service needs all its volumes on one node. A volume on a cloud `disk` does not count,
+    // because it is not in a node's own storage.
     let on_other_node = status.volumes.iter().find(|other| {
-        other.node != volume.node && other.disk.is_none() && other.used_by.contains(user)
+        other.node != volume.node && other.disk.is_none() && other.used_by.contains(service)
     });
+    if let Some(other) = on_other_node {
+        return Some(other.name.clone());
+    }
 
-    // Otherwise, the service may have had a failed update. The cluster does not roll it back while
-    // its volumes have data that the new image may have changed. It reports `RollbackWaits`, with
-    // the volumes that should be restored first.
-    let mut problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
-    on_other_node.map(|other| other.name.clone()).or_else(|| {
-        problems.find_map(|problem| match problem {
-            Problem::RollbackWaits { service, volumes, .. } if service == *user => {
-                volumes.into_iter().find(|other| *other != volume.name)
-            }
-            _ => None,
-        })
+    // After a failed update, the new image may have changed the service's data. The cluster then
+    // delays the rollback to the old image until the listed volumes are restored.
+    let mut problems = status.problem_codes.iter().filter_map(|code| Problem::read(&code.into()));
+    problems.find_map(|problem| match problem {
+        Problem::RollbackWaits { service: waiting, volumes, .. } if waiting == *service => {
+            volumes.into_iter().find(|other| *other != volume.name)
+        }
+        _ => None,
     })
 }

@@ -1,6 +1,7 @@
-//! `disco volume ls | inspect | rm | restore | move | rename`: folders with data, each on one node.
-//! To "give up" a volume means to remove it from the cluster. Its node keeps the data for a time
-//! (normally 7 days), so that the user can bring the volume back.
+//! The subcommands of `disco volume`. A volume is a folder with data on one node.
+//!
+//! A removed volume goes into the *trash*: its node keeps the data, normally for 7 days, so that
+//! the user can bring it back.
 
 use super::{
     backup,
@@ -29,6 +30,8 @@ use crate::{
 use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 
+/// Runs a subcommand of `disco volume`. `Refill` is `restore --from`. `Copies` lists backups, and
+/// `Forget` deletes old ones. `Accept` acknowledges a reported loss of data.
 pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Result<Exit, Failure> {
     resolve_names(&mut session, &mut command).await?;
 
@@ -114,14 +117,14 @@ async fn resolve_names(
     Ok(())
 }
 
-/// Runs `disco volume accept`: tells the cluster that the volume's present data is as intended,
-/// after it has reported a loss of data or a missing folder.
+/// Runs `disco volume accept`. When the cluster has reported a loss of data or a missing folder,
+/// this tells it that the volume's present data is as intended.
 async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let error_summary = format!("cannot accept the loss of volume `{name}`");
     let status = session.client.status(false).await.context(&error_summary)?;
 
-    // A host folder that is missing after a restore may not be listed as a volume, so pass a path
-    // on unchecked.
+    // Look up the full name, except for the path of a host folder. Such a folder may be missing
+    // from the list of volumes after a restore.
     let name = if name.starts_with('/') {
         name.to_owned()
     } else {
@@ -198,7 +201,8 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
             work: "password".into(),
             ..Default::default()
         };
-        let (_input, inputs) = async_channel::bounded(1);
+        // There is nothing to send, but dropping the sender would end the request.
+        let (_sender, inputs) = async_channel::bounded(1);
         let mut replies = session.client.volume(request, inputs).await.context(&error_summary)?;
         match replies.message().await {
             Ok(Some(v1::VolumeOutput { output: Some(Output::Piece(password)) })) => {
@@ -223,24 +227,30 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
         };
         session.out.document(&passwords.iter().map(to_json).collect())?;
     } else {
-        let to_line =
-            |(backups, password): &(&v1::VolumeCopies, String)| match backups.bucket.as_str() {
-                "" if backups.node.is_empty() => format!("{password}  {}\n", backups.folder),
-                "" if !backups.folder.is_empty() => format!(
-                    "{password}  {} on {}\n",
-                    backups.folder,
-                    name_of(&backups.node, &status.nodes)
-                ),
-                "" => format!(
-                    "{password}  copies/{} on {}\n",
-                    backups.repository,
-                    name_of(&backups.node, &status.nodes)
-                ),
-                bucket => format!("{password}  {bucket}\n"),
-            };
+        let to_line = |(repository, password): &(&v1::VolumeCopies, String)| {
+            format!("{password}  {}\n", repository_location(repository, &status))
+        };
         session.out.data(passwords.iter().map(to_line).collect::<String>())?;
     }
     Ok(Exit::Done)
+}
+
+/// Says where a backup repository is stored.
+fn repository_location(repository: &v1::VolumeCopies, status: &v1::Status) -> String {
+    let v1::VolumeCopies { bucket, folder, node, repository: number, .. } = repository;
+    if !bucket.is_empty() {
+        return bucket.clone();
+    }
+    if node.is_empty() {
+        return folder.clone();
+    }
+    let node = name_of(node, &status.nodes);
+    // Without a configured folder, the node keeps the repository in its own data folder.
+    if folder.is_empty() {
+        format!("copies/{number} on {node}")
+    } else {
+        format!("{folder} on {node}")
+    }
 }
 
 /// Asks the volume's node for the path, the size and the file count of the volume's data.
@@ -294,7 +304,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
             {
                 return Err(Failure::negative("nothing was changed"));
             }
-            let reply = give_up(
+            let reply = move_to_trash(
                 &mut session,
                 &v1::Volume { name: full_name.clone(), ..Default::default() },
             )
@@ -338,7 +348,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         return Err(Failure::negative("nothing was removed"));
     }
 
-    let reply = give_up(&mut session, volume).await.context(&error_summary)?;
+    let reply = move_to_trash(&mut session, volume).await.context(&error_summary)?;
     let undo_hint = if is_bind_mount || !has_data {
         String::new()
     } else {
@@ -438,7 +448,8 @@ fn restorable_from_trash<'a>(
     if let Some(current) = find(&status.volumes, project, name) {
         let is_node_alive =
             status.nodes.iter().any(|node| node.id == current.node && backup::is_alive(node));
-        // A backup does not count if the volume's data has been replaced since it was taken.
+        // Only a backup outside that node helps, and only if it is of the current data, rather than
+        // of data that has since been replaced (`of_other_data`).
         let has_backup =
             screen::newest_off_node_backup(current).is_some_and(|backups| !backups.of_other_data);
         if !is_node_alive && has_backup {
@@ -476,9 +487,9 @@ async fn refill(
 
     let status = session.client.status(false).await.context(&error_summary)?;
     let existing = find(&status.volumes, &session.project()?, name);
-    // Data from an AWS EBS disk (`ebs:ID`) probably belongs on such a disk again. A volume gets one
-    // only if cluster.js has declared its option `disk` before the volume is created, so do not
-    // create the volume here.
+    // Data from an AWS EBS disk (`ebs:ID`) probably belongs on such a disk again. A volume that is
+    // created here would not get one. So the user must first create the volume with `disco apply`,
+    // which reads the option `disk` in cluster.js.
     if existing.is_none() && from.starts_with(EBS) {
         let hint = format!(
             "push your images and set your secrets, run `disco apply`, and then repeat this \
@@ -510,8 +521,10 @@ async fn refill(
     import::run(session, name, from, to.or(current_node), existing.is_some()).await
 }
 
-/// Runs `disco volume rename`. Asks first, unless `yes` is set, if services use the old name, or if
-/// another volume has the new name and would go into the trash.
+/// Runs `disco volume rename`. Unless `yes` is set, it asks for confirmation in two cases:
+///
+/// - Services use the old name, and so cannot run until the new name is applied.
+/// - Another volume has the new name, and so goes into the trash.
 async fn rename(
     mut session: ClusterSession,
     name: &str,
@@ -747,7 +760,7 @@ pub(in crate::commands) async fn move_to(
 }
 
 /// Puts a volume into the trash, even if services use it. Call this only after the user has agreed.
-async fn give_up(
+async fn move_to_trash(
     session: &mut ClusterSession,
     volume: &v1::Volume,
 ) -> Result<v1::WriteReply, CallError> {
