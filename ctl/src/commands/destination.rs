@@ -1,7 +1,5 @@
-//! Checks and announces which cluster a command acts on.
-//!
-//! Normally that is the cluster that the project folder was set up for, usually on servers. With
-//! `--local`, such a folder's services run on this machine instead. That is called a *local run*.
+//! Checks and announces which cluster a command acts on. Normally that is the cluster that the
+//! project folder was set up for, usually on servers.
 
 use crate::{
     args::{
@@ -26,8 +24,11 @@ use disco_compose::{
 };
 use std::{io::IsTerminal as _, path::PathBuf};
 
-/// Rejects `--local` for the commands where it makes no sense. For a local run, also makes later
-/// hints add `--local` to the commands that they suggest, which would otherwise act on the servers.
+/// Rejects `--local` for the commands where it makes no sense.
+///
+/// With `--local`, a folder that was set up for servers runs its services on this machine instead
+/// (a *local run*). Later hints then add `--local` to the commands that they suggest, which would
+/// otherwise act on the servers.
 ///
 /// # Errors
 /// `--local` is combined with `--socket`, or with a command that sets up or restores a cluster.
@@ -161,13 +162,14 @@ fn check_project_name_variable(global: &GlobalFlags, command: &Command) -> Resul
     if flags_select_target || !may_change(command) {
         return Ok(());
     }
-    let is_variant_of = |(_, options): &(String, ReadOptions)| match &options.name {
-        Naming::FromImport(stack) => name.starts_with(&format!("{stack}-")),
+    let is_base_of_name = |(_file, options): &(String, ReadOptions)| match &options.name {
+        // cluster.js sets this name where it imports the Compose file.
+        Naming::FromImport(fixed_name) => name.starts_with(&format!("{fixed_name}-")),
         _ => false,
     };
     if let Some(context) = context_with_cluster(global)
         && let Ok(script) = std::fs::read_to_string(context.folder.join(modules::ENTRY))
-        && modules::stacks_of(&script).iter().any(is_variant_of)
+        && modules::stacks_of(&script).iter().any(is_base_of_name)
     {
         return Err(Failure::negative(format!(
             "nothing was changed: {PROJECT_NAME} is `{name}`, but this would act on production"
@@ -183,7 +185,8 @@ pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
     // Stay silent in the task that deploys a commit, which runs inside its cluster, and for `pull
     // -q`, because cron mails any output.
     let is_quiet = matches!(command, Command::Pull { is_quiet: true, .. });
-    if !may_change(command) || is_commit() || is_quiet {
+    let is_deploy_task = is_commit();
+    if !may_change(command) || is_deploy_task || is_quiet {
         return;
     }
     // The command itself reports a wrong folder.
@@ -193,6 +196,7 @@ pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
     if let Some(address) = context.addresses().unwrap_or_default().first() {
         message += &format!(" at {}", host_of(address));
     }
+    // The cluster's default project (`is_first`) has no name.
     if let Ok(project) = modules::project(&context)
         && !project.is_first()
     {
@@ -201,8 +205,8 @@ pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
     out.say(plain(&message));
 }
 
-/// Whether the command may change the cluster. Any command that is not listed here counts as one
-/// that does.
+/// Whether the command may change the cluster, so that it needs the announcement and the checks
+/// against a wrong target. Any command that is not listed here counts as one that may.
 fn may_change(command: &Command) -> bool {
     use Command::*;
     match command {
@@ -223,11 +227,13 @@ fn may_change(command: &Command) -> bool {
         | Service(ServiceCommand::Ls { .. } | ServiceCommand::Inspect { .. })
         | Token(TokenCommand::Ls { .. })
         | Volume(VolumeCommand::Ls { .. } | VolumeCommand::Inspect { .. })
-        | Volume(VolumeCommand::Copies { .. } | VolumeCommand::Password { saved: false, .. }) => {
+        // With `--saved`, `volume password` records that the user has stored the password.
+| Volume(VolumeCommand::Copies { .. } | VolumeCommand::Password { saved: false, .. }) => {
             false
         }
         Deploy { request, .. } => request.is_some(),
-        Restore(args) => !args.drill,
+        // A drill is an isolated trial restore.
+Restore(args) => !args.drill,
         Copy { to, .. } => to.contains(':'),
         // `exec` counts only on a terminal. In a script, an announcement would mix with the
         // program's standard error.

@@ -13,7 +13,7 @@ pub mod session;
 pub mod volumes;
 
 use crate::{
-    args::{Command, Invocation, completions, help, terminal_help},
+    args::{Command, GlobalFlags, Invocation, completions, help, terminal_help},
     folder::context::Context,
     project::take_over::ConsentFlags,
     terminal::{
@@ -47,49 +47,60 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     destination::check_environment(&global, &command)?;
     destination::announce(&global, &command, out);
 
-    let session = || ClusterSession::open(&global, out, spawner);
     if let Some(early_exit) = projects::everyday::before_first_up(&global, out, &command)? {
         return Ok(early_exit);
     }
 
     let local_run = destination::LocalRunStep::of(&global, &command);
     local_run.before()?;
-    let exit = match command {
+    let exit = dispatch(&global, out, spawner, command).await?;
+    local_run.after().map(|()| exit)
+}
+
+/// Calls the implementation of `command`.
+async fn dispatch(
+    global: &GlobalFlags,
+    out: Out,
+    spawner: &Spawner,
+    command: Command,
+) -> Result<Exit, Failure> {
+    let session = || ClusterSession::open(global, out, spawner);
+    match command {
         Command::Help(words) => out.data(terminal_help::text(&words)).map(|()| Exit::Done),
         Command::Version => {
             out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done)
         }
         Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
-        Command::Up(args) => projects::everyday::up::run(&global, out, spawner, args).await,
-        Command::Build(args) => projects::everyday::build::run(&global, out, spawner, args).await,
+        Command::Up(args) => projects::everyday::up::run(global, out, spawner, args).await,
+        Command::Build(args) => projects::everyday::build::run(global, out, spawner, args).await,
         Command::Pull { services, is_quiet } => {
-            projects::everyday::pull::run(&global, out, spawner, &services, is_quiet).await
+            projects::everyday::pull::run(global, out, spawner, &services, is_quiet).await
         }
         Command::Ls => projects::everyday::ls::run(out, spawner).await,
-        Command::Config(args) => projects::everyday::config::run(&global, out, args),
+        Command::Config(args) => projects::everyday::config::run(global, out, args),
         Command::Autostart(args) => {
-            projects::everyday::autostart::run(&global, out, spawner, args).await
+            projects::everyday::autostart::run(global, out, spawner, args).await
         }
         Command::Everyday(command) => projects::everyday::run(session()?, command).await,
         Command::LogsOfMany(services, wanted) => {
             projects::everyday::all_logs::run(session()?, spawner, &services, wanted).await
         }
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
-        Command::InitHost(args) => projects::init_host::run(&global, out, spawner, args).await,
-        Command::InitImage(args) => machines::node_image::run(&global, out, &args).await,
+        Command::InitHost(args) => projects::init_host::run(global, out, spawner, args).await,
+        Command::InitImage(args) => machines::node_image::run(global, out, &args).await,
         Command::Init { compose: Some(files), provider, eject, .. } => {
-            projects::add::init(&global, out, &provider, &files, eject)
+            projects::add::init(global, out, &provider, &files, eject)
         }
         Command::Init { provider, .. } => {
-            projects::init_host::without_file(&global, out, spawner, provider).await
+            projects::init_host::without_file(global, out, spawner, provider).await
         }
         Command::Add { docker_run, .. } if !docker_run.is_empty() => {
-            projects::add::docker_run::run(&global, out, &docker_run)
+            projects::add::docker_run::run(global, out, &docker_run)
         }
-        Command::Add { files, eject, .. } => projects::add::run(&global, out, &files, eject),
-        Command::Bootstrap { yes, .. } if global.local || Context::new(&global)?.node.is_some() => {
+        Command::Add { files, eject, .. } => projects::add::run(global, out, &files, eject),
+        Command::Bootstrap { yes, .. } if global.local || Context::new(global)?.node.is_some() => {
             projects::everyday::up::run(
-                &global,
+                global,
                 out,
                 spawner,
                 crate::args::table::UpArgs { detach: true, yes, ..Default::default() },
@@ -97,32 +108,32 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
             .await
         }
         Command::Bootstrap { yes, take_over } => {
-            cluster::bootstrap::run(&global, out, spawner, ConsentFlags { yes, take_over }).await
+            cluster::bootstrap::run(global, out, spawner, ConsentFlags { yes, take_over }).await
         }
         Command::Backup(file) => cluster::backup_file::run(session()?, file.as_deref()).await,
-        Command::Restore(args) => cluster::restore::run(&global, out, spawner, &args).await,
+        Command::Restore(args) => cluster::restore::run(global, out, spawner, &args).await,
         Command::Destroy { yes } => {
             if let Ok(mut session) = session() {
                 projects::from_docker::warn_of_older_data(&mut session).await;
             }
-            match &projects::destroy_projects::of(&Context::new(&global)?)[..] {
-                [] => cluster::destroy::run(&global, out, spawner, yes).await,
+            match &projects::destroy_projects::of(&Context::new(global)?)[..] {
+                [] => cluster::destroy::run(global, out, spawner, yes).await,
                 projects => {
-                    projects::destroy_projects::run(&global, out, spawner, projects, yes).await
+                    projects::destroy_projects::run(global, out, spawner, projects, yes).await
                 }
             }
         }
         Command::Status { watch, stale } => {
             cluster::status::run(session()?, spawner, watch, stale).await
         }
-        Command::Doctor => cluster::doctor::run(&global, out, spawner).await,
+        Command::Doctor => cluster::doctor::run(global, out, spawner).await,
         Command::Scale { nodes, yes } => {
-            machines::scale::run(&global, out, spawner, nodes, yes).await
+            machines::scale::run(global, out, spawner, nodes, yes).await
         }
         Command::Node(command) => cluster::node::run(session()?, command).await,
         // Exit code 2 of `disco plan` means "there are changes", so its errors exit with 1.
         Command::Plan => {
-            projects::plan::before_or_after(&global, out, spawner).await.map_err(Failure::into_no)
+            projects::plan::before_or_after(global, out, spawner).await.map_err(Failure::into_no)
         }
         Command::Apply { yes, rollback: true, version, wait, .. } => {
             projects::apply::rollback(session()?, version, yes, wait).await
@@ -133,10 +144,10 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         }
         Command::Image(command) => services::image::run(session()?, command).await,
         Command::Volume(command @ crate::args::table::VolumeCommand::Import { .. }) => {
-            let context = Context::new(&global)?;
+            let context = Context::new(global)?;
             if context.uses_shared_node() && context.call.directory.is_some() {
                 let files = Default::default();
-                projects::everyday::prepare::cluster(&global, out, spawner, files, false).await?;
+                projects::everyday::prepare::cluster(global, out, spawner, files, false).await?;
             }
             volumes::volume::run(session()?, command).await
         }
@@ -152,7 +163,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::List { name, stale } => {
             services::list::run(session()?, name.as_deref(), stale).await
         }
-        Command::NodeId(name) => cluster::node::id(&global, out, spawner, name.as_deref()).await,
+        Command::NodeId(name) => cluster::node::id(global, out, spawner, name.as_deref()).await,
         Command::Top => cluster::top::run(session()?).await,
         Command::TopHistory(wanted) => cluster::top::history::run(session()?, wanted).await,
         Command::Metrics { listen, health } => {
@@ -174,18 +185,18 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Exec(args) => services::exec::run(session()?, args).await,
         Command::Run(args) => {
             let name = args.service.clone();
-            let outcome = services::run::run(&global, out, spawner, args).await;
+            let outcome = services::run::run(global, out, spawner, args).await;
             outcome.map_err(|failure| {
-                projects::add::docker_run::hint_at_images(&global, &name, failure)
+                projects::add::docker_run::hint_at_images(global, &name, failure)
             })
         }
         Command::Eval(expression) => projects::eval::run(session()?, &expression).await,
         Command::Hook(command) => projects::hook::run(session()?, command).await,
         Command::Repl => projects::repl::run(session()?).await,
         Command::Names(kind) => completion_names::run(session()?, &kind).await,
-        Command::Instance(command) => machines::instance::run(&global, out, spawner, command).await,
+        Command::Instance(command) => machines::instance::run(global, out, spawner, command).await,
         Command::Token(command) => cluster::token::run(session()?, command).await,
-        Command::Connect(file) => cluster::connect::run(&global, out, spawner, &file).await,
+        Command::Connect(file) => cluster::connect::run(global, out, spawner, &file).await,
         Command::Ca(command) => cluster::ca::run(session()?, spawner, command).await,
         Command::Upgrade(args) => cluster::upgrade::run(session()?, args).await,
         Command::UpgradeFinish { yes } => cluster::upgrade::finish(session()?, yes).await,
@@ -195,9 +206,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Events { all, follow, stale } => {
             cluster::events::run(session()?, all, follow, stale).await
         }
-    }?;
-
-    local_run.after().map(|()| exit)
+    }
 }
 
 /// Whether the command works on the services of one folder, as opposed to the cluster itself or
