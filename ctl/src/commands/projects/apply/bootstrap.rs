@@ -1,11 +1,7 @@
-//! The last step of `disco bootstrap`, which creates or repairs a cluster: sends the folder's
-//! modules to the cluster, and waits until their services run. The modules are the script
-//! cluster.js, which declares the services, and the files that it imports. The cluster's leader
-//! runs them.
+//! The last step of `disco bootstrap`, which creates or repairs a cluster: deploys the folder's
+//! modules, and waits until their services run.
 //!
-//! A second bootstrap must not undo a rollback or a change that an administrator made by hand. So
-//! this step sends the modules only if the project has none yet, or if they have changed since this
-//! folder last sent them. If the project has services, it asks first.
+//! The modules are the script cluster.js, which declares the services, and the files it imports.
 
 use super::{gather::Planner, settle::retry_while_stale};
 use crate::{
@@ -27,12 +23,12 @@ const SERVICES_UNCHANGED_MESSAGE: &str = "the cluster keeps its services; `disco
 /// project's services.
 ///
 /// For example, the first `disco bootstrap` sends them. If the user runs it again to repair a node,
-/// with the same modules, it sends nothing and only waits.
+/// with the same modules, it sends nothing and only waits. So it does not undo a rollback, or a
+/// change that an administrator has made by hand.
 pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> {
     let project = modules::project(&folder.context)?;
 
-    // There is no status if this folder has no certificate for a cluster yet. The error's title
-    // names this whole step, whose job is to load cluster.js into the cluster.
+    // There is no status if this folder has no certificate for a cluster yet.
     let Some(status) = folder.status_if_any().await.context("cannot load cluster.js")? else {
         return Ok(());
     };
@@ -50,14 +46,12 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let needs_sending =
         !is_deployed || last_sent_digest.as_deref() != Some(modules.digest().as_str());
 
-    // Leave running services alone if nobody can confirm the change. `Caller::Script` means that
-    // there is neither a terminal nor `--yes`.
+    // Leave running services alone if nobody can confirm the change.
     let caller = Caller::detect(folder.consent.yes);
-    let lacks_confirmation =
-        needs_sending && has_services(&status, &project) && caller == Caller::Script;
-    // Also leave them alone if another folder has deployed them, because they may be newer than
-    // ours. That is the case if this folder has restored the cluster from a backup, or has taken it
-    // over from a lost folder, and has sent nothing since.
+    let is_unattended = caller == Caller::Script;
+    let lacks_confirmation = needs_sending && has_services(&status, &project) && is_unattended;
+
+    // Also leave services alone that another folder has deployed, because they may be newer.
     let is_deployed_from_elsewhere =
         is_deployed && !has_sent_before && has_inherited_cluster(folder);
     if lacks_confirmation || is_deployed_from_elsewhere {
@@ -67,12 +61,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
 
     let mut was_sent = false;
     if needs_sending {
-        // cluster.js may need permissions at the cloud provider, such as access to an S3 bucket. A
-        // bootstrap grants them only on the cluster's very first deploy.
         let is_first_deploy = is_first_deploy_of_cluster(folder, &status, has_sent_before);
-
-        // Plan, confirm and send the modules, and record the outcome in the bootstrap's list of
-        // steps.
         was_sent = send_as_step(folder, caller, is_first_deploy).await?;
     }
 
@@ -147,10 +136,8 @@ fn has_modules(status: &v1::Status) -> bool {
 /// Asks the leader what the folder's modules would change, gets that plan confirmed, and sends
 /// them. Returns the Raft log index of the new version, or `None` if the user declines.
 ///
-/// The plan may ask for cloud permissions, such as to use an S3 bucket or to create disks. They are
-/// granted only if `is_first_deploy`, which means that the cluster has never run any cluster.js.
-/// After that, a malicious script may have taken over the leader, and could request permissions in
-/// a plan that the user never sees.
+/// The plan may ask for cloud permissions, such as for an S3 bucket. They are granted only on the
+/// cluster's first deploy. Later the leader is not trusted, because it has run users' scripts.
 async fn confirm_and_send(
     folder: &mut Folder,
     caller: Caller,
@@ -162,13 +149,12 @@ async fn confirm_and_send(
     // After the first deploy, refuse a plan that adds a bucket.
     let limit = if is_first_deploy { None } else { Some(Limit::NoBucket) };
 
-    // The `Command` selects which changes need a confirmation. `FirstBootstrap` is for a project
-    // that has no services at present, whatever was deployed before, and asks little.
+    // `FirstBootstrap` asks few questions, which suits any project that has no services.
     let intent = Intent { limit, ..Intent::new(Command::FirstBootstrap, caller) };
     let mut planner = Planner::new(session, draft, intent).await?;
 
-    // If there are services after all, switch to `Bootstrap`, which asks before changing them.
     if has_services(&planner.before, &planner.project) {
+        // `Bootstrap` asks before it changes existing services.
         planner.intent.command = Command::Bootstrap;
     }
     let Some(confirmed) = planner.try_confirm(session).await? else {

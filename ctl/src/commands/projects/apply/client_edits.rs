@@ -62,10 +62,11 @@ impl<'a> ClientEdits<'a> {
     /// different machines.
     pub async fn plan(&self, out: Out) -> Vec<v1::PlannedChange> {
         if self.asks_for_other_machines().await {
-            let how_to_replace_existing_machines = provider::HOW_TO_REPLACE_MACHINES;
+            // A bootstrap applies the edit only to machines that are launched afterwards.
             out.say(format!(
                 "warning: client.js asks for other machines: `disco bootstrap` chooses them for new \
-                 launches, and {how_to_replace_existing_machines}"
+                 launches, and {}",
+provider::HOW_TO_REPLACE_MACHINES
             ));
         }
 

@@ -1,10 +1,7 @@
-//! `disco apply`, and the steps shared by all commands that deploy: a [`Planner`] builds a plan and
-//! gets it confirmed ("settled"), the plan is sent, and the command waits for the rollout.
+//! `disco apply`, and the steps shared by all commands that deploy: plan the changes, get them
+//! confirmed, store them as a new numbered version of the project, and wait for the rollout.
 //!
-//! Each deploy stores a numbered version of the project's "modules": the script cluster.js, which
-//! declares the services, and the files that it imports. A `Draft` holds the modules to be sent,
-//! and an `Intent` says which command is running, and how. A plan becomes "stale" if somebody else
-//! changes the project before it is sent; the command then plans again.
+//! A `Draft` is the configuration to deploy. An `Intent` is the running command with its flags.
 
 pub mod bootstrap;
 mod client_edits;
@@ -92,16 +89,15 @@ pub async fn rollback(
     }
 
     // Choose the version once, outside the retry loop, so that a concurrent apply does not change
-    // the target. This plan is requested only to learn whether the cluster keeps a version history
-    // (`knows_versions`). An old release does not, and can only return to the previous version.
-    intent.returns_to =
-        match (number, planner.request_plan(&mut session).await?.reply.knows_versions) {
-            (Some(_), false) => return Err(refusal.because(history::TOO_OLD)),
-            (None, true) => {
-                history::previous(&history::read(&mut session.client, &project, false).await?)
-            }
-            _ => number,
-        };
+    // the target. An old release keeps no history, and can only return to the previous version.
+    let has_history = planner.request_plan(&mut session).await?.reply.knows_versions;
+    if number.is_some() && !has_history {
+        return Err(refusal.because(history::TOO_OLD));
+    }
+    if number.is_none() && has_history {
+        let versions = history::read(&mut session.client, &project, /* stale */ false).await?;
+        intent.returns_to = history::previous(&versions);
+    }
     retry_while_stale(session.out, async || {
         // Each Compose stack that was migrated from Docker has a record. Refuse if one of them says
         // that Docker has newer data than the cluster, because the services would start on old

@@ -1,9 +1,8 @@
-//! Reads and builds the [`Origin`] that is stored with each deployed version of a project: a record
-//! of the git checkout, flags, public ports and secrets with which that version was applied.
+//! Reads and builds the [`Origin`] that is stored with each version of a project: a record of the
+//! git checkout, flags, public ports and secrets with which that version was deployed.
 //!
-//! Several people may apply a project, each from their own folder. `disco` warns before it replaces
-//! a version that somebody else has deployed, or opens a new port. Comparing the user's folder with
-//! the stored record shows when such a warning is unnecessary.
+//! `disco` warns before it replaces somebody else's work or opens a new port. The record shows when
+//! such a warning is unnecessary.
 
 use crate::{
     cluster::version::is_commit,
@@ -67,34 +66,39 @@ pub fn for_new_version(
     let modules = &draft.modules;
     let deployed = deployed_origin(draft);
 
-    // Suppose that Alice deploys commit A, and Bob later deploys from a checkout that contains A.
-    // He has her changes, so he needs no warning. Recording the commit makes that possible. It is
-    // left out where Bob should still be warned: if the cluster deploys this project from git by
-    // itself, or if Alice deploys only some services and the rest remain somebody else's.
+    // Whoever later deploys from a checkout that contains this one needs no warning.
     let checkout = if should_record_checkout(draft, plan) {
         read_checkout(context, modules).map(|(_repository, checkout)| checkout)
     } else {
         None
     };
 
-    // Record the ports that this version opens. If it covers only some services, also keep the
-    // previously recorded ports that are closed now. For example, `disco down` closes the port of
-    // `db`, and `disco up web` leaves it closed. A later `disco up db` should not call that port
-    // new.
+    Origin {
+        checkout,
+        flags: modules.sources.flags.clone(),
+        ports: ports_to_record(draft, plan, before, &deployed),
+        secret_givers: update_secret_givers(deployed.secret_givers, modules, plan),
+    }
+}
+
+/// Returns the ports that a later deploy may open without a warning, each with whether it is UDP.
+/// `deployed` is the record of the previous version.
+fn ports_to_record(
+    draft: &Draft,
+    plan: &Plan,
+    before: &v1::Status,
+    deployed: &Origin,
+) -> BTreeSet<(u32, bool)> {
     let mut ports = port_set(plan.reply.project_ports.as_ref());
+
+    // After `disco down` and `disco up web`, the port of `db` is closed and not in the plan. Keep
+    // it in the record, so that a later `disco up db` does not call it new.
     let applies_only_some_services = !draft.scope.only.is_empty();
     if applies_only_some_services {
         let open_ports = port_set(before.open_ports.as_ref());
         ports.extend(deployed.ports.difference(&open_ports));
     }
-
-    Origin {
-        checkout,
-        flags: modules.sources.flags.clone(),
-        ports,
-        // For each secret, record which project folder last changed its value.
-        secret_givers: update_secret_authors(deployed.secret_givers, modules, plan),
-    }
+    ports
 }
 
 /// Returns whether the new version's record should name the folder's git checkout.
@@ -137,25 +141,26 @@ fn port_set(open: Option<&v1::OpenPorts>) -> BTreeSet<(u32, bool)> {
     open.iter().flat_map(|open| &open.ports).map(|open| (open.port, open.udp)).collect()
 }
 
-/// Updates `givers`, which maps each secret to the folder that last changed it, for the version
-/// that applies `plan`. A later apply uses the map to warn before it replaces another folder's
-/// value.
-fn update_secret_authors(
+/// Records this folder as the giver of each secret that `plan` adds or changes.
+///
+/// A secret's giver is the project folder that last changed its value. `givers` maps secret names
+/// to folder ids, so that a later deploy can warn before it replaces another folder's value.
+fn update_secret_givers(
     mut givers: BTreeMap<String, String>,
     modules: &Modules,
     plan: &Plan,
 ) -> BTreeMap<String, String> {
+    let folder_id = &modules.known.checkout_id;
     for change in plan.changes() {
         if let PlannedChange::SecretsChanged { added, changed, .. } = change {
             let names = added.iter().chain(changed);
-            givers.extend(names.map(|name| (name.clone(), modules.known.checkout_id.clone())));
+            givers.extend(names.map(|name| (name.clone(), folder_id.clone())));
         }
     }
 
-    // Drop removed secrets, and secrets built from variables, whose origin is tracked per variable.
-    givers.retain(|name, _| {
-        modules.secrets.contains_key(name) && modules.composition(name).is_none()
-    });
+    // Drop removed secrets. Also drop those built from variables, which are tracked per variable.
+    let is_built_from_variables = |name: &str| modules.composition(name).is_some();
+    givers.retain(|name, _| modules.secrets.contains_key(name) && !is_built_from_variables(name));
     givers
 }
 

@@ -2,7 +2,10 @@
 //! trip (`Client::ensure_read_group`). A read that is missing here only costs a further round trip.
 
 use crate::{
-    cluster::{client::projects::query, taken_over},
+    cluster::{
+        client::{Client, projects::query},
+        taken_over,
+    },
     commands::session::ClusterSession,
     folder::modules::Modules,
 };
@@ -19,6 +22,12 @@ pub fn group_planning_reads(session: &mut ClusterSession) {
     if let Ok(project) = session.project() {
         session.client.ensure_read_group(project_state(&project));
     }
+}
+
+/// Drops the client's cached replies, so that the project's state is fetched again.
+pub(super) fn refresh_project_state(client: &mut Client, project: &ProjectName) {
+    client.end_read_group();
+    client.ensure_read_group(project_state(project));
 }
 
 /// Returns the queries that a deploy makes just before it stores a new version of the project, to

@@ -1,12 +1,8 @@
-//! Gets the user's confirmation for a plan of changes, and then carries out exactly that plan. A
-//! `Planner` makes the plan from a `Draft` (the files to deploy) and an `Intent` (the command and
-//! its mode). A confirmed plan is called `Settled`.
+//! Gets the user's confirmation for a plan of changes, and then carries out exactly that plan by
+//! storing a new version of the project in the cluster.
 //!
-//! To deploy a project, `disco` stores a new version of its "modules" in the cluster: the script
-//! cluster.js, which declares the services, and its imports. The leader then runs that script.
-//!
-//! Each plan has a fingerprint (`base`) of the project's state. The leader refuses the new version
-//! if that state has changed since; the plan is then stale, and the command plans again.
+//! The draft is the configuration that the user is about to deploy. A plan is stale if somebody
+//! changes the project before the draft is stored. The command then plans again.
 
 use super::{
     client_edits::ClientEdits,
@@ -17,13 +13,15 @@ use crate::{
     cluster::{
         client::{CallError, Client},
         rollout::{scope, script_of},
-        taken_over, variables, version,
+        taken_over::{self, request as build_plan_request},
+        variables, version,
     },
     commands::{
         projects::{deploy, history, selection},
         session::ClusterSession,
     },
     folder::{
+        context::Context,
         modules::{Draft, Modules},
         origin::Origin,
     },
@@ -82,11 +80,12 @@ pub struct Sent {
 }
 
 impl Planner {
-    /// Builds a plan and gets it confirmed, like [`Self::try_confirm`], but fails if the caller
+    /// Builds a plan and gets it confirmed, like [`Self::try_confirm`], but fails if the user
     /// declines.
     pub async fn settle(self, session: &mut ClusterSession) -> Result<Settled, Failure> {
-        // These commands do not change the cluster's machines or who may access them. Warn if the
-        // folder has such edits, so that the user does not think that they were applied.
+        // `disco apply` and `disco up` do not change the cluster's machines or who may access them.
+        // Warn if the scripts for that (hosts.js and client.js) have edits, so that the user does
+        // not think that the edits were applied.
         if matches!(self.intent.command, Command::Apply | Command::Up) {
             let nodes = &self.before.nodes;
             provider::host_changes::warn(&session.context, session.out, nodes).await;
@@ -133,8 +132,9 @@ impl Planner {
 
             // If the user declines a tag's newer image, plan again with the current image.
             if self.user_declines_newer_image(session.out, &plan).await? {
-                let builds_are_done = !plan.awaits_build;
-                if builds_are_done {
+                // Unless a build still waits for the user's consent, this round has built all
+                // images, and the next round need not build them again.
+                if !plan.awaits_build {
                     self.intent.skips_builds = true;
                 }
                 continue;
@@ -164,11 +164,11 @@ impl Planner {
         // Some commands, such as `disco build`, store no version, so a change does not matter to
         // them.
         let will_deploy = !plan.stores_nothing(&self.intent);
+        let builds_images = !plan.reply.local_images.is_empty();
         let mut result = Ok(());
-        if will_deploy && !plan.reply.local_images.is_empty() {
-            // A "read group" is a batch of queries whose replies the client caches. Cached replies
-            // will do for this early check, because it is repeated just before the version is
-            // stored.
+        if will_deploy && builds_images {
+            // Fetch the project's state into the client's cache, unless it is there already. A
+            // cached state may miss a change, so the check is repeated just before storing.
             session.client.ensure_read_group(reads::project_state(&self.project));
             result = self.compare_with_cluster(session).await;
         }
@@ -212,14 +212,14 @@ impl Planner {
 
     /// Asks the user, for each image tag that now points to a newer image, whether to update to it.
     ///
-    /// Returns true as soon as the user declines one. The draft then pins that tag to its current
-    /// image, and the caller must plan again.
+    /// Returns true as soon as the user declines one, and the caller must then plan again. The
+    /// policy `Never` keeps that tag's current image for this deploy. The message tells the user
+    /// which Compose setting keeps it for later deploys too.
     async fn user_declines_newer_image(&mut self, out: Out, plan: &Plan) -> Result<bool, Failure> {
-        for (tag, concern) in guards::moved_tags(plan, &self.intent) {
+        for (tag, update_question) in guards::moved_tags(plan, &self.intent) {
             let policies = &mut self.draft.scope.pull_policies;
-            if policies.get(&tag) != Some(&PullPolicy::Never)
-                && !self.consent.accepts(&concern).await?
-            {
+            let is_pinned = policies.get(&tag) == Some(&PullPolicy::Never);
+            if !is_pinned && !self.consent.accepts(&update_question).await? {
                 out.say(
                     "keeping the current image; with `pull_policy: missing`, only `disco pull` \
                      updates it",
@@ -237,55 +237,57 @@ impl Planner {
     /// The leader's own check is not enough: it only detects changes since the latest plan, and
     /// leaders of earlier releases detect none.
     pub async fn check_current(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
-        session.client.end_read_group();
-        session.client.ensure_read_group(reads::project_state(&self.project));
+        reads::refresh_project_state(&mut session.client, &self.project);
         let result = self.compare_with_cluster(session).await;
         session.client.end_read_group();
         result
     }
 
-    /// Fails with a stale-plan error if the project has changed in the cluster since planning
-    /// began: its version, its list of services, which of them are stopped, or its Compose
-    /// variables. Otherwise, replaces the status from that time, `self.before`, with the current
-    /// one.
+    /// Fails with a stale-plan error if the project's version, services or Compose variables have
+    /// changed since planning began. Otherwise, replaces the status from that time, `self.before`,
+    /// with the current one.
     async fn compare_with_cluster(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
         let project = &self.project;
-        let version_and_services = |status: &v1::Status| {
-            let services = scope::declared(status, project)
-                .map(|service| (service.name.clone(), service.stopped));
-            let script = script_of(status, project);
-            // Identify the version by its number in `disco history`. If the cluster reports no such
-            // number, use its internal id.
-            (script.number.map_or(script.version, u64::from), Vec::from_iter(services))
-        };
         let status = session.client.status(false).await.context(CANNOT)?;
-        if version_and_services(&status) != version_and_services(&self.before) {
-            return Err(stale(&self.project));
+        if version_and_services(&status, project) != version_and_services(&self.before, project) {
+            return Err(stale(project));
         }
 
-        // Compose files are resolved with the variables that the cluster stores, so compare those
-        // too. Skip this if the apply is one step of a larger command, because an earlier step may
-        // have stored new values since the folder was read.
-        if self.draft.modules.has_stacks && !self.intent.is_step {
-            let comparable = |mut stored: StoredVariables| {
-                // `by_hand` lists the secrets that users have set directly. Ignore registry logins,
-                // because this very command may have stored one while planning.
-                stored.by_hand.retain(|name, _| !name.starts_with("registry/"));
-
-                // Ignore this metadata, because it includes the cluster's clock.
-                stored.comparison = None;
-                stored
-            };
-            let stored = variables::stored(&mut session.client, project).await;
-            let stored = stored.context(CANNOT)?.unwrap_or_default();
-            // `known.cluster` holds the stored variables as they were when the folder was read.
-            if comparable(stored) != comparable(self.draft.modules.known.cluster.clone()) {
-                return Err(stale(&self.project));
+        // Skip the variables if the deploy is one step of a larger command, because an earlier step
+        // may have stored new values since the draft was read.
+        let has_compose_files = self.draft.modules.has_stacks;
+        if has_compose_files && !self.intent.is_step {
+            let current = variables::stored(&mut session.client, project).await;
+            let current = current.context(CANNOT)?.unwrap_or_default();
+            let when_drafted = &self.draft.modules.known.cluster;
+            if comparable_variables(current) != comparable_variables(when_drafted.clone()) {
+                return Err(stale(project));
             }
         }
         self.before = status;
         Ok(())
     }
+}
+
+/// Returns the project's version, and for each of its services the name and whether it is stopped.
+///
+/// The version is its number in `disco history`, or its log index if the cluster reports no number.
+fn version_and_services(status: &v1::Status, project: &ProjectName) -> (u64, Vec<(String, bool)>) {
+    let services =
+        scope::declared(status, project).map(|service| (service.name.clone(), service.stopped));
+    let script = script_of(status, project);
+    (script.number.map_or(script.version, u64::from), Vec::from_iter(services))
+}
+
+/// Removes the parts of `stored` that can change without making a plan stale.
+fn comparable_variables(mut stored: StoredVariables) -> StoredVariables {
+    // The command itself may have stored a registry login as a secret while planning.
+    let secrets_set_by_users = &mut stored.by_hand;
+    secrets_set_by_users.retain(|name, _| !name.starts_with("registry/"));
+
+    // This field includes the cluster's current time, so it differs between any two reads.
+    stored.comparison = None;
+    stored
 }
 
 impl Settled {
@@ -355,22 +357,11 @@ impl Settled {
         planner.draft.origin =
             origin::for_new_version(&session.context, &planner.draft, plan, &planner.before);
 
-        // Create the bucket and grant the disk permissions that the new version needs.
         let Planner { project, draft, intent, before, .. } = &*planner;
         let ClusterSession { client, context, out } = session;
         let follows_attempt =
             intent.caller == Caller::Commit && has_open_attempt(client, project, before).await?;
-        match provider::make_bucket(context, *out, plan.changes()) {
-            // Do not let this block a rollback. The earlier version's bucket usually still exists,
-            // and the nodes still have permission to use it.
-            Err(failure) if intent.command == Command::Rollback => {
-                out.say(format!("warning: {}", failure.in_one_line()))
-            }
-            result => result?,
-        }
-        if let Some(disks) = plan.disks {
-            provider::permit_disks(context, *out, disks);
-        }
+        prepare_cloud_resources(context, *out, plan, intent.command)?;
 
         // Store the version. If it would only repeat the deployed version and no reload is needed,
         // use the deployed version's log index instead.
@@ -392,8 +383,17 @@ impl Settled {
             self.store(client).await.map_err(not_stored)?
         };
 
-        // Record that this folder has applied and seen the version, for the checks of later
-        // commands.
+        self.record_deploy(session).await?;
+        Ok(Sent {
+            settled: self,
+            index: Some(index),
+            follows_incomplete_git_deploy: follows_attempt,
+            final_status: None,
+        })
+    }
+
+    /// Records that this folder has applied and seen the version, for the checks of later commands.
+    async fn record_deploy(&self, session: &mut ClusterSession) -> Result<(), Failure> {
         let Planner { project, draft, intent, .. } = &self.planner;
         session.client.ensure_read_group(reads::after_storing(project));
         if intent.command != Command::Rollback {
@@ -401,12 +401,7 @@ impl Settled {
             session.note_pushed(draft);
         }
         version::note_seen(&mut session.client, &session.context, session.out, project, None).await;
-        Ok(Sent {
-            settled: self,
-            index: Some(index),
-            follows_incomplete_git_deploy: follows_attempt,
-            final_status: None,
-        })
+        Ok(())
     }
 
     /// Stores the version for `disco up -V`, which gives services fresh anonymous volumes. Returns
@@ -419,14 +414,13 @@ impl Settled {
         session: &mut ClusterSession,
     ) -> Result<u64, Failure> {
         let old_volumes = &self.planner.volumes_to_replace;
-        let expected_status = &mut self.planner.before;
         let trashed =
-            anonymous_volumes::move_to_trash(session, expected_status, old_volumes).await?;
+            anonymous_volumes::move_to_trash(session, &self.planner.before, old_volumes).await?;
 
-        // That has stopped the volumes' services, which would make the plan stale. So expect them
-        // to be stopped, and update the plan's fingerprint. Any other change still causes an error.
-        for service in &mut expected_status.services {
-            service.stopped |= trashed.stopped.contains(&service.name);
+        // `move_to_trash` also stops the services that mount the volumes. That change must not make
+        // the plan stale, so make the same change in the status from which the plan was made.
+        for service in &mut self.planner.before.services {
+            service.stopped |= trashed.newly_stopped.contains(&service.name);
         }
         let recheck = async {
             self.refresh_fingerprint(session).await?;
@@ -456,7 +450,7 @@ impl Settled {
     /// changed the project. The caller must check that nobody else has changed it too.
     async fn refresh_fingerprint(&mut self, session: &mut ClusterSession) -> Result<(), Failure> {
         let Planner { project, draft, .. } = &self.planner;
-        let request = taken_over::request(&mut session.client, project, draft).await;
+        let request = build_plan_request(&mut session.client, project, draft).await;
         let reply = session.client.plan(request.context(CANNOT)?).await;
         self.plan.reply.base = reply.context(CANNOT)?.base.or(self.plan.reply.base);
         Ok(())
@@ -467,22 +461,19 @@ impl Settled {
     async fn store(&self, client: &mut Client) -> Result<u64, CallError> {
         let Planner { project, draft, .. } = &self.planner;
         let plan_reply = &self.plan.reply;
-        // Get the files and secrets in the same form as for planning. This goes through
-        // `taken_over`, which adjusts any Compose stack that was migrated from Docker to keep its
-        // folders and ports.
+        // Send the same files and secrets as for planning.
         let v1::PlanRequest { files, secrets, .. } =
-            taken_over::request(client, project, draft).await?;
+            build_plan_request(client, project, draft).await?;
 
         // A cluster that keeps a version history takes everything in a single write.
         if plan_reply.knows_versions {
             let [commit, commit_author, commit_subject] =
                 [version::COMMIT_VARIABLE, version::AUTHOR_VARIABLE, version::SUBJECT_VARIABLE]
                     .map(|name| std::env::var(name).ok());
-            // `variables` is JSON that the cluster keeps for later `disco` commands. It lists the
-            // Compose variables that were used (the manifest), and where the version came from,
-            // such as its git checkout (the origin).
-            let mut variables = serde_json::json!(draft.manifest());
-            variables[Origin::KEY] = serde_json::json!(draft.origin);
+            // The cluster keeps this JSON for later `disco` commands. It lists the Compose
+            // variables that were used, and where the version came from, such as its git checkout.
+            let mut metadata = serde_json::json!(draft.manifest());
+            metadata[Origin::KEY] = serde_json::json!(draft.origin);
 
             let apply = v1::Apply {
                 files,
@@ -494,7 +485,7 @@ impl Settled {
                 commit_subject,
                 // The receiving node fills this in from the client's certificate.
                 sender: Vec::new(),
-                variables: Some(variables.to_string()),
+                variables: Some(metadata.to_string()),
                 base: plan_reply.base,
                 // This lets the leader reuse the run of cluster.js that it made for the plan.
                 evaluation: plan_reply.evaluation.clone(),
@@ -553,11 +544,32 @@ impl Sent {
     }
 }
 
-/// Stops the leader from retrying a version whose cluster.js has failed.
+/// Creates the bucket and grants the disk permissions that `plan` needs at the cloud provider.
+fn prepare_cloud_resources(
+    context: &Context,
+    out: Out,
+    plan: &Plan,
+    command: Command,
+) -> Result<(), Failure> {
+    match provider::make_bucket(context, out, plan.changes()) {
+        // Do not let this block a rollback. The earlier version's bucket usually still exists, and
+        // the nodes still have permission to use it.
+        Err(failure) if command == Command::Rollback => {
+            out.say(format!("warning: {}", failure.in_one_line()))
+        }
+        result => result?,
+    }
+    if let Some(disks) = plan.disks {
+        provider::permit_disks(context, out, disks);
+    }
+    Ok(())
+}
+
+/// Stops the leader from retrying a version whose script, cluster.js, has failed.
 ///
-/// The leader runs only the newest version. So this stores `modules` as a new version that applies
-/// only to `unused_service_name`, a name that no real service may have. That changes no service,
-/// and therefore needs no confirmation.
+/// The leader runs only the newest version, so this stores the project files in `modules` as a
+/// newer one. That version must change nothing. It is therefore limited to one service that does
+/// not exist, `unused_service_name`, as if the user had run `disco up no-such-service`.
 pub async fn cancel_failed_version(
     session: &mut ClusterSession,
     modules: Modules,
@@ -620,8 +632,8 @@ fn not_stored(error: CallError) -> Failure {
     }
 }
 
-/// Returns the error for a plan whose project has changed meanwhile. [`retry_while_stale`] retries on
-/// it.
+/// Returns the error for a plan whose project has changed meanwhile. [`retry_while_stale`] retries
+/// on it.
 pub fn stale(project: &ProjectName) -> Failure {
     let reason = RefusalReason::StalePlan { project: project.to_string() };
     let code = ErrorCode { reason: Some(reason.coded()), ..ErrorCode::own("stale") };

@@ -1,11 +1,7 @@
-//! The last step of a deploy: waits until the project's services are running, and prints the
-//! result.
+//! The last step of a deploy, after its new version was sent to the cluster: waits until the
+//! project's services are running, and prints the result.
 //!
-//! A `Sent` is a confirmed plan whose new version has been sent to the cluster. A version consists
-//! of the project's modules: the script cluster.js, which declares the services, and its imports.
-//!
-//! Its `Planner` holds the inputs of that plan: what was to be deployed (`draft`), by which command
-//! (`intent`), and the cluster's status before the deploy (`before`).
+//! Throughout, `before` is the cluster's status from before the deploy.
 
 use super::{
     gather::Planner,
@@ -80,8 +76,9 @@ impl Sent {
                 .document(&serde_json::json!({ "index": self.index, "changes": changes }));
         }
 
-        // In compact output, `up` prints its list of services instead.
-        if !(compact::is_on() && intent.command.is_up()) {
+        // When the output is kept short, `up` prints its list of services instead of this message.
+        let omits_message = compact::is_on() && intent.command.is_up();
+        if !omits_message {
             session.out.say(result_message);
         }
         Ok(())
@@ -223,17 +220,16 @@ impl Sent {
 
         // A deploy may cover only some of the project's services, as in `disco up web`.
         let is_in_deploy = |name: &str| draft.concerns(&project.short_name(name));
-        let mut required = self.services_expected_to_run(options, status);
-        required.retain(|name| is_in_deploy(name));
-        let mut wait = Wait::after_change(project, before, status, required.clone());
+        let mut must_run = self.services_expected_to_run(options, status);
+        must_run.retain(|name| is_in_deploy(name));
+        let mut wait = Wait::after_change(project, before, status, must_run.clone());
 
-        // Mark the optional dependencies, whose failure must not fail the command. For example,
-        // `disco up web` also deploys `cache` if `web` depends on it with `required: false`. So
-        // `cache` is in the deploy, but not in `required`. This needs the details on each service's
-        // health that only newer releases report.
-        let reports_service_conditions = status.knows_conditions;
-        if options.named.is_some() && reports_service_conditions {
-            let is_optional = |name: &&String| is_in_deploy(name) && !required.contains(name);
+        // `disco up web` also deploys a dependency of `web` that has `required: false`. Its failure
+        // must not fail the command, so mark it as optional. That needs a recent cluster.
+        let user_has_named_services = options.named.is_some();
+        let supports_optional_services = status.knows_conditions;
+        if user_has_named_services && supports_optional_services {
+            let is_optional = |name: &&String| is_in_deploy(name) && !must_run.contains(name);
             wait.optional = wait.changed.iter().filter(is_optional).cloned().collect();
         }
         Wait { retries: options.retries, ..wait }
@@ -244,8 +240,8 @@ impl Sent {
     fn services_expected_to_run(&self, options: &WaitOptions, status: &v1::Status) -> Vec<String> {
         let Planner { project, intent, before, .. } = self.planner();
 
-        // An automatic deploy from git must not fail because of a service that broke earlier. So it
-        // expects only those that a previous deploy has left unfinished.
+        // The automatic deploy of a git commit must not fail because of a service that broke long
+        // ago. So it expects only the services that an earlier deploy has not finished rolling out.
         let is_git_deploy = intent.caller == Caller::Commit;
         if is_git_deploy {
             return services_left_unfinished(project, before, self.follows_incomplete_git_deploy);
@@ -258,21 +254,23 @@ impl Sent {
     }
 }
 
-/// Waits until the services that were removed between `before` and `status` have stopped.
+/// Waits until the tasks of the services that the deploy has removed have stopped.
 async fn until_removed(
     session: &mut ClusterSession,
     project: &ProjectName,
     before: &v1::Status,
-    status: &v1::Status,
+    after: &v1::Status,
 ) -> Result<(), Failure> {
-    let ending = scope::declared(before, project)
-        .filter(|service| status.ending_services.contains(&service.name));
-    let removed = v1::Status { services: ending.cloned().collect(), ..Default::default() };
+    let still_stopping = scope::declared(before, project)
+        .filter(|service| after.ending_services.contains(&service.name));
+
+    // `until_ended` takes its list of services in the form of a status.
+    let removed = v1::Status { services: still_stopping.cloned().collect(), ..Default::default() };
     if removed.services.is_empty() {
         return Ok(());
     }
-    let count_remaining_tasks = |status: &v1::Status| {
-        selection::ending_tasks(status, |name| scope::find(&removed, name).is_some())
+    let count_remaining_tasks = |latest: &v1::Status| {
+        selection::ending_tasks(latest, |name| scope::find(&removed, name).is_some())
     };
     selection::until_ended(session, &removed, count_remaining_tasks).await
 }
@@ -296,8 +294,10 @@ fn services_left_unfinished(
     never_ready.map(|service| service.name.clone()).collect()
 }
 
-/// Warns about the project's problems that did not make the command fail: postponed volume mirrors,
-/// public ports that are in use, and services that do not run as declared.
+/// Warns about the project's problems that did not make the command fail: volumes that cannot be
+/// mirrored yet, public ports that are in use, and services that do not run as declared.
+///
+/// `shown` shortens the service names in a message for display.
 fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
     crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
     for problem in ports_in_use(project, status) {

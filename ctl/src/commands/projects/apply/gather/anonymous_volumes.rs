@@ -1,13 +1,8 @@
-//! Plans what `disco up` does with anonymous volumes. Such a volume comes from an entry of a
-//! service's `volumes` with only a path, or from a `VOLUME` of its image. Disco generates a name
-//! for it, like `shop-web-data`. `up` keeps these volumes, and `up -V` replaces them with fresh
-//! ones.
+//! Plans what `disco up` does with anonymous volumes: those from a `volumes` entry with only a
+//! path, or from a `VOLUME` of an image. Disco generates their names, like `shop-web-data`.
 //!
-//! A new volume is filled with the files that the image has at its path. If the volume is kept, it
-//! hides the files that a later image has there, so the user gets a warning.
-//!
-//! A `Draft` is what the user is about to deploy: the parsed Compose files (`stacks`) and the
-//! command's options. A `Plan` lists the resulting changes, for the user to confirm.
+//! `up` keeps these volumes. `up -V` renews them: the services get fresh volumes, and the old ones
+//! go to the trash, from which they can be restored for 7 days.
 
 use crate::{
     commands::{projects::selection, session::ClusterSession},
@@ -26,57 +21,38 @@ use proto::{
 };
 
 /// An existing anonymous volume and its service, both named without the project's prefix.
-pub struct Found {
+pub struct AnonymousVolume {
     service: String,
     volume: String,
 }
 
 /// Adds to the plan what `disco up` does with the project's existing anonymous volumes. Returns the
-/// service and name of each volume that `-V` will replace with a fresh one.
+/// volumes that `-V` will replace with fresh ones.
 ///
-/// Each replaced volume gets a plan line, which the user must confirm as data loss, unless the
-/// cluster runs on the user's own machine (`is_local_cluster`). A volume that stays causes a
-/// warning if it hides files of its service's new image.
+/// A volume gets the image's files only when it is created. So a volume that stays hides the files
+/// of a newer image, which causes a warning.
 pub fn add_to_plan(
     project: &ProjectName,
     draft: &Draft,
     status: &v1::Status,
     plan: &mut Plan,
     is_local_cluster: bool,
-) -> Vec<Found> {
-    let mut renewed = Vec::new();
+) -> Vec<AnonymousVolume> {
+    let mut to_replace = Vec::new();
     for record in status.volumes.iter().filter(|entry| project.owns(&entry.name)) {
         let volume = project.short_name(&record.name).into_owned();
-
-        // Collect the services that mount the volume. After `disco down`, none does. So include
-        // `reused_volumes`, in which the plan lists the services that will come back and mount it
-        // again.
-        let mut future_mounts =
-            plan.reply.reused_volumes.iter().filter(|entry| entry.volume == record.name);
-        let users = record.used_by.iter().chain(future_mounts.clone().map(|entry| &entry.service));
-        let users = users.map(|user| project.short_name(user).into_owned());
-        // `owner_of` returns `None` for a named volume, which is skipped. For an anonymous one, it
-        // returns its service, and what the volume hides of that service's image, like
-        // `/app/cache`.
-        let Some((service, hidden_files)) = owner_of(draft, &volume, users) else { continue };
-
-        // The service gets a new image in two cases. Either it exists, and the plan changes its
-        // `image`. Or it comes back after `disco down` with another image. The plan's changes use
-        // short names like `web`, while `reused_volumes` uses full ones like `shop/web`.
-        let gets_image = |change: &PlannedChange| {
-            matches!(change, PlannedChange::ServiceChanged { service: changed, options, .. }
-                if *changed == service && options.iter().any(|option| option == "image"))
+        let users = services_mounting(project, record, plan);
+        let Some(Owner { service, hidden_files }) = owner_of(draft, &volume, users) else {
+            // This is a named volume.
+            continue;
         };
-        let has_new_image = plan.changes().any(gets_image)
-            || future_mounts
-                .any(|entry| entry.has_new_image && entry.service == project.full_name(&service));
 
         // `draft.renewed` lists the services to which `-V` applies.
         if draft.renewed.contains(&service) {
-            plan.lines.push(line(&service, &volume, is_local_cluster));
-            renewed.push(Found { service, volume });
+            plan.lines.push(renewal_line(&service, &volume, is_local_cluster));
+            to_replace.push(AnonymousVolume { service, volume });
         } else if let Some(hidden_files) = hidden_files
-            && has_new_image
+            && gets_new_image(project, &service, record, plan)
         {
             plan.reply.warnings.push(format!(
                 "{service} keeps its anonymous volume {volume}, which hides {hidden_files} of the \
@@ -84,20 +60,43 @@ pub fn add_to_plan(
             ));
         }
     }
-    renewed
+    to_replace
 }
 
-/// Decides whether `volume` is anonymous, and returns `None` if it is not. `users` are the services
-/// that mount it.
-///
-/// For an anonymous volume, returns its service and the image's files that it hides. For example,
-/// if `web` has `volumes: [/app/cache]`, the result is `("web", Some("/app/cache"))`. The second
-/// value is only shown in a warning, and is `None` if no warning is needed.
-fn owner_of(
-    draft: &Draft,
-    volume: &str,
-    mut users: impl Iterator<Item = String>,
-) -> Option<(String, Option<String>)> {
+/// Returns the short names of the services that mount `volume` now, and of those that `plan` brings
+/// back onto it after `disco down`.
+fn services_mounting<'a>(
+    project: &'a ProjectName,
+    volume: &'a v1::Volume,
+    plan: &'a Plan,
+) -> impl Iterator<Item = String> + 'a {
+    let reuses = plan.reply.reused_volumes.iter().filter(|reuse| reuse.volume == volume.name);
+    let services = volume.used_by.iter().chain(reuses.map(|reuse| &reuse.service));
+    services.map(|service| project.short_name(service).into_owned())
+}
+
+/// Returns whether `plan` changes the image of `service` (a short name), or brings the service back
+/// onto `volume` with another image after `disco down`.
+fn gets_new_image(project: &ProjectName, service: &str, volume: &v1::Volume, plan: &Plan) -> bool {
+    let changes_image = |change: &PlannedChange| {
+        matches!(change, PlannedChange::ServiceChanged { service: changed, options, .. }
+            if changed == service && options.iter().any(|option| option == "image"))
+    };
+    let mut reuses = plan.reply.reused_volumes.iter().filter(|reuse| reuse.volume == volume.name);
+    plan.changes().any(changes_image)
+        || reuses.any(|reuse| reuse.has_new_image && reuse.service == project.full_name(service))
+}
+
+/// The service that an anonymous volume belongs to.
+struct Owner {
+    service: String,
+    /// How a warning names the image's files that the volume hides, or `None` for no warning.
+    hidden_files: Option<String>,
+}
+
+/// Returns the service that owns the anonymous `volume`, or `None` if it is a named volume. `users`
+/// are the services that mount it.
+fn owner_of(draft: &Draft, volume: &str, mut users: impl Iterator<Item = String>) -> Option<Owner> {
     // Count how often the Compose files mount this volume.
     let stacks = &draft.modules.stacks;
     let services = stacks.iter().flat_map(|stack| &stack.services);
@@ -115,8 +114,8 @@ fn owner_of(
     let mut declared = stacks.iter().flat_map(|stack| &stack.anonymous_volumes);
     if let Some(anonymous) = declared.find(|candidate| candidate.name == volume) {
         // This is the path from which the volume gets its first files, or `None` with `nocopy`.
-        let path_in_image = anonymous.filled_from.clone();
-        return Some((anonymous.service.clone(), path_in_image));
+        let hidden_files = anonymous.filled_from.clone();
+        return Some(Owner { service: anonymous.service.clone(), hidden_files });
     }
 
     // The second kind comes from an image's `VOLUME`. Compose files do not mention those, so any
@@ -128,8 +127,8 @@ fn owner_of(
 
     // Warn only for an image that the user builds. In a pulled image, a `VOLUME` usually holds a
     // database rather than files from the image.
-    let phrase = if draft.is_built(&service) { Some("a `VOLUME`".to_owned()) } else { None };
-    Some((service, phrase))
+    let hidden_files = if draft.is_built(&service) { Some("a `VOLUME`".to_owned()) } else { None };
+    Some(Owner { service, hidden_files })
 }
 
 /// Returns whether `volume` has the kind of name that Disco gives to a `VOLUME` of the image of
@@ -142,9 +141,12 @@ fn is_named_like_image_volume(volume: &str, service: &str) -> bool {
 }
 
 /// Returns the plan line which says that `volume` goes to the trash and `service` gets a fresh one.
-/// The line's `change` decides whether the user must confirm it: on a server, it counts as data
-/// loss.
-fn line(service: &str, volume: &str, is_local_cluster: bool) -> Line {
+///
+/// A line has a text to show, and a `change` from which the safety checks decide whether to ask the
+/// user. On a server, the change is a loss of data. On the user's own machine, `-V` is consent
+/// enough, so the change is an ordinary update.
+fn renewal_line(service: &str, volume: &str, is_local_cluster: bool) -> Line {
+    // The service leaves its volume for a new one that has the same name.
     let data_loss = PlannedChange::VolumeLeft {
         volume: volume.into(),
         service: service.into(),
@@ -153,44 +155,45 @@ fn line(service: &str, volume: &str, is_local_cluster: bool) -> Line {
     };
     let detail = format!("goes to the TRASH for 7 days, and {service} starts with a new volume");
     let shown = v1::PlannedChange { detail, ..planned(&data_loss) };
-    if !is_local_cluster {
-        return Line { shown, change: Some(data_loss) };
-    }
+    let change = if is_local_cluster { ordinary_update(service) } else { data_loss };
+    Line { shown, change: Some(change) }
+}
 
-    // On the user's own machine, `-V` is consent enough, so classify the line as an ordinary
-    // update.
-    let restart = PlannedChange::ServiceChanged {
+/// Returns a change of `service` that carries no risk.
+fn ordinary_update(service: &str) -> PlannedChange {
+    PlannedChange::ServiceChanged {
         service: service.into(),
         options: Vec::new(),
         changes: Vec::new(),
         notes: Vec::new(),
         lost: None,
-    };
-    Line { shown, change: Some(restart) }
+    }
 }
 
-/// Moves the `renewed` anonymous volumes to the trash, and returns what is needed to undo that.
+/// Moves `old_volumes` to the trash, and returns what is needed to undo that.
 ///
 /// Their services are stopped first, and stay stopped until the next version starts them. Otherwise
 /// the old image would fill the fresh volumes.
 pub async fn move_to_trash(
     session: &mut ClusterSession,
     status: &v1::Status,
-    renewed: &[Found],
+    old_volumes: &[AnonymousVolume],
 ) -> Result<Trashed, Failure> {
     let project = session.project()?;
     let mut services = selection::names(status);
-    services.retain(|name| renewed.iter().any(|entry| project.full_name(&entry.service) == *name));
+    services.retain(|name| old_volumes.iter().any(|old| project.full_name(&old.service) == *name));
     let mut writes = selection::writes(&services, Change::ServicesStop);
-    writes.extend(renewed.iter().map(|entry| {
-        Op::VolumeRemove(v1::VolumeRemove { name: project.full_name(&entry.volume), used: true })
+    writes.extend(old_volumes.iter().map(|old| {
+        // `used` allows the removal although a service still mounts the volume.
+        Op::VolumeRemove(v1::VolumeRemove { name: project.full_name(&old.volume), used: true })
     }));
     let result = session.client.write_all(writes).await;
     result.context("cannot renew the anonymous volumes")?;
 
+    // Volumes in the trash can share a name, so a restore identifies each by its number.
     let mut volume_numbers = Vec::new();
     for record in &status.volumes {
-        if renewed.iter().any(|entry| project.full_name(&entry.volume) == record.name) {
+        if old_volumes.iter().any(|old| project.full_name(&old.volume) == record.name) {
             session.out.say(format!(
                 "removed volume {}; for 7 days, `disco volume restore {}` brings it back",
                 record.name,
@@ -200,25 +203,25 @@ pub async fn move_to_trash(
         }
     }
 
-    // An undo must restart only the services that were not stopped already.
-    services
-        .retain(|name| status.services.iter().any(|entry| entry.name == *name && !entry.stopped));
-    Ok(Trashed { numbers: volume_numbers, stopped: services })
+    // An undo must start only the services that this function has stopped.
+    let was_running =
+        |name: &String| status.services.iter().any(|entry| entry.name == *name && !entry.stopped);
+    services.retain(was_running);
+    Ok(Trashed { volume_numbers, newly_stopped: services })
 }
 
 /// What [`move_to_trash`] has changed.
 pub struct Trashed {
-    numbers: Vec<u64>,
+    volume_numbers: Vec<u64>,
     /// The full names of the services that were not stopped before.
-    pub stopped: Vec<String>,
+    pub newly_stopped: Vec<String>,
 }
 
 impl Trashed {
     /// Undoes [`move_to_trash`]: restores the volumes, and starts the services that it stopped.
     pub async fn bring_back(self, session: &mut ClusterSession) -> Result<(), Failure> {
-        for number in self.numbers {
-            // Even a stopped service gets a fresh volume at once, which the restored one must
-            // replace.
+        for number in self.volume_numbers {
+            // The cluster has already created a fresh volume with the same name, so replace that.
             let restore = v1::VolumeRestore { number, replace: true, import: None };
             session.client.write(Op::VolumeRestore(restore)).await.map_err(|error| {
                 error.failure("cannot bring the anonymous volumes back").hint(
@@ -228,7 +231,7 @@ impl Trashed {
             })?;
         }
         session.out.say("the anonymous volumes are back");
-        selection::change(session, &self.stopped, Change::ServicesStart).await.map(drop)
+        selection::change(session, &self.newly_stopped, Change::ServicesStart).await.map(drop)
     }
 }
 
@@ -240,7 +243,7 @@ mod tests {
     #[test]
     fn only_a_server_asks_before_a_volume_is_renewed() {
         let intent = Intent::new(Command::Up, Caller::Script);
-        let guard = |is_own| line("web", "web-modules", is_own).guard(&intent, !is_own);
+        let guard = |is_own| renewal_line("web", "web-modules", is_own).guard(&intent, !is_own);
         assert_eq!([guard(true), guard(false)], [Guard::Update, Guard::DataAtRisk]);
     }
 }

@@ -12,7 +12,9 @@ use crate::{
         docker_logins,
         local_files::{self, LocalFiles},
         local_images::{self, BuildPolicy, Outcome},
-        neighbours, rollout, taken_over, version,
+        neighbours, rollout,
+        taken_over::{self, request as build_plan_request},
+        version,
     },
     commands::{projects::selection, session::ClusterSession},
     folder::{context::Context, modules::Draft},
@@ -40,7 +42,7 @@ pub struct Planner {
     /// The status from before the change.
     pub before: v1::Status,
     /// The volumes that the last plan renews.
-    pub(super) volumes_to_replace: Vec<anonymous_volumes::Found>,
+    pub(super) volumes_to_replace: Vec<anonymous_volumes::AnonymousVolume>,
     /// What the script has printed for the last plan.
     last_script_output: String,
 }
@@ -146,13 +148,10 @@ impl Planner {
             self.files = LocalFiles::pack(context, *out, &plan.reply, draft).await?;
         }
 
-        // The next step compares local images with the cluster's list of images, which the client
-        // has cached in a "read group". Refresh that cache. Otherwise, if a colleague has just
-        // pushed another image, the old list would still show ours, and we would wrongly skip the
-        // upload.
+        // An image is uploaded only if the cluster lacks it. A cached list of the cluster's images
+        // could miss that a colleague has just replaced ours.
         if !plan.reply.local_images.is_empty() {
-            client.end_read_group();
-            client.ensure_read_group(reads::project_state(project));
+            reads::refresh_project_state(client, project);
         }
 
         // A dry run only finds out which images have changed. A real run builds and uploads them.
@@ -201,21 +200,22 @@ impl Planner {
     ///
     /// This only collects facts. A later step decides whether to warn, ask or refuse.
     pub async fn add_client_findings(&self, session: &mut ClusterSession, plan: &mut Plan) {
-        let Planner { project, draft, intent, before, .. } = self;
+        let Planner { project, draft, intent, before: current_status, .. } = self;
         self.add_bind_mount_findings(session, plan).await;
 
-        // The rest matters only for a valid version that the command will really deploy.
-        if plan.stores_nothing(intent) || !plan.reply.error.is_empty() {
+        // The rest matters only if a new version is deployed, which `disco build` never does.
+        let will_deploy = !plan.stores_nothing(intent) && plan.reply.error.is_empty();
+        if !will_deploy {
             return;
         }
 
         plan.reply.warnings.extend(self.unsupported_options_warning());
         plan.is_remote = session.context.remote_cluster().is_some();
-        plan.opened_ports = origin::opened_ports(draft, &plan.reply, before);
-        plan.unseen_version_warning = self.overwrite_warning(session, plan).await;
+        plan.opened_ports = origin::opened_ports(draft, &plan.reply, current_status);
+        plan.unseen_version_warning = self.unseen_version_warning(session, plan).await;
 
         let deployed_services =
-            rollout::scope::declared(before, project).map(|service| service.name.as_str());
+            rollout::scope::declared(current_status, project).map(|service| service.name.as_str());
         plan.replaces_all_services = plan.replaces(deployed_services);
         plan.price =
             plan.reply.nodes_max.map(|nodes| provider::highest_price(&session.context, nodes));
@@ -262,7 +262,11 @@ impl Planner {
 
     /// Returns a warning if `plan` would replace a version that this folder has never seen, such as
     /// one that a colleague has deployed.
-    async fn overwrite_warning(&self, session: &mut ClusterSession, plan: &Plan) -> Option<String> {
+    async fn unseen_version_warning(
+        &self,
+        session: &mut ClusterSession,
+        plan: &Plan,
+    ) -> Option<String> {
         let Planner { project, draft, before, .. } = self;
         let ClusterSession { client, context, .. } = session;
         let has_changes = !plan.lines.is_empty();
@@ -287,11 +291,9 @@ impl Planner {
     /// If the leader cannot read an image for lack of a registry login, offers to store the user's
     /// Docker login in the cluster, and asks again.
     pub async fn request_plan(&mut self, session: &mut ClusterSession) -> Result<Plan, Failure> {
-        // Offer each registry's login only once. The empty name means that no login is missing.
-        let mut offered_registries = BTreeSet::from([String::new()]);
+        let mut offered_registries = BTreeSet::new();
         loop {
-            let request =
-                taken_over::request(&mut session.client, &self.project, &self.draft).await;
+            let request = build_plan_request(&mut session.client, &self.project, &self.draft).await;
             let mut request = request.context(CANNOT)?;
             request.rollback = self.intent.command == Command::Rollback;
             request.version = self.intent.returns_to;
@@ -304,10 +306,12 @@ impl Planner {
                 crate::commands::projects::eval::show_output(session.out, &reply.output);
                 self.last_script_output.clone_from(&reply.output);
             }
+
+            // Offer each missing login only once, and plan again only if it was stored.
             let registry = &reply.registry_without_login;
-            if !(offered_registries.insert(registry.clone())
-                && self.offer_login(session, registry).await?)
-            {
+            let should_offer = !registry.is_empty() && offered_registries.insert(registry.clone());
+            let has_stored_login = should_offer && self.offer_login(session, registry).await?;
+            if !has_stored_login {
                 return self.validate_reply(reply);
             }
         }
@@ -331,6 +335,7 @@ impl Planner {
         // The user may take long to answer, so drop the client's cache of the cluster's replies.
         session.client.end_read_group();
         if !self.consent.accepts(&question).await? {
+            // The user has declined, or there is no terminal on which to ask.
             session.out.say(plain(&format!(
                 "on a terminal, `disco` offers to give the cluster your `docker login` as {user} at \
                  {registry}"
