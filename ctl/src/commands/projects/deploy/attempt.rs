@@ -1,10 +1,9 @@
 //! Makes one attempt to deploy a git commit: fetches its files, and runs `disco apply` on them.
 //!
-//! The commit's configuration can make `disco apply` read any file or environment variable. To
-//! protect the git credentials, `disco apply` therefore runs as a separate, unprivileged user, with
-//! a separate environment.
+//! A commit can make `disco apply` read any file or environment variable. To protect the git
+//! credentials, it therefore runs as an unprivileged user, with a separate environment.
 //!
-//! A `DeploySource` holds the settings that the user has passed to `cluster.deploy()`.
+//! A preview is the temporary deployment of a branch, beside the production deployment.
 
 use super::programs::{self, Tail};
 use crate::{
@@ -62,24 +61,28 @@ pub async fn run(
     let steps = async {
         let author_and_subject = fetch(source, commit, log).await?;
         let folder =
-            prepare(source, access).map_err(|failure| fault(failure.in_one_line(), false))?;
+            prepare(source, access).map_err(|failure| permanent_fault(failure.in_one_line()))?;
         apply(source, (commit, &author_and_subject), &folder, log).await
     };
     let fault = steps.await.err();
     if fault.is_some() && source.preview.is_some() {
         log("note: a preview gets its variables and secrets from `previews.env`, not production's");
     }
-    clean();
+    remove_work_dir();
     fault
 }
 
-/// Creates the record of a failed attempt. `was_interrupted` means that the commit is not to blame, so
-/// that another attempt may succeed.
-fn fault(reason: String, is_cut_short: bool) -> DeployFault {
-    DeployFault { why: reason, is_cut_short, log: String::new() }
+/// Describes a failed attempt that is not worth repeating with the same commit.
+fn permanent_fault(reason: String) -> DeployFault {
+    DeployFault { why: reason, is_cut_short: false, log: String::new() }
 }
 
-fn clean() {
+/// Describes a failed attempt for which the commit is not to blame, so that a retry may succeed.
+fn transient_fault(reason: String) -> DeployFault {
+    DeployFault { why: reason, is_cut_short: true, log: String::new() }
+}
+
+fn remove_work_dir() {
     // If something stays, `fetch` cannot make the folder, and says so.
     let _ = fs::remove_dir_all(WORK_DIR);
 }
@@ -91,8 +94,11 @@ async fn fetch(
     commit: &str,
     mut log: impl FnMut(&str),
 ) -> Result<String, DeployFault> {
-    clean();
-    fs::create_dir(WORK_DIR).map_err(|e| fault(format!("cannot make {WORK_DIR}: {e}"), true))?;
+    remove_work_dir();
+    fs::create_dir(WORK_DIR)
+        .map_err(|e| transient_fault(format!("cannot make {WORK_DIR}: {e}")))?;
+
+    // This runs our wrapper script `disco-git`, whose `checkout` prints the author and subject.
     let mut git_output = Tail::default();
     let git = programs::run(
         programs::git(source, &["checkout", commit, CHECKOUT_DIR]),
@@ -110,13 +116,13 @@ async fn fetch(
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         Some(Ok(output)) if output.status.code() == Some(UNUSABLE) => {
-            return Err(fault(git_output.0.lines().last().unwrap_or_default().into(), false));
+            return Err(permanent_fault(git_output.0.lines().last().unwrap_or_default().into()));
         }
         Some(Ok(_)) => git_output.in_one_line(),
         Some(Err(error)) => error.to_string(),
         None => format!("it took more than {} minutes", FETCH_MAX.as_secs() / 60),
     };
-    Err(fault(format!("cannot fetch it: {reason}"), true))
+    Err(transient_fault(format!("cannot fetch it: {reason}")))
 }
 
 /// Turns the checked-out commit into a project folder in which `disco apply` can run as an
@@ -133,16 +139,20 @@ fn prepare(source: &DeploySource, access: &Access) -> Result<PathBuf, Failure> {
 
     // `disco apply` expects its credentials in the project folder's `.disco` directory. Write them
     // outside of the checkout, so that no image build can include them, and link to them.
-    let credentials_context =
-        Context::new(&GlobalFlags { dir: Some(WORK_DIR.into()), ..GlobalFlags::default() })?;
-    access.write(&credentials_context)?;
-    let credentials_directory = credentials_context.disco();
-    let dot_disco_link = folder.join(STATE_FOLDER);
-    symlink(credentials_directory, dot_disco_link).map_err(to_failure)?;
+    let credentials_dir = write_credentials(access)?;
+    symlink(credentials_dir, folder.join(STATE_FOLDER)).map_err(to_failure)?;
 
-    // Make the unprivileged user the owner of both the checkout and the credentials.
+    // `WORK_DIR` contains both the checkout and the credentials.
     chown_to_apply_user(Path::new(WORK_DIR)).map_err(to_failure)?;
     Ok(folder)
+}
+
+/// Writes the cluster credentials to `WORK_DIR/.disco`, and returns that directory.
+fn write_credentials(access: &Access) -> Result<PathBuf, Failure> {
+    let work_dir =
+        Context::new(&GlobalFlags { dir: Some(WORK_DIR.into()), ..GlobalFlags::default() })?;
+    access.write(&work_dir)?;
+    Ok(work_dir.disco())
 }
 
 /// Generates a cluster.js, the script that declares a project's services, for a commit that has a
@@ -157,9 +167,10 @@ fn script_for(
     folder: &Path,
 ) -> Result<Option<String>, String> {
     let Some(file) = file_to_import(source, folder)? else {
-        // A preview, the temporary deployment of a branch, gets `public` from the settings for
-        // previews, so that is no conflict.
-        if source.public.is_some() && source.preview.is_none() {
+        // The commit's cluster.js (`ENTRY`) declares the public domain names, so the user must not
+        // also pass one to `cluster.deploy()`. This rule does not apply to previews.
+        let is_preview = source.preview.is_some();
+        if source.public.is_some() && !is_preview {
             return Err(format!(
                 "its {ENTRY} says what is public: take `public` out of cluster.deploy()"
             ));
@@ -312,7 +323,7 @@ async fn apply(
         );
     command.envs(
         script_for(source, commit, folder)
-            .map_err(|reason| fault(reason, false))?
+            .map_err(|reason| permanent_fault(reason))?
             .map(|script| (ENTRY_VARIABLE, script)),
     );
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
@@ -331,13 +342,18 @@ async fn apply(
         });
     let status = applying
         .await
-        .map_err(|spawn_error| fault(format!("cannot run `disco apply`: {spawn_error}"), true))?
+        .map_err(|spawn_error| transient_fault(format!("cannot run `disco apply`: {spawn_error}")))?
         .status;
     match error["message"].as_str() {
         _ if status.success() => Ok(()),
         Some(reason) => {
-            Err(fault(reason.into(), PASSING.iter().any(|code| error["code"] == *code)))
+            let is_transient = PASSING.iter().any(|code| error["code"] == *code);
+            Err(if is_transient {
+                transient_fault(reason.into())
+            } else {
+                permanent_fault(reason.into())
+            })
         }
-        None => Err(fault(format!("`disco apply` failed with {status}"), true)),
+        None => Err(transient_fault(format!("`disco apply` failed with {status}"))),
     }
 }

@@ -1,8 +1,7 @@
-//! `disco deploy`: shows which commit a project runs, tries one again, pins one, or follows the
-//! branch again.
+//! `disco deploy`: shows and controls the automatic deploys of a project from git.
 //!
-//! A cluster can deploy a project from git by itself. A task in the cluster, the deploy task, polls
-//! the repository and deploys each new commit. This command reads and steers its state.
+//! A task in the cluster, the deploy task, polls the repository and deploys each new commit, unless
+//! the user has pinned one. Other branches can get previews: temporary projects of their own.
 
 use super::{
     failure_log,
@@ -49,8 +48,7 @@ pub async fn run(
 ) -> Result<Exit, Failure> {
     let (project, mut deploy) = find(&mut session).await?;
 
-    // Remember which commit this command asks for, to notice if another request replaces it. There
-    // is none if the project just follows its branch.
+    // Remember which commit this command asks for, to notice if another request replaces it.
     let mut requested_commit = None;
     if let Some(request) = request {
         let pinned = if deploy.is_pinned { deploy.wanted.clone() } else { None };
@@ -58,8 +56,13 @@ pub async fn run(
             DeployRequest::Retry => Step::Retry(v1::Done {}),
             DeployRequest::Unpin => Step::Unpin(v1::Done {}),
             DeployRequest::Pin(commit) => Step::Pin(
-                whole_id(&mut session.client, &project, deploy, &commit.to_ascii_lowercase())
-                    .await?,
+                expand_commit_id(
+                    &mut session.client,
+                    &project,
+                    deploy,
+                    &commit.to_ascii_lowercase(),
+                )
+                .await?,
             ),
         };
         requested_commit = match &step {
@@ -85,6 +88,7 @@ pub async fn run(
         session.out.data(to_text(&project, &deploy, previews))?;
     }
 
+    // The requested commit must be deployed by now, or still be the one that the cluster wants.
     if let Some(commit) = &requested_commit
         && deploy.deployed != requested_commit
         && deploy.wanted != requested_commit
@@ -92,7 +96,8 @@ pub async fn run(
         return Err(Failure::negative(format!("commit {commit:.12} was not deployed"))
             .because("another deploy request replaced it"));
     }
-    Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && deploy.is_watched {
+    let is_deploy_task_running = deploy.is_watched;
+    Ok(if deploy.failed.is_none() && deploy.git_error.is_none() && is_deploy_task_running {
         Exit::Done
     } else {
         Exit::No
@@ -173,7 +178,7 @@ pub async fn logs_of_failed(client: &mut Client, status: &v1::Status) -> String 
 ///
 /// # Errors
 /// The prefix has fewer than four characters, or does not match exactly one commit.
-async fn whole_id(
+async fn expand_commit_id(
     client: &mut Client,
     project: &ProjectName,
     deploy: v1::Deploy,
@@ -233,8 +238,11 @@ pub async fn until_settled(
     }
 }
 
+/// Builds the output of `disco deploy --json`. `wanted` is the commit that should run, and
+/// `watched` says whether the deploy task is running.
 fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
-    let failed = deploy
+    // `deploy.failed` is the id of the commit that has failed, and `deploy.fault` says why.
+    let failure = deploy
         .fault
         .as_ref()
         .map(|fault| json!({ "commit": deploy.failed, "why": fault.why, "log": fault.log }));
@@ -245,7 +253,7 @@ fn to_json(project: &ProjectName, deploy: &v1::Deploy) -> Value {
     json!({
         "tag": deploy.tag, "preview_of": deploy.preview_of, "previews": previews.collect::<Vec<_>>(),
         "project": project.name(), "git": deploy.git, "branch": Some(&deploy.branch).filter(|name| !name.is_empty()),
-        "newest": deploy.head, "wanted": deploy.wanted, "building": deploy.building, "deployed": deploy.deployed, "failed": failed,
+        "newest": deploy.head, "wanted": deploy.wanted, "building": deploy.building, "deployed": deploy.deployed, "failed": failure,
         "pinned": deploy.is_pinned, "pinned_version": deploy.pinned_version, "git_error": deploy.git_error, "watched": deploy.is_watched,
     })
 }
@@ -264,8 +272,9 @@ async fn preview_rows(session: &mut ClusterSession, deploy: &v1::Deploy) -> Vec<
             continue;
         };
 
-        // Ignore errors, because a deploy certificate may read only its own project.
-        let state = match read(&mut session.client, &project, true).await {
+        // Ignore errors, because the user's certificate may be limited to the main project. A
+        // preview also counts as deploying while it waits for the next poll of the repository.
+        let state = match read(&mut session.client, &project, /* stale */ true).await {
             Ok(preview) if preview.building.is_some() || preview.awaits_poll => " (deploying)",
             Ok(preview) if preview.failed.is_some() => " (failed)",
             Ok(preview) if preview.is_pinned => " (pinned)",

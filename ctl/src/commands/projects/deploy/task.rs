@@ -1,12 +1,8 @@
 //! `disco __follow`: polls a project's git repository, and deploys its new commits. To save memory,
 //! it exits when it is idle. A small parent process (wait.rs) starts it again when there is work.
 //!
-//! The cluster keeps a record of the project's deploys: the newest commit, the running attempt to
-//! deploy it, and the last failure. This process reports each step to that record, and remembers
-//! nothing else. So on any trouble with the cluster it just fails, and the node restarts the parent
-//! with fresh settings and credentials.
-//!
-//! Usually a poll runs git only when a commit is new, after a webhook call, and after a failure.
+//! This process reports each step to the cluster, which keeps a record of the project's deploys:
+//! the newest commit, the deploy attempt that is under way, and the last failure.
 
 use super::{
     attempt,
@@ -168,6 +164,7 @@ fn at_home() -> GlobalFlags {
 ///
 /// # Errors
 /// The parent process did not start this command, or the cluster does not answer or refuses it.
+/// No state is lost then, and the node restarts the parent with fresh settings and credentials.
 pub fn run() -> Result<Infallible, Failure> {
     // Return the memory that was needed only for startup to the kernel.
     syscall::give_back_memory();
@@ -175,8 +172,9 @@ pub fn run() -> Result<Infallible, Failure> {
     let arguments = ChildArguments::of_arguments(&command_line).ok_or_else(not_a_deploy_service)?;
     let repository = read_deploy_settings()?.source;
 
-    // Most scheduled polls find nothing new. If the branches still point to the commits that the
-    // previous process saved, exit without running git or contacting the cluster.
+    // Most scheduled polls find nothing new. So first ask the git server, with a single request,
+    // whether the branches still point to the commits that the previous process saved. If so, exit
+    // without running git or contacting the cluster.
     let mut has_probably_changed = false;
     if arguments.is_timer_wakeup
         && arguments.last_poll == PollOutcome::Succeeded
@@ -205,8 +203,8 @@ fn read_saved_commits() -> Option<Found> {
 /// Polls the repository and deploys its commits until nothing is left to do. Returns the result of
 /// the last poll, or `PollOutcome::NotPolled` if there was none.
 ///
-/// `arguments` says when the first poll is due. `expects_news` means that the repository has probably
-/// changed, so that the next poll skips the quick check and runs git.
+/// `arguments` says when the first poll is due. `expects_news` means that the repository has
+/// probably changed, so that the next poll skips the quick check and runs git.
 async fn until_idle(
     source: DeploySource,
     spawner: &Spawner,
@@ -247,31 +245,13 @@ async fn until_idle(
         // Return when idle, and save the known commits for the next process.
         let is_idle = !expects_news && !follower.has_work();
         if is_idle && webhook.is_idle() {
-            // Ignore errors: without the file, the next process just asks the cluster.
-            let reported_commits = Found::reported(&follower.record);
-            let _ = fs::write(
-                SAVED_COMMITS_FILE,
-                serde_json::to_vec(&reported_commits).unwrap_or_default(),
-            );
+            save_commits(&follower.record);
             return Ok(last_poll.map_or(PollOutcome::NotPolled, |_| follower.last_poll_outcome));
         }
 
-        // Wait for the running attempt to finish, for the timer, or for the webhook.
-        let timer = async {
-            let next_check =
-                if is_idle { Instant::now() + CALLER_WAIT } else { last_state_check + LOOK_EVERY };
-            Timer::at(next_check.min(next_poll)).await;
-            Woken::Time
-        };
-        let webhook_call = async {
-            webhook.called().await;
-            Woken::Webhook
-        };
-        let attempt_end = async {
-            let Some(running) = &mut follower.running else { return pending().await };
-            Woken::Ended((&mut running.work).await)
-        };
-        match attempt_end.or(timer).or(webhook_call).await {
+        let next_check =
+            if is_idle { Instant::now() + CALLER_WAIT } else { last_state_check + LOOK_EVERY };
+        match next_event(follower.running.as_mut(), &webhook, next_check.min(next_poll)).await {
             Woken::Time if last_state_check.elapsed() < LOOK_EVERY => {}
             Woken::Time => {
                 follower.look().await?;
@@ -294,6 +274,31 @@ async fn until_idle(
             }
         }
     }
+}
+
+/// Waits until the `running` attempt ends, the `deadline` passes, or the webhook is called.
+async fn next_event(running: Option<&mut Running>, webhook: &Webhook, deadline: Instant) -> Woken {
+    let timer = async {
+        Timer::at(deadline).await;
+        Woken::Time
+    };
+    let webhook_call = async {
+        webhook.called().await;
+        Woken::Webhook
+    };
+    let attempt_end = async {
+        let Some(running) = running else { return pending().await };
+        Woken::Ended((&mut running.work).await)
+    };
+    attempt_end.or(timer).or(webhook_call).await
+}
+
+/// Saves the commits that `record` has, for the next process. Errors are ignored: without the file,
+/// that process just asks the cluster.
+fn save_commits(record: &v1::Deploy) {
+    let reported_commits = Found::reported(record);
+    let _ =
+        fs::write(SAVED_COMMITS_FILE, serde_json::to_vec(&reported_commits).unwrap_or_default());
 }
 
 /// Prints the last log line of an attempt, such as `commit 1a2b… is deployed`. Other commands find
@@ -329,9 +334,9 @@ impl Follower {
         read(&mut self.session.client, &self.source.project(), true).await.ok()
     }
 
-    /// Updates `self.record` if the cluster's record of the deploy has changed. To spare the leader,
-    /// this first reads a node's local copy, and asks the leader only if that differs or cannot be
-    /// read.
+    /// Updates `self.record` if the cluster's record of the deploy has changed. To spare the
+    /// leader, this first reads a node's local copy, and asks the leader only if that differs or
+    /// cannot be read.
     async fn look(&mut self) -> Result<(), Failure> {
         let local_state = self.stale().await;
         if local_state.is_some_and(|local_state| local_state == self.record) {
@@ -448,10 +453,8 @@ impl Follower {
             return Ok(());
         }
 
-        // The cluster accepts commit times only once all of it has been upgraded to a release that
-        // knows them.
-        let allow_stale = true;
-        let status = self.session.client.status(allow_stale).await.context(CANNOT)?;
+        // `kinds_allowed` is the cluster's feature level. Commit times came with `ENVIRONMENTS`.
+        let status = self.session.client.status(/* stale */ true).await.context(CANNOT)?;
         let cluster_accepts_commit_times = status.kinds_allowed >= kinds::ENVIRONMENTS;
         if cluster_accepts_commit_times {
             let times = programs::commit_times(&self.source, &new_commits).await;
@@ -484,12 +487,13 @@ impl Follower {
         let status = self.session.client.status(allow_stale).await.context(CANNOT)?;
         self.session.remember(&status).await;
 
-        // Register the attempt with the cluster, which assigns its id, and reload `self.record`.
-        // Give up if another request, such as a user's choice of another commit, has superseded the
-        // attempt before or just after its registration.
+        // Register the attempt with the cluster, which assigns its id. The cluster declines if it
+        // wants another commit by now.
         let Some(attempt) = self.report(Step::Begin(commit.clone())).await? else {
             return Ok(());
         };
+
+        // `report` has also reloaded the record, which may show that the attempt is cancelled.
         if attempt != self.record.attempt {
             return Ok(());
         }
@@ -533,6 +537,7 @@ impl Follower {
         // the commit has failed and no further attempt is planned, tell the user how to retry.
         self.report(Step::End(v1::DeployEnd { attempt, fault })).await?;
         let has_failed = self.record.failed == Some(commit);
+        // `building` is the commit that the cluster is still trying to deploy.
         let has_further_attempt = self.record.building.is_some();
         if has_failed && !has_further_attempt {
             self.session.out.say(

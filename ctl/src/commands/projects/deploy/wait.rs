@@ -28,8 +28,7 @@ use std::{
 /// Without signals, the child asks the cluster this often.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Sleeps and runs the child process in turn, forever. Between runs, it keeps the result of the
-/// last poll of the git repository and the time of the next one.
+/// Loops forever: sleeps until there may be work, and then runs the child process.
 ///
 /// Call this before starting any thread, because an existing thread would not block the signal.
 ///
@@ -60,7 +59,8 @@ pub fn run() -> Result<Infallible, Failure> {
         let arguments = ChildArguments {
             poll_in: next_poll.saturating_duration_since(Instant::now()),
             last_poll,
-            // If this is set, no request can be waiting, so the child may skip asking the cluster.
+            // A user's request would have ended the sleep with a signal. So after a timeout, the
+            // child need not ask the cluster for requests.
             is_timer_wakeup: timed_out && node_sends_signals,
         };
         let status = run_child(arguments, webhook.as_ref()).map_err(to_failure)?;
