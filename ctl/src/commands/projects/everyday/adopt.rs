@@ -41,7 +41,7 @@ use std::{
 /// # Errors
 /// The project has data in a bind mount of its previous folder, and the user does not agree to
 /// leave it behind.
-pub(super) async fn project(
+pub(super) async fn existing_project(
     home: &Path,
     context: &Context,
     out: Out,
@@ -56,11 +56,11 @@ pub(super) async fn project(
         return Ok(());
     }
 
-    // Ask before leaving data behind in a bind mount of the previous folder. `on_node` maps each
-    // relative path, like `./data`, to the absolute path that the node has mounted so far.
+    // Ask before leaving data behind in a bind mount of the previous folder, like `./data`.
     let stored_modules =
         BTreeMap::from_iter(fetch::read(&mut session, project, None).await?.modules);
-    for (path, old_path) in FileList::from_modules(&stored_modules).on_node {
+    let relative_to_absolute_paths = FileList::from_modules(&stored_modules).on_node;
+    for (path, old_path) in relative_to_absolute_paths {
         let new_path = plain_path(&context.folder.join(&path));
         if !has_data(Path::new(&old_path)) || has_data(&new_path) {
             continue;
@@ -83,8 +83,8 @@ pub(super) async fn project(
         }
     }
 
-    // Download the stored cluster.js only if the previous folder had one as a real file
-    // (`has_own_script`), and this folder has none (`are_there`).
+    // If `disco up` had written a cluster.js into the previous folder, download it, unless this
+    // folder has one already.
     if wants_script && has_own_script(&stored_modules) && !Modules::are_there(context) {
         fetch::write_missing(&mut session, project, context).await?;
     }

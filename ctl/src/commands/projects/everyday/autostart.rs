@@ -27,13 +27,14 @@ pub async fn run(
     spawner: &Spawner,
     choice: Autostart,
 ) -> Result<Exit, Failure> {
+    // If the project runs on the machine's shared node, work in that node's folder.
     let context = Context::new(global)?.of_cluster();
     let unit = unit_of(&context).ok_or_else(|| {
         Failure::negative("this folder has no node on this machine")
             .hint("`disco up` starts one; the nodes of servers start at boot anyway")
     })?;
     match choice {
-        Autostart::Now => _ = prepare::start(context, out, spawner, false).await?,
+        Autostart::Now => _ = prepare::start(context, out, spawner, /* yes */ false).await?,
         Autostart::Off => {
             remove(&unit)?;
             out.say("the node no longer starts at boot");
@@ -80,6 +81,7 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
         program,
         "--dir".into(),
         context.folder.clone(),
+        // The path of the node's daemon.
         "--discod".into(),
         context.discod()?,
         "autostart".into(),
@@ -93,13 +95,23 @@ fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
 
     // systemd would expand `%` and `$`.
     let exec_start = quoted.replace('%', "%%").replace('$', "$$");
+    let target = if is_root { "multi-user" } else { "default" };
     let text = format!(
-        "[Unit]\nDescription=Disco's local \
-         node\nWants=network-online.target\nAfter=network-online.target \
-         remote-fs.target\n\n[Service]\nType=oneshot\nRemainAfterExit=yes\nDelegate=yes\
-         \nTasksMax=infinity\nLimitNOFILE=1048576\nExecStart={exec_start}\n\n[Install]\nWantedBy={}.\
-         target\n",
-        if is_root { "multi-user" } else { "default" }
+        "[Unit]\n\
+         Description=Disco's local node\n\
+         Wants=network-online.target\n\
+         After=network-online.target remote-fs.target\n\
+         \n\
+         [Service]\n\
+         Type=oneshot\n\
+         RemainAfterExit=yes\n\
+         Delegate=yes\n\
+         TasksMax=infinity\n\
+         LimitNOFILE=1048576\n\
+         ExecStart={exec_start}\n\
+         \n\
+         [Install]\n\
+         WantedBy={target}.target\n"
     );
 
     let result = unit

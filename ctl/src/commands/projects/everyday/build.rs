@@ -2,7 +2,10 @@
 
 use super::prepare;
 use crate::{
-    args::{GlobalFlags, table::BuildArgs},
+    args::{
+        GlobalFlags,
+        table::{BuildArgs, ComposeFiles},
+    },
     commands::projects::apply::Planner,
     folder::{
         context::Context,
@@ -24,6 +27,7 @@ pub async fn run(
     spawner: &Spawner,
     args: BuildArgs,
 ) -> Result<Exit, Failure> {
+    // Read the names of the folder's services. Naming a service also enables its Compose profile.
     let mut global = global.clone();
     global.compose.adjustments.named.clone_from(&args.services);
     let project_files = Modules::outline(&Context::new(&global)?)?;
@@ -35,7 +39,8 @@ pub async fn run(
         out.say("no service has `build`");
         return Ok(Exit::Done);
     }
-    let cluster = prepare::cluster(&global, out, spawner, Default::default(), args.yes).await?;
+    let cluster =
+        prepare::cluster(&global, out, spawner, ComposeFiles::default(), args.yes).await?;
     remember_build_arguments(&global, &project_files, &names, &args)?;
 
     // Images are built and uploaded while a deployment is planned. So plan one, but never apply it.

@@ -8,9 +8,11 @@ use crate::{
     terminal::{
         message::{Exit, Failure, FailureContext as _},
         names::shown,
+        out::Out,
         prompt::ask,
     },
 };
+use disco_model::projects::project::ProjectName;
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::time::Duration;
 
@@ -62,49 +64,12 @@ pub async fn run(
     let (trashed, retained): (Vec<_>, Vec<_>) =
         status.volumes.iter().filter(is_concerned).partition(goes_to_trash);
 
-    // Collect the reasons to ask before removing anything.
-    let non_compose_services = status
-        .services
-        .iter()
-        .filter(|service| !folder_modules.is_of_stack(&project, service))
-        .map(|service| shown(&service.name));
-    let mut risks: Vec<String> = non_compose_services
-        .map(|name| format!("{name} does not come from a Compose file of this folder"))
-        .collect();
-    for service in status
-        .services
-        .iter()
-        .filter(|service| !service.own_data.is_empty() && !service.tasks.is_empty())
-    {
-        risks.push(format!(
-            "what {} has written to {} is LOST; `disco stop` keeps it",
-            shown(&service.name),
-            service.own_data.join(" and ")
-        ));
-    }
-    risks.extend(trashed.iter().map(|volume| {
-        format!(
-            "{} goes into the trash: its data is deleted after 7 days{}",
-            volumes::describe_for_prompt(volume, &status),
-            volumes::fate_of_backups(volume)
-        )
-    }));
+    let risks = risks_of_removal(&status, &project, &folder_modules, &trashed);
     if !trashed.is_empty() {
         crate::commands::projects::from_docker::warn_of_older_data(&mut session).await;
     }
 
-    risks.iter().for_each(|doubt| out.say(doubt));
-    let question = if must_ask && !names.is_empty() {
-        let names = shown(&names.join(", "));
-        Some(format!("This takes {names} offline on the cluster `{}`. Continue?", status.cluster))
-    } else {
-        (!risks.is_empty()).then(|| format!("Remove from cluster `{}`?", status.cluster))
-    };
-    if let Some(question) = question
-        && !ask(out, yes, &question).await?
-    {
-        return Err(Failure::negative("nothing was removed"));
-    }
+    confirm_removal(out, &status, &names, &risks, yes, must_ask).await?;
 
     let mut writes = selection::timeout_writes(&status, timeout)?;
     writes.extend(selection::writes(&names, Change::ServicesRemove));
@@ -123,7 +88,74 @@ pub async fn run(
     })
     .await?;
 
-    // Say what was removed, and what has become of each volume.
+    report_removed(out, &names, &trashed);
+    report_retained(out, &status, retained, with_volumes);
+    session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")
+}
+
+/// Returns the reasons to ask before removing the services in `status` and the `trashed` volumes.
+fn risks_of_removal(
+    status: &v1::Status,
+    project: &ProjectName,
+    folder_modules: &Modules,
+    trashed: &[&v1::Volume],
+) -> Vec<String> {
+    let non_compose_services = status
+        .services
+        .iter()
+        .filter(|service| !folder_modules.is_of_stack(project, service))
+        .map(|service| shown(&service.name));
+    let mut risks: Vec<String> = non_compose_services
+        .map(|name| format!("{name} does not come from a Compose file of this folder"))
+        .collect();
+    for service in status
+        .services
+        .iter()
+        .filter(|service| !service.own_data.is_empty() && !service.tasks.is_empty())
+    {
+        risks.push(format!(
+            "what {} has written to {} is LOST; `disco stop` keeps it",
+            shown(&service.name),
+            service.own_data.join(" and ")
+        ));
+    }
+    risks.extend(trashed.iter().map(|volume| {
+        format!(
+            "{} goes into the trash: its data is deleted after 7 days{}",
+            volumes::describe_for_prompt(volume, status),
+            volumes::fate_of_backups(volume)
+        )
+    }));
+    risks
+}
+
+/// Prints the `risks` of removing the services `names`, and asks the user if there are any. With
+/// `must_ask`, asks before removing any service. Fails if the user declines.
+async fn confirm_removal(
+    out: Out,
+    status: &v1::Status,
+    names: &[String],
+    risks: &[String],
+    yes: bool,
+    must_ask: bool,
+) -> Result<(), Failure> {
+    risks.iter().for_each(|risk| out.say(risk));
+    let question = if must_ask && !names.is_empty() {
+        let names = shown(&names.join(", "));
+        Some(format!("This takes {names} offline on the cluster `{}`. Continue?", status.cluster))
+    } else {
+        (!risks.is_empty()).then(|| format!("Remove from cluster `{}`?", status.cluster))
+    };
+    if let Some(question) = question
+        && !ask(out, yes, &question).await?
+    {
+        return Err(Failure::negative("nothing was removed"));
+    }
+    Ok(())
+}
+
+/// Says which services were removed, and how to bring the `trashed` volumes back.
+fn report_removed(out: Out, names: &[String], trashed: &[&v1::Volume]) {
     if !names.is_empty() {
         out.say(format!(
             "removed {}, including any files outside of volumes",
@@ -137,6 +169,10 @@ pub async fn run(
             volumes::numbered(volume)
         ));
     }
+}
+
+/// Says where each of the `retained` volumes stays. `with_volumes` is `-v`.
+fn report_retained(out: Out, status: &v1::Status, retained: Vec<&v1::Volume>, with_volumes: bool) {
     for volume in retained.into_iter().filter(|volume| !volume.name.starts_with('/')) {
         let advice = if with_volumes {
             format!("; `disco volume rm {}` puts it into the trash", volume.name)
@@ -146,10 +182,9 @@ pub async fn run(
         out.say(format!(
             "volume {} stays on {}{advice}",
             volume.name,
-            volumes::place_of(volume, &status)
+            volumes::place_of(volume, status)
         ));
     }
-    session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")
 }
 
 /// Runs `disco rm`: after a confirmation, removes those of the selected services that are stopped

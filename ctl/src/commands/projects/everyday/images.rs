@@ -30,8 +30,8 @@ pub fn follow_flags(
     status: &v1::Status,
     out: Out,
 ) {
-    // A service with both `build` and `image` may use the image that is published in a registry.
-    // With `--build`, none does, and the builder runs even if no source file has changed.
+    // `--build` builds every service that has `build`, even if no source file has changed or a
+    // registry has its image.
     if args.rebuilds {
         draft.scope.registry_images.clear();
         draft.requested_build = Some(BuildFlags::default());
@@ -43,8 +43,8 @@ pub fn follow_flags(
     let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
-            // The policy for `ALL_IMAGES` overrides those for single images. Services that are
-            // built are still not pulled, unlike in Compose, so warn about them.
+            // Drop the policies for single images. Unlike Compose, Disco does not pull the image of
+            // a service that it builds, so warn about those services.
             draft.scope.pull_policies = [(ALL_IMAGES.into(), PullPolicy::Always)].into();
             return warn_of_builds(draft, out);
         }
@@ -53,8 +53,7 @@ pub fn follow_flags(
     };
     draft.scope.pull_policies.insert(ALL_IMAGES.into(), policy);
 
-    // A cluster with an older release ignores pull policies. `keeps_images` gives a similar result
-    // there: a tag that a service already runs is not looked up in the registry again.
+    // An older cluster ignores pull policies, so also tell it to keep the images that already run.
     draft.scope.keeps_images = true;
 }
 

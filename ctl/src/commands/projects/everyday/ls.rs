@@ -43,6 +43,8 @@ pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
             exit = Exit::No;
             Vec::new()
         });
+
+        // Several project folders may share one node. Show the folder that owns each project.
         let owners = Machine { folder: cluster.folder.clone() }.owners();
         for service in &services {
             let owner = owners.get(ProjectName::from_full_name(&service.name).name());
@@ -90,9 +92,8 @@ async fn services_here(
 
     // An installed node may be part of a cluster of several machines, so keep only its own tasks.
     if is_installed {
-        // An empty node id means the node that answers.
-        let (node_id, containers_after) = ("", None);
-        let node = client.machine(node_id, containers_after).await.context(CANNOT)?.node;
+        // Ask the node for its own id. An empty id in the request means the node that answers.
+        let node = client.machine("", None).await.context(CANNOT)?.node;
         for service in &mut services {
             service.tasks.retain(|task| task.node == node);
         }

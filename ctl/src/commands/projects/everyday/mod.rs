@@ -107,10 +107,9 @@ pub fn before_first_up(
     }
 
     // Refuse if `-p` names a project that another folder runs on the shared node.
-
     if let Some(name) = &global.compose.name
-        && let Some(owner) =
-            Machine::of_user().ok().and_then(|machine| machine.owners().remove(name))
+        && let Ok(machine) = Machine::of_user()
+        && let Some(owner) = machine.owners().get(name)
     {
         let failure =
             Failure::negative(format!("project `{name}` belongs to {}", owner.folder.display()));
@@ -123,7 +122,9 @@ pub fn before_first_up(
     // A name that this folder does not declare may belong to a running container of another folder.
     let modules = Modules::collect(&context)?;
     for name in search::names_in(command) {
-        if !modules.stack_services.contains_key(&modules.service(name)?) {
+        let service = modules.service(name)?;
+        let is_in_compose_file = modules.stack_services.contains_key(&service);
+        if !is_in_compose_file {
             return Err(modules.no_service(name));
         }
     }
@@ -141,20 +142,23 @@ pub fn before_first_up(
     Ok(Some(Exit::Done))
 }
 
+/// Returns whether `--project`, the Compose settings or the folder's cluster.js select a project.
+fn selects_project(context: &Context) -> bool {
+    context.project.is_some() || context.call.project.is_some() || Modules::are_there(context)
+}
+
 /// Runs one of the commands that mirror Docker Compose, such as `down`, `ps` or `restart`, on an
 /// existing cluster.
 pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Result<Exit, Failure> {
-    // A folder without cluster.js defaults to the cluster's first project, which is not what its
-    // Compose file describes. Refuse to stop that whole project.
+    // If nothing selects a project, a command acts on the one that has created the cluster. That
+    // project does not belong to this folder, so refuse to stop all of its services.
     if let EverydayCommand::Down { services, .. }
     | EverydayCommand::Rm { services, .. }
     | EverydayCommand::Kill { services, .. }
     | EverydayCommand::Stop { services, .. }
     | EverydayCommand::Restart { services, .. } = &command
         && services.is_empty()
-        && session.context.project.is_none()
-        && session.context.call.project.is_none()
-        && !Modules::are_there(&session.context)
+        && !selects_project(&session.context)
     {
         return Err(Failure::negative(
             "this folder has no cluster.js, so it has no services of its own",

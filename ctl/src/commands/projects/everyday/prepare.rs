@@ -33,8 +33,9 @@ use crate::{
         prompt::ask,
     },
 };
+use disco_model::projects::project::ProjectName;
 use proto::{Spawner, v1};
-use std::{fs, io::IsTerminal as _, time::Duration};
+use std::{fs, io::IsTerminal as _, path::Path, time::Duration};
 
 /// A folder's cluster after [`cluster`] or [`start`] has made sure that it runs.
 #[derive(Default)]
@@ -90,25 +91,11 @@ pub async fn cluster(
             .hint("run `disco connect` first, or leave it out for this machine's node"));
     }
 
-    // The folder runs on the shared node. Find its Compose file.
+    // The folder runs on the shared node. Validate its files before creating anything.
     let mut flags_with_files = global.clone();
     flags_with_files.compose.add(&compose_files);
     let requested = Context::new(&flags_with_files)?;
-    if requested.call.directory.is_none() && !Modules::are_there(&requested) {
-        // Pass the file as a flag, so that an error in it is reported.
-        flags_with_files
-            .compose
-            .files
-            .push(default_file(&requested.folder).ok_or_else(|| no_file(&requested.folder))?);
-        Context::new(&flags_with_files)?;
-    }
-
-    // Validate the files before creating anything.
-    if requested.node.is_some() {
-        Modules::outline(&requested)?;
-    } else {
-        Modules::collect(&requested)?;
-    }
+    validate_files(&requested, &mut flags_with_files)?;
     local::check_containers()?;
 
     let machine = Machine::of_user()?;
@@ -119,35 +106,7 @@ pub async fn cluster(
     if let Some(Owner { directory, .. }) = machine.owners().get(project.name())
         && Context::new(&flags_with_files).is_ok_and(|current| current.node.is_none())
     {
-        let ownership = format!("project `{project}` belongs to {}", directory.display());
-
-        // `--yes` does not answer this: its user has agreed to changes of this folder's services
-        // only.
-        if !std::io::stdin().is_terminal()
-            || !ask(
-                out,
-                false,
-                &format!("The {ownership}. Take it over, with its services and volumes?"),
-            )
-            .await?
-        {
-            if context.is_local_run {
-                return Err(Failure::negative(format!("nothing was changed: the {ownership}"))
-                    .hint("use `disco --local -p NAME …`; on a terminal, you can take it over"));
-            }
-            let name_setting = if Modules::are_there(&context) {
-                "`project` in cluster.js"
-            } else {
-                "`name:` in the Compose file"
-            };
-            let advice = format!(
-                "give this project another name: {name_setting}, or -p NAME; on a terminal, you \
-                 can take it over"
-            );
-            return Err(
-                Failure::negative(format!("nothing was changed: the {ownership}")).hint(advice)
-            );
-        }
+        confirm_take_over(&context, out, &project, directory).await?;
     }
 
     // If the machine already has a node, the project may exist there with data.
@@ -158,8 +117,15 @@ pub async fn cluster(
         // Only a restore leaves a project without a folder.
         let is_restored = !machine.owners().contains_key(project.name());
         let wants_script = is_restored && !global.compose.has_file_or_name_flags();
-        adopt::project(&node_context.folder, &requested, out, spawner, &project, wants_script)
-            .await?;
+        adopt::existing_project(
+            &node_context.folder,
+            &requested,
+            out,
+            spawner,
+            &project,
+            wants_script,
+        )
+        .await?;
     }
 
     write_script(
@@ -176,15 +142,7 @@ pub async fn cluster(
     machine.claim(project.name(), &owner)?;
 
     if node_context.cluster()?.is_none() {
-        if compact::is_on() {
-            out.say("one node runs all your Compose folders; the last `disco destroy` removes it");
-        } else {
-            out.say(format!(
-                "a node starts in {}, for all your Compose folders; `disco destroy` in the last \
-                 one removes it",
-                machine.folder.display()
-            ));
-        }
+        announce_shared_node(out, &machine);
     }
 
     let is_new = match is_new {
@@ -192,6 +150,73 @@ pub async fn cluster(
         None => start(node_context, out, spawner, yes).await?.is_new,
     };
     Ok(Prepared { is_new, client: None })
+}
+
+/// Fails if the `requested` folder has no project files, or invalid ones. If no file is selected,
+/// adds the folder's default Compose file to `flags`.
+fn validate_files(requested: &Context, flags: &mut GlobalFlags) -> Result<(), Failure> {
+    if requested.call.directory.is_none() && !Modules::are_there(requested) {
+        // Pass the file as a flag, so that an error in it is reported.
+        flags
+            .compose
+            .files
+            .push(default_file(&requested.folder).ok_or_else(|| no_file(&requested.folder))?);
+        Context::new(flags)?;
+    }
+
+    if requested.node.is_some() {
+        Modules::outline(requested)?;
+    } else {
+        Modules::collect(requested)?;
+    }
+    Ok(())
+}
+
+/// Asks whether this folder should take `project` over from the folder `owner`. Fails if the user
+/// declines, or cannot be asked.
+async fn confirm_take_over(
+    context: &Context,
+    out: Out,
+    project: &ProjectName,
+    owner: &Path,
+) -> Result<(), Failure> {
+    let ownership = format!("project `{project}` belongs to {}", owner.display());
+
+    // `--yes` does not answer this: its user has agreed to changes of this folder's services only.
+    if std::io::stdin().is_terminal() {
+        let question = format!("The {ownership}. Take it over, with its services and volumes?");
+        if ask(out, false, &question).await? {
+            return Ok(());
+        }
+    }
+
+    if context.is_local_run {
+        return Err(Failure::negative(format!("nothing was changed: the {ownership}"))
+            .hint("use `disco --local -p NAME …`; on a terminal, you can take it over"));
+    }
+    let name_setting = if Modules::are_there(context) {
+        "`project` in cluster.js"
+    } else {
+        "`name:` in the Compose file"
+    };
+    let advice = format!(
+        "give this project another name: {name_setting}, or -p NAME; on a terminal, you \
+         can take it over"
+    );
+    Err(Failure::negative(format!("nothing was changed: the {ownership}")).hint(advice))
+}
+
+/// Tells the user that this machine's shared node is about to be created, and how to remove it.
+fn announce_shared_node(out: Out, machine: &Machine) {
+    if compact::is_on() {
+        out.say("one node runs all your Compose folders; the last `disco destroy` removes it");
+    } else {
+        out.say(format!(
+            "a node starts in {}, for all your Compose folders; `disco destroy` in the last \
+                 one removes it",
+            machine.folder.display()
+        ));
+    }
 }
 
 /// Returns the context for the folder of this machine's shared node, which runs all of the user's
@@ -314,23 +339,20 @@ pub async fn start(
     if Modules::are_there(&context) {
         bootstrap::modules(&context)?;
     }
-    // The folder records a digest after each deploy. That counts only while the folder also has the
-    // record of which cluster it belongs to (`context.cluster()`).
+
+    // Ignore the digest of the last deploy if the folder no longer has a cluster.
     let last_deployed_digest = context.pushed()?;
     let has_never_deployed = last_deployed_digest.is_none() || context.cluster()?.is_none();
-    // `Project` manages the cluster's machines through a provider, such as `local` or `aws`. It
-    // takes a function with which to look that provider up.
-    let find_provider_by_name = site_of;
-    let mut project = Project::open(context, out, spawner, find_provider_by_name)?;
+
+    // `Project` manages the cluster's machines through a provider, which `site_of` looks up.
+    let mut project = Project::open(context, out, spawner, site_of)?;
     project.consent = ConsentFlags { yes, take_over: None };
 
-    // Create the cluster if nothing was ever deployed. But a folder can also have a used cluster
-    // without having deployed: by taking it over from another folder, or by restoring a backup.
+    // A cluster that comes from another folder or from a backup must not be created anew.
     if has_never_deployed && !project.has_taken_over() && !project.is_restored() {
         // Run client.js to create the machines. It may instead find an existing cluster and take it
         // over, which then is not new.
-        let also_deploys = false;
-        let project = bootstrap::run_scripts(project, also_deploys).await?;
+        let project = bootstrap::run_scripts(project, /* deploy */ false).await?;
         return Ok(Prepared { is_new: !project.has_taken_over(), client: None });
     }
 
@@ -351,12 +373,12 @@ enum ClusterState {
 }
 
 /// Finds out whether the folder's cluster needs a bootstrap, which creates its machines or starts
-/// them again.
+/// them again. `Usable` means that a bootstrap is not needed, or would not help. It carries a
+/// client only if the cluster has answered.
 async fn examine(context: &Context, spawner: &Spawner) -> Result<ClusterState, Failure> {
     use ClusterState::{NeedsBootstrap, Usable};
 
-    // A bootstrap needs client.js, the script that describes the machines to create. It also does
-    // not apply if `--socket` points the command at the control socket of an existing node.
+    // There is nothing to bootstrap if `--socket` selects an existing node, or without client.js.
     if context.socket.is_some() || !Script::is_there(context) {
         return Ok(Usable(None));
     }

@@ -1,5 +1,5 @@
-//! `disco pull`: looks up the tags of services, and lets the cluster remember them. As with Compose,
-//! nothing restarts before the next `up`.
+//! `disco pull`: finds out to which digest each service's image tag points now, and stores these
+//! digests in the cluster. As with Compose, nothing restarts before the next `up`.
 
 use super::{images, prepare};
 use crate::{
@@ -86,7 +86,25 @@ pub async fn run(
     // nothing.
     taken_over::release_images(&mut session.client, &project, &newest_images).await?;
 
-    // Store the digests, except for images that were pushed to the cluster directly.
+    store_digests(&mut session, &project, &status, &newest_images).await?;
+
+    let document = report(out, newest_images, &services, is_quiet);
+    if out.json {
+        out.document(&document.into())?;
+    } else if document.is_empty() && exit == Exit::Done && !is_quiet {
+        out.say("no service has an image to pull");
+    }
+    Ok(exit)
+}
+
+/// Stores the digests of `newest_images` in the cluster, for the next `disco up`. Skips the images
+/// that were pushed to the cluster directly.
+async fn store_digests(
+    session: &mut ClusterSession,
+    project: &ProjectName,
+    status: &v1::Status,
+    newest_images: &BTreeMap<String, v1::NewestImageReply>,
+) -> Result<(), Failure> {
     let is_pushed = |name: &str| status.images.iter().any(|image| image.name == full_name(name));
     let pulled = newest_images
         .iter()
@@ -94,11 +112,21 @@ pub async fn run(
     let pulled = v1::PulledImages {
         images: pulled.map(|(_, image)| (image.name.clone(), image.digest.clone())).collect(),
     };
-    if !pulled.images.is_empty() && selection::must_know(&status, "pull").is_ok() {
-        let result = session.client.change(&project, Change::ImagesPulled(pulled)).await;
+    if !pulled.images.is_empty() && selection::must_know(status, "pull").is_ok() {
+        let result = session.client.change(project, Change::ImagesPulled(pulled)).await;
         result.context("cannot keep the images for the next `disco up`")?;
     }
+    Ok(())
+}
 
+/// Says for each service whether it has a newer image, unless `is_quiet`. Returns the same facts as
+/// JSON items. `services` are the deployed services.
+fn report(
+    out: Out,
+    newest_images: BTreeMap<String, v1::NewestImageReply>,
+    services: &[v1::Service],
+    is_quiet: bool,
+) -> Vec<serde_json::Value> {
     let mut document = Vec::new();
     for (name, newest) in newest_images {
         let outcome = match newest.is_new {
@@ -113,13 +141,7 @@ pub async fn run(
         }
         document.push(json!({ "service": name, "image": newest.name, "digest": newest.digest, "newer": newest.is_new }));
     }
-
-    if out.json {
-        out.document(&document.into())?;
-    } else if document.is_empty() && exit == Exit::Done && !is_quiet {
-        out.say("no service has an image to pull");
-    }
-    Ok(exit)
+    document
 }
 
 /// Looks up the newest image of each service, keyed by the service's full name. This includes tags
@@ -132,7 +154,7 @@ async fn look_up_all(
     services: &[v1::Service],
 ) -> Result<(BTreeMap<String, v1::NewestImageReply>, Exit), Failure> {
     let project = session.project()?;
-    let is_pulled =
+    let may_pull =
         |name: &str| !name.is_empty() && draft.scope.pull_policy(name) != Some(PullPolicy::Never);
     let mut failed = Vec::new();
     let mut newest_images = BTreeMap::new();
@@ -146,7 +168,7 @@ async fn look_up_all(
             .find(|service| service.name == service_name)
             .map(|deployed| &deployed.image_name);
         let Some(name) =
-            image.name.as_ref().filter(|name| is_pulled(name) && deployed_tag != Some(name))
+            image.name.as_ref().filter(|name| may_pull(name) && deployed_tag != Some(name))
         else {
             continue;
         };
@@ -158,7 +180,7 @@ async fn look_up_all(
                 )
             }
 
-            // The service can be built instead, so only warn.
+            // The service also has a `build` section to fall back on, so only warn.
             Err(failure) if draft.modules.needs[&image.service].builds => {
                 session.out.say(format!("warning: {}", failure.in_one_line()));
             }
@@ -177,7 +199,7 @@ async fn look_up_all(
 
     // Then look up the deployed tags of the remaining services.
     for v1::Service { name, image_name, .. } in services {
-        if is_pulled(image_name) && !newest_images.contains_key(name) && !failed.contains(name) {
+        if may_pull(image_name) && !newest_images.contains_key(name) && !failed.contains(name) {
             let error_context = format!("cannot check for a newer image of `{name}`");
             let newest = session.client.newest_image(name).await.context(&error_context)?;
             newest_images.insert(name.clone(), newest);
@@ -233,8 +255,8 @@ fn single_service_script(
     let call = format!("cluster.service({}, {options})", json!(service));
     let mut script = format!("export function configure(cluster) {{ {call} }}\n");
     if project.is_first() {
-        // The project that has created the cluster has no name. Instead, its script needs an init()
-        // that returns the cluster. Any machine provider will do for a dry run.
+        // The script of a cluster's first project must define the cluster, in `init()`. Any machine
+        // provider will do for a dry run. The scripts of later projects export their names instead.
         script += &format!(
             "export async function init() {{
                const provider = await LocalProvider.init({{ name: 'local' }});

@@ -1,13 +1,8 @@
-//! Finds the files of Compose's `configs` and `secrets` that differ from what the services have.
+//! Finds the files of Compose's `configs` and `secrets` that differ from what the services have, so
+//! that `disco restart` can deliver the user's edits as Docker would.
 //!
-//! Docker mounts these files, so its users expect a restart to read their edits. In Disco, the text
-//! of a config is stored in the service's spec, and other files become secrets of the project.
-//! A secret's value cannot be read back, so it is compared by asking the cluster's leader for a
-//! plan: a dry run that lists what deploying this folder would change.
-//!
-//! A file may also differ because a colleague has deployed a newer one. `disco restart` sends only
-//! the user's "own edits": files changed here since this folder deployed them. To tell the two
-//! apart, the folder keeps an `UploadHistory` with the digests of all that it has deployed.
+//! A file may also differ because a colleague has deployed a newer one. The folder's
+//! `UploadHistory`, the digests of all that it has deployed, shows whether the user has edited it.
 
 use crate::{
     cluster::{rollout::scope, taken_over},
@@ -38,7 +33,7 @@ pub async fn add_changed(
 ) {
     let Ok(project) = session.project() else { return };
     let history = UploadHistory::read(&session.context, &project);
-    // This is empty if the Compose files cannot be read, because a restart must work even then.
+    // Read the folder's Compose files. If that fails, the result is empty, and the restart goes on.
     let folder_modules = session.declared();
 
     // Collect the files that may differ. A config is skipped if its deployed text has the same
@@ -57,19 +52,21 @@ pub async fn add_changed(
         return;
     }
 
-    // Ask the leader which of them really differ.
+    // A secret's value cannot be read back. So ask the leader what a deploy would change.
     let names = BTreeSet::from_iter(candidates.iter().map(|(file, ..)| file.service.clone()));
     let plan = plan_for(session, &project, names).await;
     for (file, service, deployed) in candidates {
-        let Some(file) = compare_file(file, &deployed, plan.as_ref(), &history) else { continue };
+        let Some(changed_file) = compare_file(file, &deployed, plan.as_ref(), &history) else {
+            continue;
+        };
         match changed.iter_mut().find(|existing| existing.service == service) {
-            Some(entry) => entry.files.push(file),
+            Some(entry) => entry.files.push(changed_file),
             // `uploads` is for changed bind mounts, which the caller has collected already.
             None => changed.push(ChangedUploads {
                 service,
                 deployed,
                 uploads: Vec::new(),
-                files: vec![file],
+                files: vec![changed_file],
             }),
         }
     }

@@ -1,13 +1,8 @@
 //! Lets `disco restart` send the mounted files that the user has edited in the project folder.
 //!
-//! Services do not mount the folder itself. They get uploaded copies of its paths, like `./conf`,
-//! which are only updated by deploying a new version of the project. So the restart deploys a
-//! version that is limited to the affected services, and keeps their containers. It first asks the
-//! cluster for a plan, which is a dry run. If that shows any change besides the edited files,
-//! nothing is deployed, and the restart only warns.
-//!
-//! `kinds_allowed` is the cluster's feature level, which rises when an upgrade is finished. Each
-//! constant in `kinds` is the level at which a feature becomes available.
+//! For a bind mount like `./conf`, a service gets an uploaded copy, which only a deploy updates. So
+//! the restart deploys a version that is limited to the affected services. If the plan for that
+//! version shows any change besides the edited files, nothing is deployed, and the restart warns.
 
 use super::restart_configs::{self, secret_at};
 use crate::{
@@ -63,9 +58,9 @@ impl Edits {
     ) -> Option<Edits> {
         let mut changed = Vec::new();
 
-        // Compare the bind mounts. Their uploaded copies are stored as images with a special name,
-        // which `is_image_name` recognizes. Without such an image, there is nothing to compare.
-        if status.images.iter().any(|image| is_image_name(&image.name)) {
+        // Compare the bind mounts with their uploaded copies, which the cluster stores as images.
+        let has_uploads = status.images.iter().any(|image| is_image_name(&image.name));
+        if has_uploads {
             for service in &status.services {
                 changed.extend(ChangedUploads::find(session, &service.name).await);
             }
@@ -73,8 +68,7 @@ impl Edits {
         // Also compare the files that the Compose file mounts through `configs` and `secrets`.
         Box::pin(restart_configs::add_changed(session, status, &mut changed)).await;
 
-        // A service's files may be sent only if all differences are edits made in this folder, and
-        // sending them cannot lose data or cause more than a restart.
+        // Set aside the services whose files cannot be sent safely.
         let feature_level = status.kinds_allowed;
         let (services, unsendable): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|service| may_send(service, waits, feature_level));
@@ -149,26 +143,29 @@ fn may_send(changed: &ChangedUploads, waits: bool, feature_level: u32) -> bool {
         return false;
     }
 
-    // Earlier releases would delete files in a volume, and replace a container whose `configs` or
-    // `secrets` change.
+    // An older cluster would replace the container if its `configs` or `secrets` change.
     let has_safe_restarts = feature_level >= kinds::SAFE_RESTARTS;
     let configs_and_secrets = &changed.files;
     if !configs_and_secrets.iter().all(|file| file.is_own_edit && has_safe_restarts) {
         return false;
     }
 
+    // The node reports files in a volume that both the user and the service have changed, but the
+    // command sees that report only if it waits. An older cluster would even delete files there.
+    let are_volumes_protected = waits && has_safe_restarts;
+    are_bind_mounts_safe_to_send(changed, are_volumes_protected)
+}
+
+/// Returns whether each changed bind mount of the service was edited in this folder, and can be
+/// sent without losing what the service has written to its copy.
+fn are_bind_mounts_safe_to_send(changed: &ChangedUploads, are_volumes_protected: bool) -> bool {
     changed.uploads.iter().all(|upload| {
-        // The service may have written to its copy of a bind mount. Those writes must not be lost
-        // unnoticed.
         let cannot_lose_data = match &upload.deployed.volume {
-            // The copy is in a volume. The node reports files that both the user and the service
-            // have changed, but the command sees that report only if it waits.
-            Some(_) => waits && has_safe_restarts,
+            Some(_) => are_volumes_protected,
             // Each replica has a private copy, which is replaced without any check.
             None => upload.is_read_only,
         };
-        let was_deployed_from_this_folder = upload.was_deployed_from_here;
-        was_deployed_from_this_folder && upload.is_edited_since_last_apply && cannot_lose_data
+        upload.was_deployed_from_here && upload.is_edited_since_last_apply && cannot_lose_data
     })
 }
 
@@ -180,10 +177,9 @@ async fn draft_for(
     status: &v1::Status,
     services: &[ChangedUploads],
 ) -> Option<Draft> {
-    // Give up if the cluster's release would replace the containers, and lose the files written
-    // inside them. Also give up if an edit goes into a volume that another service shares, because
-    // that service's files would change too.
-    let is_cluster_too_old = status.kinds_allowed < kinds::RESTARTS_WITH_FILES;
+    // An older cluster would replace the containers, and lose the files written inside them.
+    let feature_level = status.kinds_allowed;
+    let is_cluster_too_old = feature_level < kinds::RESTARTS_WITH_FILES;
     if is_cluster_too_old || edits_volume_of_other_service(status, services) {
         return None;
     }
@@ -194,9 +190,7 @@ async fn draft_for(
         services.iter().map(|changed| project.short_name(&changed.service).into_owned()),
     );
 
-    // Updating a job that other services wait for would run that job again.
-    let mut awaited_jobs = draft.modules.needs.values().flat_map(|needs| &needs.jobs);
-    if awaited_jobs.any(|job| names.contains(job)) {
+    if includes_awaited_job(&draft, &names) {
         return None;
     }
 
@@ -212,6 +206,13 @@ async fn draft_for(
 
     limit_to_restart(&mut draft, names);
     Some(draft)
+}
+
+/// Returns whether one of the services `names` is a job whose completion another service waits for.
+/// Updating such a job would run it again.
+fn includes_awaited_job(draft: &Draft, names: &[String]) -> bool {
+    let mut awaited_jobs = draft.modules.needs.values().flat_map(|needs| &needs.jobs);
+    awaited_jobs.any(|job| names.contains(job))
 }
 
 /// Fetches the scripts and Compose files of the project's deployed version. Returns `None` if there
@@ -293,24 +294,34 @@ fn changes_only_edits(plan: &Plan, project: &ProjectName, services: &[ChangedUpl
         edited_secrets.extend(secrets.map(str::to_owned));
     }
 
-    // Each line of the plan must be explained by one of these edits. While checking that, `is_edit`
-    // also collects the services that the plan restarts, which are counted at the end.
+    // Each line of the plan must be explained by one of these edits.
     let mut restarted = BTreeSet::new();
-    let is_edit = |line: &Line| match &line.change {
-        Some(PlannedChange::ServiceChanged { service, options, .. }) => {
-            let Some(changed) = find_service(service) else { return false };
-            restarted.insert(service.clone());
-            options.iter().all(|option| is_expected_change(option, changed))
+    for Line { change, .. } in &plan.lines {
+        let is_edit = match change {
+            Some(PlannedChange::ServiceChanged { service, options, .. }) => {
+                let Some(changed) = find_service(service) else { return false };
+                restarted.insert(service.clone());
+                options.iter().all(|option| is_expected_change(option, changed))
+            }
+            Some(PlannedChange::SecretsChanged {
+                added,
+                changed: updated,
+                removed,
+                restarts,
+                ..
+            }) => {
+                restarted.extend(restarts.iter().cloned());
+                removed.is_empty()
+                    && added.iter().chain(updated).all(|name| edited_secrets.contains(name))
+                    && restarts.iter().all(|service| find_service(service).is_some())
+            }
+            _ => false,
+        };
+        if !is_edit {
+            return false;
         }
-        Some(PlannedChange::SecretsChanged { added, changed, removed, restarts, .. }) => {
-            restarted.extend(restarts.iter().cloned());
-            removed.is_empty()
-                && added.iter().chain(changed).all(|name| edited_secrets.contains(name))
-                && restarts.iter().all(|service| find_service(service).is_some())
-        }
-        _ => false,
-    };
-    plan.lines.iter().all(is_edit) && restarted.len() == services.len()
+    }
+    restarted.len() == services.len()
 }
 
 /// Returns whether a restart with these `edits` explains why a plan lists the service's `option` as

@@ -1,9 +1,8 @@
 //! Tells the user which file edits `disco restart` has delivered, and which ones need `disco up`.
 //!
-//! A writable mount like `./data` is uploaded from the project folder into a volume, to which the
-//! service writes too. The node withholds uploaded changes that could destroy the service's data,
-//! and a restart never deletes files. The node reports both each time it starts the service, so
-//! every restart repeats the warnings until `disco up` has applied the changes.
+//! A writable mount like `./data` is uploaded into a volume, to which the service writes too. In a
+//! restart, the node withholds deletions, and changes that could destroy the service's data. It
+//! lists them as `HeldFiles` in the service's status until `disco up` has applied them.
 
 use crate::{
     commands::{services::changed_uploads::ChangedUploads, session::ClusterSession},
@@ -74,7 +73,9 @@ fn unapplied_changes(service: &v1::Service) -> impl Iterator<Item = &v1::HeldFil
 /// affected files, and a code for the reason.
 fn warning(service: &str, held: &v1::HeldFiles) -> String {
     let v1::HeldFiles { path, files, restart_limit } = held;
-    let advice = match RestartLimit::from_code(restart_limit) {
+    let reason = RestartLimit::from_code(restart_limit);
+    let advice = match reason {
+        // Only deletions were withheld. For every other reason, no change was applied.
         Some(RestartLimit::LeavesFiles) => {
             return format!(
                 "warning: a restart deletes nothing, so {service} still has {files}; `disco up` \
@@ -87,6 +88,7 @@ fn warning(service: &str, held: &v1::HeldFiles) -> String {
                 "a service has written there, and you add {files}; `disco up` sends them, or asks if they conflict"
             )
         }
+        // The changes need a deletion first, as when a folder takes the place of a file.
         Some(RestartLimit::NeedsDeletion) => {
             format!("a restart cannot delete {files}; `disco up` applies your changes")
         }

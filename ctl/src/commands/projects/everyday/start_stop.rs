@@ -35,9 +35,16 @@ pub async fn stop(
     timeout: Option<Duration>,
     wait: bool,
 ) -> Result<Exit, Failure> {
-    let before =
-        selection::status_including_detached_runs(&mut session, service_args, false).await?;
+    // The whole project includes the containers that `disco run --detach` has started.
+    let before = selection::status_including_detached_runs(
+        &mut session,
+        service_args,
+        /* stale */ false,
+    )
+    .await?;
     let names = selection::names(&before);
+
+    // Set the tasks' stop timeout first, and then stop the services.
     let mut writes = selection::timeout_writes(&before, timeout)?;
     writes.extend(selection::writes(&names, Change::ServicesStop));
     let reply = session.client.write_all(writes).await.context("cannot change the services")?;
@@ -85,13 +92,12 @@ pub async fn start(
     service_args: &[String],
     wait: bool,
 ) -> Result<Exit, Failure> {
-    // Read the named services, and then all services of the project (`&[]`). `false` forbids an
-    // answer from a node's stale state.
-    let names = selection::names(&selection::status(&mut session, service_args, false).await?);
-    let before = selection::status(&mut session, &[], false).await?;
+    let names =
+        selection::names(&selection::status(&mut session, service_args, /* stale */ false).await?);
+    let before = project_status(&mut session).await?;
 
     // Add the dependencies to the request. Otherwise, if `web` is running but its `db` is stopped,
-    // `disco start web` would do nothing.
+    // `disco start web` would do nothing. List the dependencies first, and the named services last.
     let mut with_dependencies = scope::with_needed(&before, &names);
     with_dependencies.retain(|name| !names.contains(name));
     with_dependencies.extend_from_slice(&names);
@@ -101,10 +107,14 @@ pub async fn start(
         .await?;
     let reply = selection::change(&mut session, &with_dependencies, Change::ServicesStart).await?;
 
-    // Wait if requested, and add the dependencies that were started to the names for the summary.
-    // `None` means that no edited files were deployed, which only a restart does.
-    let names = follow(&mut session, &before, names, None, wait).await?;
+    let names =
+        await_started(&mut session, &before, names, /* edits_log_index */ None, wait).await?;
     session.changed(&reply, summary("start", wait, &names))
+}
+
+/// Returns the current status of all services of the project.
+async fn project_status(session: &mut ClusterSession) -> Result<v1::Status, Failure> {
+    selection::status(session, &[], /* stale */ false).await
 }
 
 pub struct RestartOptions {
@@ -126,16 +136,15 @@ pub async fn restart(
 ) -> Result<Exit, Failure> {
     let mut selected = select_for_restart(&mut session, service_args).await?;
     let names = selection::names(&selected);
-    // Read the current state of all services of the project (`&[]`), allowing no stale answer
-    // (`false`).
-    let before = selection::status(&mut session, &[], false).await?;
+    let before = project_status(&mut session).await?;
 
-    // Refuse if another program writes to one of their bind mounts.
+    // Refuse if another program writes to a bind mount of these services or their dependencies.
     let with_dependencies = scope::with_needed(&before, &names);
     neighbours::check_services(&mut session.client, &session.context, &before, &with_dependencies)
         .await?;
     let error_context = format!("cannot restart service `{}`", names.join("`, `"));
 
+    // Deploying edits restarts the services that mount them, and removes those from `selected`.
     let mut sent = None;
     if sends_edits && let Some(edits) = Box::pin(Edits::plan(&mut session, &selected, wait)).await {
         sent = send_edits(&mut session, edits, &mut selected, timeout, &error_context).await?;
@@ -150,17 +159,18 @@ pub async fn restart(
 
     // Wait if requested, and extend `names` with the services that the cluster has started or
     // restarted along with them.
-    let names = match follow(&mut session, &before, names.clone(), edits_log_index, wait).await {
-        Ok(names) => names,
-        Err(failure) => {
-            // `Exit::No` is the exit code for a negative result, such as a failed service. File
-            // changes that were not applied may be the reason, so list them.
-            if sends_edits && failure.exit() == Exit::No {
-                restart_report::print_after_failure(&mut session, &names).await;
+    let names =
+        match await_started(&mut session, &before, names.clone(), edits_log_index, wait).await {
+            Ok(names) => names,
+            Err(failure) => {
+                // `Exit::No` is the exit code for a negative result, such as a failed service. File
+                // changes that were not applied may be the reason, so list them.
+                if sends_edits && failure.exit() == Exit::No {
+                    restart_report::print_after_failure(&mut session, &names).await;
+                }
+                return Err(failure);
             }
-            return Err(failure);
-        }
-    };
+        };
     if sends_edits {
         let edited = sent.map(|sent| sent.services).unwrap_or_default();
         restart_report::print(&mut session, &before, &names, edited).await?;
@@ -197,8 +207,7 @@ async fn send_edits(
     // Try the restart as a dry run first, so that no files are sent if the cluster would refuse it.
     session.client.check_all(&restart_writes(to_restart, timeout)?).await.map_err(to_failure)?;
 
-    // `timeout` is the user's `--timeout`: how long a container may take to stop. The deployment
-    // already stops containers, so tell the cluster this value first.
+    // Deploying the edits stops containers, so the user's `--timeout` must be set before that.
     let timeouts = selection::timeout_writes(to_restart, timeout)?;
     session.client.write_all(timeouts).await.map_err(to_failure)?;
     let sent = Box::pin(edits.send(session)).await?;
@@ -238,7 +247,7 @@ fn summary(verb: &str, is_done: bool, names: &[String]) -> String {
 ///
 /// `before` is the status from before the command. If a restart has also deployed files that the
 /// user has edited, `edits_log_index` identifies that deployment by its index in the Raft log.
-async fn follow(
+async fn await_started(
     session: &mut ClusterSession,
     before: &v1::Status,
     mut names: Vec<String>,
@@ -264,26 +273,40 @@ async fn follow(
     names.dedup();
 
     if wait {
-        let is_restarted = |name: &String| {
-            names.contains(name)
-                && scope::find(&status, name)
-                    .is_some_and(|current| scope::has_changed(current, before))
-        };
-        // Wait for the services and their dependencies. Those that this command has restarted are
-        // `changed`. The rest were only started, or not touched at all.
-        let (changed, unchanged) =
-            scope::with_needed(&status, &names).into_iter().partition(is_restarted);
-
-        // With `retries`, `until_settled` asks the cluster to run failed `unchanged` services once
-        // more. That suits a start, which should bring up a crashed database too. A pure restart
-        // must leave the dependencies alone, so it turns this off.
-        let is_only_restart = names.iter().all(is_restarted);
-        let project = session.project()?;
-        let version = edits_log_index.map(|index| (&project, index));
-        let wait =
-            Wait { changed, unchanged, retries: !is_only_restart, version, ..Wait::default() };
-        rollout::until_settled(&mut session.client, &wait, |message| progress.line(message))
-            .await?;
+        until_running(session, before, &status, &names, edits_log_index, &progress).await?;
     }
     Ok(names)
+}
+
+/// Waits until the services `names` and their dependencies run. `before` and `status` are from
+/// before and after the command. If the command has deployed edited files, this also waits for the
+/// project's version with the index `edits_log_index`.
+async fn until_running(
+    session: &mut ClusterSession,
+    before: &v1::Status,
+    status: &v1::Status,
+    names: &[String],
+    edits_log_index: Option<u64>,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let is_restarted = |name: &String| {
+        names.contains(name)
+            && scope::find(status, name).is_some_and(|current| scope::has_changed(current, before))
+    };
+    let (restarted, others) = scope::with_needed(status, names).into_iter().partition(is_restarted);
+
+    // A start also retries failed services, such as a crashed database. A pure restart must
+    // leave the dependencies alone.
+    let is_only_restart = names.iter().all(is_restarted);
+    let project = session.project()?;
+    let version = edits_log_index.map(|index| (&project, index));
+    let wait = Wait {
+        changed: restarted,
+        unchanged: others,
+        retries: !is_only_restart,
+        version,
+        ..Wait::default()
+    };
+    rollout::until_settled(&mut session.client, &wait, |message| progress.line(message)).await?;
+    Ok(())
 }

@@ -60,22 +60,7 @@ pub async fn run(
     spawner: &Spawner,
     args: UpArgs,
 ) -> Result<Exit, Failure> {
-    // Turn the flags into adjustments of the Compose files.
-    let mut global = global.clone();
-    if Modules::are_there(&Context::new(&global)?) || global.compose.has_file_or_name_flags() {
-        global.compose.add(&args.files);
-    }
-    let adjustments = &mut global.compose.adjustments;
-    adjustments.named.extend(args.services.iter().chain(&args.exit_code_from).cloned());
-    adjustments.overrides.extend(args.scale.iter().map(|(name, count)| {
-        (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))
-    }));
-
-    // If the command waits for a service to exit, that service must not restart.
-    let exit_trigger = args.exit_code_from.clone().or(args.aborts.then(|| "*".to_owned()));
-    adjustments
-        .overrides
-        .extend(exit_trigger.iter().map(|name| (name.clone(), json!({ "restart": "no" }))));
+    let global = with_compose_adjustments(global, &args)?;
     let prepared = prepare::cluster(&global, out, spawner, args.files.clone(), args.yes).await?;
     let is_new = prepared.is_new;
     let mut session = prepared.into_session(&global, out, spawner)?;
@@ -105,9 +90,45 @@ pub async fn run(
         removes_orphans: args.removes_orphans,
         ..Intent::new(Command::Up, Caller::detect(args.yes))
     };
-    let Started { draft, unchanged_status } =
+    let started =
         retry_while_stale(out, async || start(&mut session, &args, intent, is_new).await).await?;
-    let open_session = || ClusterSession::open(&global, out, spawner);
+    after_start(&global, spawner, &mut session, &args, intent.caller, &project, started).await
+}
+
+/// Returns a copy of `global` in which the flags of `up`, such as `--scale`, have become
+/// adjustments of the Compose files.
+fn with_compose_adjustments(global: &GlobalFlags, args: &UpArgs) -> Result<GlobalFlags, Failure> {
+    let mut global = global.clone();
+    if Modules::are_there(&Context::new(&global)?) || global.compose.has_file_or_name_flags() {
+        global.compose.add(&args.files);
+    }
+    let adjustments = &mut global.compose.adjustments;
+    adjustments.named.extend(args.services.iter().chain(&args.exit_code_from).cloned());
+    adjustments.overrides.extend(args.scale.iter().map(|(name, count)| {
+        (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))
+    }));
+
+    // If the command waits for a service to exit, that service must not restart.
+    let exit_trigger = args.exit_code_from.clone().or(args.aborts.then(|| "*".to_owned()));
+    adjustments
+        .overrides
+        .extend(exit_trigger.iter().map(|name| (name.clone(), json!({ "restart": "no" }))));
+    Ok(global)
+}
+
+/// Does what `up` does once the services are deployed. Depending on the flags, it waits for a
+/// service to exit, lists the tasks, watches for edits, or follows the logs.
+async fn after_start(
+    global: &GlobalFlags,
+    spawner: &Spawner,
+    session: &mut ClusterSession,
+    args: &UpArgs,
+    caller: Caller,
+    project: &ProjectName,
+    Started { draft, unchanged_status }: Started,
+) -> Result<Exit, Failure> {
+    let out = session.out;
+    let open_session = || ClusterSession::open(global, out, spawner);
 
     // Prepare to follow the logs. The endless variant runs beside another wait, which must not end
     // just because the logs do.
@@ -130,10 +151,10 @@ pub async fn run(
     };
 
     // Wait for a service to exit, then stop the others and pass on its exit code.
-    if exit_trigger.is_some() {
+    if args.exit_code_from.is_some() || args.aborts {
         let exit_code_service =
             args.exit_code_from.as_ref().map(|name| draft.modules.service(name)).transpose()?;
-        let code = until_one_ends(open_session()?, &project, &draft, exit_code_service)
+        let code = until_one_ends(open_session()?, project, &draft, exit_code_service)
             .or(follow_logs_forever())
             .await?;
         return start_stop::stop(open_session()?, &selected_services, None, true)
@@ -149,13 +170,13 @@ pub async fn run(
     }
     if prints_summary && !out.json {
         match unchanged_status {
-            Some(status) => ps::show(&mut session, &PsArgs::default(), status).await?,
-            None => ps::run(&mut session, &PsArgs::default()).await?,
+            Some(status) => ps::show(session, &PsArgs::default(), status).await?,
+            None => ps::run(session, &PsArgs::default()).await?,
         };
     }
 
     if args.watches {
-        return watch::run(&open_session, &draft, intent.caller).or(follow_logs_forever()).await;
+        return watch::run(&open_session, &draft, caller).or(follow_logs_forever()).await;
     }
     if !out.json && !args.detach && std::io::stdout().is_terminal() {
         out.say(
@@ -205,31 +226,12 @@ async fn start(
 
     // If the command will wait for a service to exit, it does not wait for readiness first.
     wait_options.skips = args.exit_code_from.is_some() || args.aborts;
+    let exited = exited_services_to_rerun(args, &draft, &project, &before);
 
-    // If the service whose exit is awaited, such as a test, has already exited, remove it and
-    // create it again. If it were updated instead, a failure would be rolled back, and its old log
-    // lines would show. Never do this to a service that has data outside of volumes.
-    let is_exit_awaited = |name: &str| match &args.exit_code_from {
-        Some(requested) => modules.service(requested).is_ok_and(|awaited| awaited == name),
-        None => args.aborts && draft.concerns(name) && modules.needs.contains_key(name),
-    };
-    let exited = before.services.iter().filter(|service| {
-        service.own_data.is_empty()
-            && !service.tasks.iter().any(selection::may_run)
-            && is_exit_awaited(&project.short_name(&service.name))
-    });
-    let exited: Vec<String> = exited.map(|service| service.name.clone()).collect();
-
-    // Find the services that `--force-recreate` or `-V` gives new containers.
     let mut selected = selection::names(&before);
     selected.retain(|name| draft.concerns(&project.short_name(name)));
-    let mut recreated = selected.clone();
-    recreated.retain(|name| {
-        let name = project.short_name(name).into_owned();
-        // As in Compose, the services that the named ones need keep their containers.
-        let is_named = wait_options.named.as_ref().is_none_or(|named| named.contains(&name));
-        args.recreates && is_named || draft.renewed.contains(&name)
-    });
+    let named = wait_options.named.as_deref();
+    let recreated = services_to_recreate(args, &draft, &project, &selected, named);
     intent.skips_reload = exited.is_empty();
 
     let settled = Planner::new(session, draft, intent).await?.settle(session).await?;
@@ -243,11 +245,7 @@ async fn start(
             .deadline
             .limit(rollout::until_loaded(&mut session.client, &project, index))
             .await?;
-        let to_recreate = status.services.iter().filter(|candidate| {
-            recreated.contains(&candidate.name) && has_same_tasks(candidate, &before)
-        });
-        let to_recreate: Vec<String> = to_recreate.map(|service| service.name.clone()).collect();
-        selection::change(session, &to_recreate, Change::ServicesRecreate).await?;
+        recreate_unchanged(session, &recreated, &before, &status).await?;
     }
 
     sent.wait(session, &mut wait_options).await?;
@@ -277,6 +275,66 @@ async fn start(
         && before.services.iter().all(was_ready);
     let unchanged_status = if is_unchanged { sent.final_status.take() } else { None };
     Ok(Started { draft: sent.planner().draft.clone(), unchanged_status })
+}
+
+/// Returns the services whose exit the command will wait for, but which have exited already, such
+/// as a test from an earlier run. The caller removes them and creates them again. If they were
+/// updated instead, a failure would be rolled back, and their old log lines would show.
+///
+/// A service that has data outside of volumes is never included.
+fn exited_services_to_rerun(
+    args: &UpArgs,
+    draft: &Draft,
+    project: &ProjectName,
+    before: &v1::Status,
+) -> Vec<String> {
+    let modules = &draft.modules;
+    let is_exit_awaited = |name: &str| match &args.exit_code_from {
+        Some(requested) => modules.service(requested).is_ok_and(|awaited| awaited == name),
+        None => args.aborts && draft.concerns(name) && modules.needs.contains_key(name),
+    };
+    let exited = before.services.iter().filter(|service| {
+        service.own_data.is_empty()
+            && !service.tasks.iter().any(selection::may_run)
+            && is_exit_awaited(&project.short_name(&service.name))
+    });
+    exited.map(|service| service.name.clone()).collect()
+}
+
+/// Returns those of the `selected` services that get new containers because of `--force-recreate`
+/// or `-V`. `named` lists the services on the command line, if there are any.
+fn services_to_recreate(
+    args: &UpArgs,
+    draft: &Draft,
+    project: &ProjectName,
+    selected: &[String],
+    named: Option<&[String]>,
+) -> Vec<String> {
+    let mut recreated = selected.to_vec();
+    recreated.retain(|name| {
+        let name = project.short_name(name).into_owned();
+        // As in Compose, the services that the named ones need keep their containers.
+        let is_named = named.is_none_or(|named| named.contains(&name));
+        args.recreates && is_named || draft.renewed.contains(&name)
+    });
+    recreated
+}
+
+/// Gives new containers to those of the services `names` that have the same tasks in `status` as
+/// `before` the deploy.
+async fn recreate_unchanged(
+    session: &mut ClusterSession,
+    names: &[String],
+    before: &v1::Status,
+    status: &v1::Status,
+) -> Result<(), Failure> {
+    let to_recreate = status
+        .services
+        .iter()
+        .filter(|candidate| names.contains(&candidate.name) && has_same_tasks(candidate, before));
+    let to_recreate: Vec<String> = to_recreate.map(|service| service.name.clone()).collect();
+    selection::change(session, &to_recreate, Change::ServicesRecreate).await?;
+    Ok(())
 }
 
 /// Reads the folder's configuration as a draft of the next version, and applies the flags of `up`

@@ -14,7 +14,7 @@ use crate::{
     review::{Intent, Limit, Plan, question, review},
     terminal::message::{Failure, FailureContext as _},
 };
-use disco_model::projects::plan_line::PlannedChange;
+use disco_model::projects::{plan_line::PlannedChange, project::ProjectName};
 use proto::v1::{self, project_write::Change, write_request::Op};
 
 /// Runs `up --no-recreate`: deploys the services that do not exist yet, and starts the existing
@@ -56,28 +56,8 @@ pub async fn run(
         }
     }
 
-    // First review the changes that need no new version: starting services and removing orphans.
-    let Plan { mut lines, reply, shared_folders, second_writer_error: second_writer, .. } =
-        full_plan;
     let only_removes = args.removes_orphans && missing.is_empty();
-    lines.retain(|line| {
-        only_removes && matches!(line.change, Some(PlannedChange::ServiceRemoved { .. }))
-    });
-    let plan_without_version = Plan {
-        lines,
-        reply,
-        shared_folders,
-        second_writer_error: second_writer,
-        ..Plan::default()
-    };
-    let concerns = review(&plan_without_version, &Draft::default(), &intent);
-    if !planner
-        .consent
-        .confirm_plan(concerns, &question(&plan_without_version, &draft, &intent))
-        .await?
-    {
-        return Err(Failure::negative("nothing was applied"));
-    }
+    confirm_without_version(&mut planner, full_plan, &draft, only_removes).await?;
     planner.check_current(session).await?;
 
     // Prepare the writes that start and scale the existing services.
@@ -87,13 +67,7 @@ pub async fn run(
     existing.retain(|name| {
         draft.concerns(&project.short_name(name)) && !full_names(&orphans).contains(name)
     });
-    let mut writes = selection::writes(&existing, Change::ServicesStart);
-    for (service_arg, replicas) in &args.scale {
-        let name = project.full_name(&draft.modules.service(service_arg)?);
-        if existing.contains(&name) {
-            writes.push(Op::ServiceScale(v1::ServiceScale { name, replicas: *replicas }));
-        }
-    }
+    let mut writes = start_and_scale_writes(&existing, args, &draft, &project)?;
 
     // Deploy the missing services in a version that must not restart any other service.
     let mut addition = None;
@@ -119,4 +93,42 @@ pub async fn run(
     );
     let session = session.fork();
     wait_options.deadline.limit(start_stop::start(session, &all_names, true)).await.map(drop)
+}
+
+/// Gets the user's confirmation for the part of `full_plan` that needs no new version: starting
+/// services and, with `only_removes`, removing orphans. Fails if the user declines.
+async fn confirm_without_version(
+    planner: &mut Planner,
+    full_plan: Plan,
+    draft: &Draft,
+    only_removes: bool,
+) -> Result<(), Failure> {
+    let Plan { mut lines, reply, shared_folders, second_writer_error, .. } = full_plan;
+    lines.retain(|line| {
+        only_removes && matches!(line.change, Some(PlannedChange::ServiceRemoved { .. }))
+    });
+    let plan = Plan { lines, reply, shared_folders, second_writer_error, ..Plan::default() };
+    let concerns = review(&plan, &Draft::default(), &planner.intent);
+    let prompt = question(&plan, draft, &planner.intent);
+    if !planner.consent.confirm_plan(concerns, &prompt).await? {
+        return Err(Failure::negative("nothing was applied"));
+    }
+    Ok(())
+}
+
+/// Returns the writes that start the `existing` services, and apply `--scale` to them.
+fn start_and_scale_writes(
+    existing: &[String],
+    args: &UpArgs,
+    draft: &Draft,
+    project: &ProjectName,
+) -> Result<Vec<Op>, Failure> {
+    let mut writes = selection::writes(existing, Change::ServicesStart);
+    for (service_arg, replicas) in &args.scale {
+        let name = project.full_name(&draft.modules.service(service_arg)?);
+        if existing.contains(&name) {
+            writes.push(Op::ServiceScale(v1::ServiceScale { name, replicas: *replicas }));
+        }
+    }
+    Ok(writes)
 }

@@ -41,7 +41,7 @@ const RETRY_LATE: Duration = Duration::from_secs(16);
 /// How many paths one `rm` gets.
 const DELETED_AT_ONCE: usize = 200;
 /// The paths that Compose never watches: git's folder, and editors' temporary files.
-const NEVER: &str = "**/.git **/.idea/** **/*___jb_old___ **/*___jb_tmp___ **/.#* **/#*# **/4913 \
+const ALWAYS_IGNORED: &str = "**/.git **/.idea/** **/*___jb_old___ **/*___jb_tmp___ **/.#* **/#*# **/4913 \
     **/*~ **/.*.sw[pxon] **/.*.kate-swp **/*-go-tmp-umask";
 
 type Open<'a> = &'a dyn Fn() -> Result<ClusterSession, Failure>;
@@ -59,11 +59,11 @@ enum Stamp {
 struct Watched {
     files: Arc<WatchedFiles>,
     /// The files as they were when they last reached all of the service's tasks.
-    arrived: Stamps,
+    synced: Stamps,
     /// The files at the last attempt.
     last_attempted_scan: Stamps,
     /// The last failure and its retry delay. Set until the edits have been synced.
-    setback: Option<Setback>,
+    failed_sync: Option<FailedSync>,
 }
 
 struct WatchedFiles {
@@ -72,7 +72,7 @@ struct WatchedFiles {
     included: Patterns,
 }
 
-struct Setback {
+struct FailedSync {
     failure: Failure,
     since: Instant,
     pause: Duration,
@@ -104,7 +104,7 @@ pub async fn run(open_session: Open<'_>, draft: &Draft, caller: Caller) -> Resul
         let mut watched = Watched::new(rule).map_err(|error| watch_error.caused_by(&error))?;
         if watched.files.rule.syncs_at_first {
             // For an initial sync, treat every file as not yet sent.
-            let stamps = std::mem::take(&mut watched.arrived);
+            let stamps = std::mem::take(&mut watched.synced);
             watched.sync(open_session, &stamps).await?;
         }
         watches.push(watched);
@@ -128,8 +128,10 @@ pub async fn run(open_session: Open<'_>, draft: &Draft, caller: Caller) -> Resul
             scan_time += scan_start.elapsed();
 
             // Sync after a new edit, or when a retry is due. `None` means that nothing has failed.
-            let is_retry_due =
-                watched.setback.as_ref().map(|setback| setback.since.elapsed() >= setback.pause);
+            let is_retry_due = watched
+                .failed_sync
+                .as_ref()
+                .map(|failed_sync| failed_sync.since.elapsed() >= failed_sync.pause);
             let outcome = match stamps {
                 Ok(stamps)
                     if stamps != watched.last_attempted_scan || is_retry_due == Some(true) =>
@@ -144,14 +146,14 @@ pub async fn run(open_session: Open<'_>, draft: &Draft, caller: Caller) -> Resul
             };
 
             // Report each new failure once, and retry with exponential backoff.
-            let previous = watched.setback.take();
+            let previous = watched.failed_sync.take();
             let Err(failure) = outcome else { continue };
             if previous.as_ref().is_none_or(|previous| previous.failure != failure) {
                 out.complain(&failure);
                 out.say("the edits are kept, and will be sent when a retry succeeds");
             }
             let pause = previous.map_or(RETRY_SOON, |previous| RETRY_LATE.min(previous.pause * 2));
-            watched.setback = Some(Setback { failure, since: Instant::now(), pause });
+            watched.failed_sync = Some(FailedSync { failure, since: Instant::now(), pause });
         }
     }
 }
@@ -196,12 +198,12 @@ impl Watched {
     /// Ignores what Compose ignores: temporary files, the rule's own patterns, and the build's
     /// `.dockerignore`.
     fn new(rule: WatchRule) -> io::Result<Watched> {
-        // `NEVER` holds the patterns for `.git` and editors' temporary files. They are relative to
-        // the parent folder, so that they can also match the watched path itself.
+        // Match `ALWAYS_IGNORED` from the parent folder, so that it covers the watched path too.
         let parent = rule.path.parent().unwrap_or(&rule.path);
         let parse =
             |lines: &[String]| Patterns::parse(&rule.path, lines.iter().map(String::as_str));
-        let mut ignored = vec![Patterns::parse(parent, NEVER.split(' ')), parse(&rule.ignored)];
+        let mut ignored =
+            vec![Patterns::parse(parent, ALWAYS_IGNORED.split(' ')), parse(&rule.ignored)];
         if let Some((context, dockerfile)) = &rule.build {
             ignored.push(Sources::new(context, dockerfile).ignored()?);
         }
@@ -210,11 +212,9 @@ impl Watched {
         let stamps = files.stamps()?;
         Ok(Watched {
             files: Arc::new(files),
-            // The state of the files that the service is known to have.
-            arrived: stamps.clone(),
+            synced: stamps.clone(),
             last_attempted_scan: stamps,
-            // No sync has failed yet, so there is no retry to wait for.
-            setback: None,
+            failed_sync: None,
         })
     }
 
@@ -260,12 +260,12 @@ impl Watched {
 
     /// Counts the paths that still have to be synced.
     fn count_unsynced(&self, stamps: &Stamps) -> usize {
-        let gone = self.arrived.keys().filter(|path| !stamps.contains_key(*path));
-        changed(&self.arrived, stamps).count() + gone.count()
+        let gone = self.synced.keys().filter(|path| !stamps.contains_key(*path));
+        changed(&self.synced, stamps).count() + gone.count()
     }
 
     /// Makes the rule's target in each of the service's tasks match the scan `stamps`, by deleting
-    /// and copying files. Changes that have reached all tasks are recorded in `self.arrived`, so
+    /// and copying files. Changes that have reached all tasks are recorded in `self.synced`, so
     /// that a retry repeats only the rest.
     async fn sync(&mut self, open_session: Open<'_>, stamps: &Stamps) -> Result<(), Failure> {
         let files = self.files.clone();
@@ -275,7 +275,7 @@ impl Watched {
         // is unreachable.
         let tasks = tasks_of(&mut open_session()?, rule).await?;
         let Some(target) = rule.target.as_deref() else {
-            self.arrived = stamps.clone();
+            self.synced = stamps.clone();
             return Ok(());
         };
         if tasks.is_empty() {
@@ -299,25 +299,25 @@ impl Watched {
         };
 
         // Delete first, because a path may have changed between file and folder.
-        let deleted_paths = deleted(&self.arrived, stamps);
+        let deleted_paths = deleted(&self.synced, stamps);
         let paths = Vec::from_iter(
             deleted_paths.iter().map(|path| local_and_container_path(path).1.display().to_string()),
         );
 
         // If the rule names a single file, its target may be a folder, which must not be deleted.
-        let flags = if self.arrived.contains_key(Path::new("")) { "-f" } else { "-rf" };
+        let flags = if self.synced.contains_key(Path::new("")) { "-f" } else { "-rf" };
         let mut remove_result = Ok(());
         for task in &tasks {
             remove_result = remove_result.and(remove(open_session, task, flags, &paths).await);
         }
         if remove_result.is_ok() {
-            self.arrived.retain(|path, _| {
+            self.synced.retain(|path, _| {
                 !path.ancestors().any(|ancestor| deleted_paths.contains(ancestor))
             });
         }
 
         // Send the changed files in one archive for each task.
-        let edited = Vec::from_iter(changed(&self.arrived, stamps));
+        let edited = Vec::from_iter(changed(&self.synced, stamps));
         let copies = Vec::from_iter(edited.iter().map(|(path, _)| local_and_container_path(path)));
         if copies.is_empty() {
             return remove_result;
@@ -335,7 +335,7 @@ impl Watched {
         if copy_result.is_ok() {
             let edited =
                 Vec::from_iter(edited.into_iter().map(|(path, stamp)| (path.clone(), *stamp)));
-            self.arrived.extend(edited);
+            self.synced.extend(edited);
         }
         remove_result.and(copy_result)
     }
@@ -470,9 +470,9 @@ mod tests {
         write("web/kind web/build/a web/src/build/a web/node_modules/a web/.env web/.a.swp web/a~");
         write("web/.git/HEAD web/.disco/admin.key");
         let now = watched.files.stamps().unwrap();
-        let edited = changed(&watched.arrived, &now).map(|(path, _)| path.to_str().unwrap());
+        let edited = changed(&watched.synced, &now).map(|(path, _)| path.to_str().unwrap());
         assert_eq!(Vec::from_iter(edited), ["kind", "src/build", "src/build/a"]);
-        assert_eq!(deleted(&watched.arrived, &now), ["kind", "old"].map(PathBuf::from).into());
+        assert_eq!(deleted(&watched.synced, &now), ["kind", "old"].map(PathBuf::from).into());
     }
 
     #[test]
