@@ -1,9 +1,8 @@
-//! Describes a Compose stack as the cluster runs it now, to compare it with Docker's containers
-//! before the stack moves back to Docker.
+//! Describes a Compose stack as the cluster has it now, to compare it with Docker's containers
+//! before the stack moves back to Docker. The Compose file alone may have edits that were never
+//! applied, so it is used only for what is not deployed.
 //!
-//! The Compose file alone is not enough: it may have edits that were never applied, and the
-//! project's script, cluster.js, may add to it. Mounts differ too. For a writable path like
-//! `./data`, the cluster may have uploaded the files into a volume, which then has the newest data.
+//! The files of a writable mount like `./data` may have been uploaded into a volume of the cluster.
 
 use crate::{
     cluster::taken_over::{TakenOver, list},
@@ -23,8 +22,8 @@ use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, path::Path};
 
 pub struct Deployed {
-    /// The services of the file and those of the cluster. Where the cluster has one, that decides on
-    /// its image, mounts and ports.
+    /// The services of the file and those of the cluster. Where the cluster has one, that decides
+    /// on its image, mounts and ports.
     pub stack: Stack,
     pub project: ProjectName,
     /// With only the stack's services.
@@ -66,12 +65,11 @@ impl Deployed {
         // from Docker's containers.
         let mut stack = stack_as_moved(modules, record);
 
-        // The user can change a secret directly in the cluster, with `disco secret set`. Note when
-        // that last happened, because Docker's containers lack any such change since the move.
+        // Note when `disco secret set` last changed each secret. If that was after the move,
+        // Docker's containers still have the old value.
         let set_by_hand_ms = secret_change_times(&stack, modules);
 
-        // Such values cannot be read back, so the parsed Compose file has placeholders for them.
-        // Drop the secrets that contain one, because they cannot be compared.
+        // A value from `disco secret set` cannot be read back, so it cannot be compared.
         remove_placeholder_secrets(&mut stack);
 
         let mut services = BTreeMap::from_iter(std::mem::take(&mut stack.services));
@@ -126,7 +124,7 @@ impl Deployed {
         options.insert("image".into(), json!(container.image.name));
         options.insert("replicas".into(), json!(spec.replicas.max_count()));
         options.insert("ports".into(), spec.ports.iter().map(port_option).collect());
-        let mounts = container.mounts.iter().filter_map(|mount| self.take_mount(mount));
+        let mounts = container.mounts.iter().filter_map(|mount| self.convert_mount(mount));
         options.insert("volumes".into(), mounts.collect());
         let files = container.files.keys().map(|target| (target.as_str(), Value::Null));
         options.entry("files").or_insert(files.collect());
@@ -135,7 +133,7 @@ impl Deployed {
     /// Converts a deployed mount into an entry of the `volumes` option, like `data:/var/lib/db:rw`.
     /// Returns `None` for tmpfs and NFS, which have no data to move. If the mount is an uploaded
     /// path that lives in a volume, also records that volume in `self.volumes_of_uploaded_paths`.
-    fn take_mount(&mut self, mount: &Mount) -> Option<String> {
+    fn convert_mount(&mut self, mount: &Mount) -> Option<String> {
         let source = match &mount.source {
             _ if mount.tmpfs.is_some() => return None,
             MountSource::Nfs(_) => return None,
@@ -147,15 +145,7 @@ impl Deployed {
                 // This is the path as the user wrote it, like `./data/db`.
                 let source = files.declared_path();
                 if let Some(volume) = &files.volume {
-                    // Find that path within the volume. For example, if the volume was made for
-                    // `./data`, then `./data/db` has the root `./data` and the subpath `db`.
-                    let position = mount.location_in_volume().cloned().unwrap_or_default();
-                    // If the volume was made for exactly this one file, no subpath is needed.
-                    let is_file = position.is_file && position.root == source;
-                    let below = if is_file { String::new() } else { position.subpath };
-                    let name = self.project.short_name(volume).into_owned();
-                    self.volumes_of_uploaded_paths
-                        .insert(source.into(), UploadVolume { name, subpath: below, is_file });
+                    self.record_upload_volume(source, volume, mount);
                 }
                 source.into()
             }
@@ -165,9 +155,22 @@ impl Deployed {
         Some(format!("{source}:{}:{mode}{}", mount.path, subpath.unwrap_or_default()))
     }
 
-    /// Finds where the data is for each relative bind mount, like `./data`, in the `options` of a
-    /// service that is not deployed. After `disco down`, only the Compose file and the volumes'
-    /// names show that.
+    /// Records where in `volume` the uploaded path `source` of `mount` is.
+    ///
+    /// A volume is created for one path, its root. With the root `./data`, the path `./data/db` is
+    /// at the subpath `db`. A root that is a single file has no subpath.
+    fn record_upload_volume(&mut self, source: &str, volume: &str, mount: &Mount) {
+        let location = mount.location_in_volume().cloned().unwrap_or_default();
+        let is_file = location.is_file && location.root == source;
+        let subpath = if is_file { String::new() } else { location.subpath };
+        let name = self.project.short_name(volume).into_owned();
+        self.volumes_of_uploaded_paths
+            .insert(source.into(), UploadVolume { name, subpath, is_file });
+    }
+
+    /// Finds the data of each relative bind mount, like `./data`, in the `options` of a service
+    /// that is not deployed, as after `disco down`. The data is either in a volume, which is
+    /// recognized by its name, or in the project folder.
     ///
     /// `folder` is the project folder, and `is_local` means that the node is on this machine.
     fn resolve_paths(&mut self, options: &mut Map<String, Value>, is_local: bool, folder: &Path) {

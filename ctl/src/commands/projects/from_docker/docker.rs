@@ -82,7 +82,10 @@ pub async fn firewall(host: &Host) -> Result<String, Failure> {
 /// Returns a digest of the names, contents, links and executable bits of the files at `path` on the
 /// host, to compare with `PackedFiles::listing`. It is empty if the path is missing or too large
 /// for an upload.
-pub async fn listing(host: &Host, path: &str) -> Result<String, Failure> {
+///
+/// The script hashes a sorted list with a line for each link (`l PATH TARGET`), each executable
+/// file (`x PATH`), and each file's checksum. A single file is listed under the name `.`.
+pub async fn digest_of_files(host: &Host, path: &str) -> Result<String, Failure> {
     let script = format!(
         r#"path={}
         [ -e "$path" ] && [ "$(du -sbHl "$path" | cut -f1)" -le {} ] || exit 0
@@ -103,9 +106,13 @@ pub async fn listing(host: &Host, path: &str) -> Result<String, Failure> {
 /// Returns those of the bind mounts in `paths` that hold files of Docker's containers, if Docker
 /// remaps user ids (`userns-remap`). Disco does not remap them, so its containers would not own
 /// these files.
-pub async fn shifted_paths<'a>(host: &Host, paths: &[&'a str]) -> Result<Vec<&'a str>, Failure> {
-    const SHIFTS: &str = "docker info -f '{{.SecurityOptions}}' | grep name=userns || true";
-    if paths.is_empty() || host.run("ask Docker", SHIFTS).await?.is_empty() {
+pub async fn paths_with_remapped_owners<'a>(
+    host: &Host,
+    paths: &[&'a str],
+) -> Result<Vec<&'a str>, Failure> {
+    const FIND_USERNS_OPTION: &str =
+        "docker info -f '{{.SecurityOptions}}' | grep name=userns || true";
+    if paths.is_empty() || host.run("ask Docker", FIND_USERNS_OPTION).await?.is_empty() {
         return Ok(Vec::new());
     }
 
@@ -121,9 +128,7 @@ pub async fn shifted_paths<'a>(host: &Host, paths: &[&'a str]) -> Result<Vec<&'a
         helper_script +=
             &format!("[ -z \"$(find /{index} ! -uid 65534 -print -quit)\" ] || echo {index}\n");
     }
-    // `with_tools` defines the shell function `tools`, which runs `helper_script` in the helper
-    // container. Call it with the `-v` options.
-    let script = with_tools(host, &helper_script, &format!("tools{options}"));
+    let script = in_helper_container(host, &helper_script, &options);
     let output = host.run("check the owners of the bind mounts", &script).await?;
     Ok(output
         .lines()
@@ -141,13 +146,17 @@ pub async fn digests(host: &Host, files: &[&str]) -> Result<BTreeMap<String, Str
 }
 
 /// Finds out whether each of `paths` on the host is missing, a file, or a folder with or without
-/// files. Placeholder files do not count. A path that cannot be read counts as having files.
+/// files. Placeholders like `.gitkeep` do not count. A path that cannot be read counts as having
+/// files.
 pub async fn paths(
     host: &Host,
     paths: &BTreeSet<&str>,
 ) -> Result<BTreeMap<String, PathContent>, Failure> {
     let quoted_paths = Vec::from_iter(paths.iter().map(|path| quoted(path))).join(" ");
     let not_placeholder = PLACEHOLDERS.map(|name| format!("! -name {name}")).join(" ");
+
+    // `above` is the nearest ancestor that exists. If we may not enter it (`-x`), the path may only
+    // be hidden from us, so it is reported as a file rather than as missing.
     let script = format!(
         r#"for path in {quoted_paths}; do
             above=$path; while [ ! -e "$above" ]; do above=$(dirname "$above"); done
@@ -191,7 +200,7 @@ pub async fn sizes(host: &Host, volumes: &[&str]) -> Result<(Vec<u64>, u64), Fai
         // Ignore errors, because files may vanish while their service runs.
         helper_script += &format!("du -sk /{index} 2>/dev/null || true\n");
     }
-    let script = with_tools(host, &(helper_script + "df -Pk /0"), &format!("tools{options}"));
+    let script = in_helper_container(host, &(helper_script + "df -Pk /0"), &options);
     let output = host.run("measure Docker's volumes", &script).await?;
     let size = |line: &str| Some(line.split_once('\t')?.0.parse::<u64>().ok()? << 10);
     let sizes: Option<Vec<u64>> = output.lines().take(volumes.len()).map(size).collect();
@@ -241,9 +250,11 @@ fn pack(host: &Host, volume: &str) -> String {
 /// `host.pipes`.
 pub async fn rehearse(host: &mut Host) -> Result<(), Failure> {
     // Give the empty test volume the same name as the helper container.
-    let volume = helper(host);
+    let volume = helper_name(host);
     let mut first_failure = None;
     for pipe_folder in PIPES {
+        // `pack` builds the script that streams the volume through a pipe in this folder. The
+        // archive of an empty volume must list only `./`.
         host.pipes = pipe_folder;
         let script = format!(
             "docker volume create {volume} >/dev/null; trap 'docker volume rm {volume} >/dev/null' EXIT
@@ -261,7 +272,7 @@ pub async fn rehearse(host: &mut Host) -> Result<(), Failure> {
 
 /// Aborts a transfer left by an interrupted command, which would block the next script.
 pub async fn cancel_copy(host: &Host) -> Result<(), Failure> {
-    let name = quoted(&helper(host));
+    let name = quoted(&helper_name(host));
     let script = format!("docker rm -f {name}; docker rmi {name}; true");
     host.run_at_once("cancel the copy", format!("sh -c {}", quoted(&script))).await.map(drop)
 }
@@ -339,12 +350,18 @@ pub async fn start(host: &Host, containers: &[FormerContainer]) -> Result<(), Fa
     host.run("start Docker's containers", &(script + "exit $code")).await.map(drop)
 }
 
+/// Builds a host script that runs `script` in a helper container. `docker_options` is a list like
+/// ` -v data:/0`, with a leading space.
+fn in_helper_container(host: &Host, script: &str, docker_options: &str) -> String {
+    with_tools(host, script, &format!("tools{docker_options}"))
+}
+
 /// Builds a script that runs `call`. Its `tools` function runs `inside` in a helper container.
 fn with_tools(host: &Host, inside: &str, call: &str) -> String {
-    let name = quoted(&helper(host));
+    let name = quoted(&helper_name(host));
     format!("name={name} pipes={} script={}\n{TOOLS}\n{call}", host.pipes, quoted(inside))
 }
 
-fn helper(host: &Host) -> String {
+fn helper_name(host: &Host) -> String {
     format!("{HELPER}{}", host.node.id)
 }

@@ -2,8 +2,7 @@
 //! once came. The cluster's record of that first move (`TakenOver`) also tracks this one.
 //!
 //! The cluster's volumes are copied over Docker's, whose old files are first saved in backup
-//! volumes. The cluster's data counts as the newest until all of it is copied, so an interrupted
-//! command can simply be repeated.
+//! volumes. If the command is interrupted, it can simply be repeated.
 
 use super::{
     deployed::Deployed,
@@ -115,12 +114,12 @@ impl Move<'_> {
         let mut specs = Vec::new();
         for service in &status.services {
             let query = Query::ServiceSpec(project.short_name(&service.name).into_owned());
-            let allow_stale = false;
-            let reply = self.session.client.look_up(allow_stale, &project, query).await;
+            let reply = self.session.client.look_up(/* stale */ false, &project, query).await;
             let spec = match reply.context(CANNOT)? {
                 read_reply::Result::ServiceSpec(bytes) => codec::decode(&bytes).ok(),
                 _ => None,
             };
+            // Fail if the reply is of the wrong kind or cannot be decoded.
             specs.push(spec.ok_or_else(|| mismatched().failure(CANNOT))?);
         }
         Ok(Deployed::new(
@@ -241,8 +240,8 @@ impl Move<'_> {
     }
 
     /// Checks that Docker's machine has enough free disk space for `copies`, each of which copies a
-    /// volume of the cluster to a volume or a host path of Docker. Returns lines that show the user
-    /// how much is needed.
+    /// volume of the cluster to a volume or a host path of Docker. Returns lines for the plan, each
+    /// a subject and a text, that show how much is needed.
     async fn check_dockers_room(
         &mut self,
         record: &TakenOver,
@@ -252,8 +251,7 @@ impl Move<'_> {
         let (to_paths, mut to_volumes): (Vec<_>, Vec<_>) =
             copies.iter().partition(|copy| copy.to.starts_with('/'));
 
-        // A copy replaces the files in Docker's volume, so it is the backup of those files that
-        // takes extra space. Skip the volumes that an earlier attempt has already backed up.
+        // Count only the volumes that still need a backup. An earlier attempt may have made some.
         let finished_backups = &record.saved;
         to_volumes.retain(|copy| {
             copy.backup_volume.as_ref().is_some_and(|backup| !finished_backups.contains(backup))

@@ -91,11 +91,15 @@ impl Host {
 
         // Otherwise log in over SSH, and verify that the server has this node.
         let target = match (login, provider::login_of(context, &node)?) {
-            (None, Some(listed)) => listed,
+            (None, Some(login_from_provider)) => login_from_provider,
             _ => {
                 let login = login.unwrap_or(host_of(&node.address));
-                let (user, address) = login.split_once('@').unzip();
-                HostConfig::of(address.unwrap_or(login), user, None)?.target(None, None)
+                let (user, address) = match login.split_once('@') {
+                    Some((user, address)) => (Some(user), address),
+                    None => (None, login),
+                };
+                let config = HostConfig::of(address, user, /* port */ None)?;
+                config.target(/* key */ None, /* host_key */ None)
             }
         };
 
@@ -103,7 +107,8 @@ impl Host {
         let advice = "name a login that can become root there: --ssh USER@HOST";
         let connected = Machine::connect(target.clone(), Duration::ZERO).await;
         let server = connected.map_err(|error| error.failure(&error_context).hint(advice))?;
-        if server.look().await.context(&error_context)?.node.as_ref() != Some(&node.id) {
+        let installed_node = server.look().await.context(&error_context)?.node;
+        if installed_node.as_ref() != Some(&node.id) {
             let reason = format!("this node is not installed on {}", server.shown());
             return Err(Failure::negative(error_context).because(reason).hint(advice));
         }

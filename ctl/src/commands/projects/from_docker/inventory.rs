@@ -105,24 +105,22 @@ impl Container {
             runs: json["State"]["Running"] == true,
             started_at: text(&json["State"]["StartedAt"]).into(),
             ports: ports.clone(),
-            // The move back to Docker later sets this for a container that was not part of the
-            // original setup, such as one created while the stack ran in the cluster.
             is_added: false,
         };
 
-        // A move turns off the restart policy, so take that from the record. If the container is
-        // still stopped, take the rest from there too. Only the start time is always the current
-        // one, because it reveals whether somebody has run the container since the move.
-        let former = match stopped.iter().find(|recorded| recorded.id == current.id) {
+        let saved_state = match stopped.iter().find(|recorded| recorded.id == current.id) {
+            // The container runs again, but the move has turned its restart policy off.
             Some(recorded) if current.runs => {
                 FormerContainer { restart: recorded.restart.clone(), ..current }
             }
+            // The container is stopped, so use the record. Keep the current start time, which
+            // reveals whether somebody has run the container since the move.
             Some(recorded) => {
                 FormerContainer { started_at: current.started_at, ..recorded.clone() }
             }
             None => current,
         };
-        Container { json, saved_state: former }
+        Container { json, saved_state }
     }
 
     pub fn name(&self) -> &str {

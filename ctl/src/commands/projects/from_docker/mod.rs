@@ -1,17 +1,9 @@
 //! Moves a Compose stack with its data from Docker to the cluster's node on the same machine
-//! (`disco up --from-docker`), and back to Docker (`disco down --to-docker`).
+//! (`disco up --from-docker`), and back to Docker (`disco down --to-docker`). This file finds the
+//! stacks and connects to their machine; `take_over` and `give_back` move one stack.
 //!
-//! The cluster stores a record of each moved stack (`TakenOver`). It says which side has the newest
-//! data, and how Docker's containers were set up, so that the move can be resumed or reversed.
-//!
-//! This file finds the stacks to move, and connects to their machine. The submodules plan the move
-//! of one stack, and carry it out.
-//!
-//! # Modules
-//!
-//! `survey` plans a move from Docker's `inventory`. `take_over` and `give_back` carry it out
-//! through `docker`. The move back compares what is `deployed` with the containers of its
-//! `start_list`. The record is defined in `cluster::taken_over`.
+//! The cluster stores a record of each moved stack (`TakenOver`), so that the move can be resumed
+//! or reversed. `has_data()` means that the cluster, rather than Docker, has the newest data.
 
 mod deployed;
 mod docker;
@@ -62,8 +54,8 @@ pub async fn before_up(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
 }
 
 /// Moves the folder's Compose stacks from Docker to the cluster, with their data. With
-/// `--from-docker`, that is tried for every stack. Without it, a move is only offered for a new
-/// stack that Docker has.
+/// `--from-docker`, that is tried for every stack. Without it, the user is offered a move for each
+/// stack that exists in Docker but not yet in the cluster.
 ///
 /// Returns whether all stacks were moved, so that `up` has nothing left to start.
 ///
@@ -91,10 +83,10 @@ async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
         let record = records.iter().find(|record| record.stack == stack.name);
         if !args.from_docker {
             if let Some(record) = record {
-                warn_of_two_copies(session, record).await?;
+                warn_if_docker_runs_it_again(session, record).await?;
                 continue;
             }
-            if !is_offered(session, modules, stack, args).await? {
+            if !offer_move(session, modules, stack, args).await? {
                 continue;
             }
         }
@@ -130,7 +122,7 @@ async fn take_all_over(session: &mut ClusterSession, args: &UpArgs) -> Result<bo
 ///
 /// This applies if Docker on some node has the stack, and the cluster does not have all of its
 /// services yet. `up` would then start it without Docker's data, so this also prints a warning.
-async fn is_offered(
+async fn offer_move(
     session: &mut ClusterSession,
     modules: &Modules,
     stack: &Stack,
@@ -169,14 +161,15 @@ async fn is_offered(
 
 /// Warns if Docker is running a stack again whose data has moved to the cluster. The two copies of
 /// the data would drift apart.
-async fn warn_of_two_copies(
+async fn warn_if_docker_runs_it_again(
     session: &mut ClusterSession,
     record: &TakenOver,
 ) -> Result<(), Failure> {
     let mut status = steps::status(session).await?;
     status.nodes.retain(|node| node.id == record.node);
     let reports = find(session, &status, &record.docker_project).await;
-    if record.has_data() && reports.iter().any(|(_, report)| report.is_running) {
+    let runs_in_docker = reports.iter().any(|(_node, report)| report.is_running);
+    if record.has_data() && runs_in_docker {
         session.out.say(format!(
             "warning: Docker runs `{}` again, on its own volumes; stop it there, or take its data \
              with `disco up --from-docker`",
@@ -211,8 +204,8 @@ async fn open_host(
     args: &DockerArgs,
 ) -> Result<Host, Failure> {
     let status = steps::status(session).await?;
-    // A move needs a recent release, which is recognized by reporting each service's condition.
-    if !status.knows_conditions {
+    let is_release_recent_enough = status.knows_conditions;
+    if !is_release_recent_enough {
         return Err(Failure::negative("the cluster's release is too old for this")
             .hint("run `disco upgrade` and `disco upgrade --finish`"));
     }
@@ -224,6 +217,7 @@ async fn open_host(
     // If `disco` is connected through a node's local Unix socket, it runs on that node's machine.
     // Use that node, unless the user has given an SSH login with `--ssh` (`args.login`).
     if session.context.socket.is_some() && args.login.is_none() {
+        // An empty node id means the node that answers.
         let local_machine = session.client.machine("", None).await;
         requested_node = Some(local_machine.context("cannot ask this machine's node")?.node);
     }
@@ -267,10 +261,8 @@ async fn give_all_back(
     args: &DockerArgs,
     yes: bool,
 ) -> Result<Exit, Failure> {
-    // Read the project's scripts and Compose files. `session.modules()` also consults the cluster,
-    // and fails if the deployed version has a value for a `${VARIABLE}` that is unset here, because
-    // a deploy would erase it. This command deploys nothing, so it can then use the local files
-    // alone.
+    // Read the project's files with the variables that the cluster stores. That has checks which
+    // matter only for a deploy, so if it fails, read the local files alone.
     let modules = &match session.modules().await {
         Ok(modules) => modules,
         Err(failure) => Modules::collect(&session.context).or(Err(failure))?,
@@ -311,7 +303,6 @@ pub async fn warn_of_older_data(session: &mut ClusterSession) {
     }
     let read = proto::with_timeout(Duration::from_secs(3), records(session)).await;
     for record in read.and_then(Result::ok).unwrap_or_default() {
-        // `has_data` means that the cluster, rather than Docker, has the stack's newest data.
         if record.has_data() {
             session.out.say(format!(
                 "warning: Docker has `{}` stopped, with the volumes of the day of its move; to go \

@@ -1,7 +1,7 @@
-//! Makes sure that the ports which have answered under Docker also answer after a move.
+//! Checks that a Compose stack's ports still answer after it has moved from Docker to the cluster.
 //!
-//! Docker forwards its ports past the firewall's rules for the machine itself, but Disco's reverse
-//! proxy is an ordinary program.
+//! Docker's port forwarding bypasses the machine's firewall, but Disco's reverse proxy does not. So
+//! the firewall may block a port that worked under Docker.
 
 use super::{host::Host, ports::HostPort, survey::Survey};
 use crate::terminal::text::host_of;
@@ -26,14 +26,14 @@ pub async fn answering(host: &Host, survey: &Survey<'_>) -> BTreeSet<u16> {
             ports.extend(published.filter(|port| !port.is_udp).map(|port| port.number));
         }
     }
-    &ports - &silent(host, &ports).await
+    &ports - &unreachable_ports(host, &ports).await
 }
 
 /// Those of the ports that do not answer, even after some time.
 pub async fn lost(host: &Host, mut ports: BTreeSet<u16>) -> BTreeSet<u16> {
     let began = Instant::now();
     loop {
-        ports = silent(host, &ports).await;
+        ports = unreachable_ports(host, &ports).await;
         if ports.is_empty() || began.elapsed() > OPEN_WITHIN {
             return ports;
         }
@@ -42,7 +42,7 @@ pub async fn lost(host: &Host, mut ports: BTreeSet<u16>) -> BTreeSet<u16> {
 }
 
 /// Returns those of the TCP `ports` on the node's machine that do not accept a connection in time.
-async fn silent(host: &Host, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
+async fn unreachable_ports(host: &Host, ports: &BTreeSet<u16>) -> BTreeSet<u16> {
     let address = host_of(&host.node.address).trim_matches(['[', ']']);
     let mut silent = BTreeSet::new();
 
@@ -73,7 +73,7 @@ pub fn has_rules_for_docker(rules: &str) -> bool {
 /// Returns whether the firewall drops incoming traffic by default, and has no rule that allows this
 /// TCP port. `rules` is the output of `iptables -S`. Docker's own rules do not count, because they
 /// apply only to its containers.
-pub fn closes(rules: &str, port: u16) -> bool {
+pub fn firewall_blocks(rules: &str, port: u16) -> bool {
     let drops_by_default = rules.lines().any(|rule| {
         ["-P INPUT DROP", "-A INPUT -j DROP", "-A INPUT -j REJECT"]
             .iter()
@@ -113,7 +113,7 @@ mod tests {
             ("-P INPUT DROP\n-A ufw-user-input -p tcp -m tcp --dport 80 -j ACCEPT", false),
             ("-P INPUT DROP\n-A INPUT -p tcp -m multiport --dports 22,79:81 -j ACCEPT", false),
         ] {
-            assert_eq!(closes(&format!("{rules}\n{DOCKER}"), 80), is_closed, "{rules}");
+            assert_eq!(firewall_blocks(&format!("{rules}\n{DOCKER}"), 80), is_closed, "{rules}");
         }
         assert!(!has_rules_for_docker("-A DOCKER-USER -j RETURN\n-A INPUT -j DROP"));
         assert!(has_rules_for_docker("-A DOCKER-USER -s 203.0.113.1/32 -j DROP"));

@@ -72,9 +72,9 @@ impl Move<'_> {
     /// Handles `up --from-docker` for a stack that Docker does not have. `not_found` is the error
     /// that says so, and is usually just returned.
     ///
-    /// But if `earlier_record` says that Docker had the newest data, the stack could never run
-    /// again. So with `--accept loss` and a confirmation, this lets `up` continue on the cluster's
-    /// older data.
+    /// But if `earlier_record` says that Docker had the newest data, the cluster refuses to start
+    /// the stack until that data arrives, which it never will. So with `--accept loss` and a
+    /// confirmation, this lets `up` continue on the cluster's older data.
     pub async fn go_on_without_docker(
         &mut self,
         earlier_record: Option<TakenOver>,
@@ -115,8 +115,8 @@ impl Move<'_> {
             return Ok(Outcome::Declined);
         }
 
-        // Record that the cluster's data counts as the newest. No move is needed then, and a plain
-        // `up` starts the services.
+        // Record the move as complete (`AtDisco`), so that the cluster's data counts as the newest.
+        // The caller then starts the services like a plain `up`.
         record.node.clone_from(&self.host.node.id);
         record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
         Ok(Outcome::Unneeded)

@@ -11,8 +11,8 @@ use crate::cluster::taken_over::TakenOver;
 use disco_model::base::codec::fingerprint;
 use proto::v1;
 
-/// A volume of the cluster, the volume or path of Docker that gets its files, and the volume in which
-/// the replaced files are saved.
+/// A volume of the cluster, the volume or path of Docker that gets its files, and the volume in
+/// which the replaced files are saved.
 pub struct VolumeTransfer<'a> {
     pub from: &'a v1::Volume,
     pub to: String,
@@ -29,7 +29,7 @@ pub fn plan<'a>(
     original_move: &TakenOver,
     inventory: &Inventory,
 ) -> Vec<VolumeTransfer<'a>> {
-    let Survey { record, differences, lines, groups, .. } = survey;
+    let Survey { record, differences, lines, .. } = survey;
 
     // Docker's old files are saved before they are replaced. Name the saved copies after the
     // containers' start times, so that a repeated command reuses them unless Docker has run since.
@@ -90,8 +90,17 @@ pub fn plan<'a>(
         lines.insert((format!("volume {name}"), outcome));
         returns.push(VolumeTransfer { from, to: to.clone(), backup_volume: saved });
     }
+    report_outdated_volumes(survey, original_move, inventory);
+    returns
+}
 
-    // Report containers that would start on a volume which is not copied back, and so is outdated.
+/// Reports containers that would start on a volume which is not copied back, and so is outdated.
+fn report_outdated_volumes(
+    survey: &mut Survey<'_>,
+    original_move: &TakenOver,
+    inventory: &Inventory,
+) {
+    let Survey { record, differences, groups, .. } = survey;
     for container in groups.iter().flatten().filter(|item| item.saved_state.runs) {
         for origin in inventory.mounts(container).into_values() {
             if let Origin::Volume(volume) = origin
@@ -105,5 +114,4 @@ pub fn plan<'a>(
             }
         }
     }
-    returns
 }

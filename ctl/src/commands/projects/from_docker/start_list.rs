@@ -47,20 +47,18 @@ pub fn mark_wanted(inventory: &mut Inventory, deployed: &Deployed, record: &Take
         let name = service_of(container, deployed);
         let recorded = record.container(&container.saved_state.id);
 
-        // A container should start in three cases. It was created for the Compose file since the
-        // move. Or its service runs in the cluster, or sleeps there until its next request. Or it
-        // ran before the move, which is what `saved_state.runs` says so far.
+        let ran_before_move = container.saved_state.runs;
+        // The user has created the container since the move, as with `docker compose create`.
         let is_new = recorded.is_none() && is_in_file(&deployed.stack, &name);
         let runs_in_cluster = cluster_has_newest_data
             && deployed.service(&name).is_some_and(|service| service.running + service.asleep > 0);
-        let should_start = container.saved_state.runs || is_new || runs_in_cluster;
+        let should_start = ran_before_move || is_new || runs_in_cluster;
 
-        // From here on, `runs` means that the container should start.
+        // The move back restores each container's `saved_state`, so put the decision there.
         container.saved_state.runs = should_start;
 
-        // `is_added` marks an addition to what ran before the move: a new container, or a stopped
-        // one that will now start, like `worker`. A later step checks that it does not write to the
-        // same data as another container.
+        // Mark a container that did not run before the move, like `worker`. A later step checks
+        // that it does not write to the same data as another container.
         container.saved_state.is_added = match recorded {
             None => true,
             Some(recorded) => {
@@ -258,18 +256,18 @@ fn has_same_program(one: &Container, other: &Container) -> bool {
 /// cluster. If not, one of them is a leftover duplicate of the other. Each container comes with the
 /// path at which it mounts the shared data.
 fn is_sharing_intended(pair: [(&Container, &str); 2], deployed: &Deployed) -> bool {
-    let [first, second] = pair.map(|(container, target)| {
-        let name = service_of(container, deployed);
-        let options = deployed.options(&name)?;
-        let source = mounts(options).find(|mount| mount.target == target).map(|mount| mount.source);
-        is_still_intended(&name, deployed).then_some((name, options, source))
-    });
+    let [(first, first_target), (second, second_target)] = pair;
+    let first_name = service_of(first, deployed);
+    let second_name = service_of(second, deployed);
 
-    // A service that the user no longer wants cannot justify any sharing.
-    let Some((first_name, first_options, first_source)) = first else { return false };
-    let Some((second_name, second_options, second_source)) = second else { return false };
+    // Both services must still be part of the stack, and of its Compose file.
+    let Some(first_options) = deployed.options(&first_name) else { return false };
+    let Some(second_options) = deployed.options(&second_name) else { return false };
+    if !is_still_intended(&first_name, deployed) || !is_still_intended(&second_name, deployed) {
+        return false;
+    }
 
-    // If only one of the services is turned off, it has probably been replaced by the other.
+    // If just one of the services is stopped or not deployed, the other has probably replaced it.
     if deployed.is_off(&first_name) != deployed.is_off(&second_name) {
         return false;
     }
@@ -278,9 +276,11 @@ fn is_sharing_intended(pair: [(&Container, &str); 2], deployed: &Deployed) -> bo
     if first_name == second_name {
         return first_options.get("replicas").is_some_and(|replicas| replicas != 1);
     }
-    match (first_source, second_source) {
+    let first_mount = mounts(first_options).find(|mount| mount.target == first_target);
+    let second_mount = mounts(second_options).find(|mount| mount.target == second_target);
+    match (first_mount, second_mount) {
         // Both declare the same volume or path, or one path lies inside the other.
-        (Some(first), Some(second)) => contains(first, second) || contains(second, first),
+        (Some(a), Some(b)) => contains(a.source, b.source) || contains(b.source, a.source),
         // A mount without a declared source may come from `volumes_from`.
         _ => {
             first_options.contains_key("volumes_from")

@@ -62,6 +62,33 @@ pub struct Basis<'a> {
     pub found: &'a Inventory,
 }
 
+/// How far an earlier move of the stack has come.
+#[derive(PartialEq)]
+struct MoveProgress {
+    phase: Phase,
+    started_ms: u64,
+    is_returning_to_docker: bool,
+    has_docker_run_since: bool,
+}
+
+impl Basis<'_> {
+    /// Returns `None` if the stack was never moved.
+    fn progress(&self) -> Option<MoveProgress> {
+        let record = self.record?;
+        Some(MoveProgress {
+            phase: record.phase,
+            started_ms: record.at_ms,
+            is_returning_to_docker: record.is_returning,
+            has_docker_run_since: has_run_since(record, self.found),
+        })
+    }
+
+    fn container_ids(&self, docker_project: &str) -> BTreeSet<String> {
+        let containers = self.found.of_project(docker_project);
+        containers.iter().map(|container| container.saved_state.id.clone()).collect()
+    }
+}
+
 impl Move<'_> {
     /// Fails with a stale-plan error if the stack has changed since the user saw the move's plan,
     /// which was made from `confirmed`. Compares the project's version, the volumes in `copies`,
@@ -80,20 +107,20 @@ impl Move<'_> {
         let status = status(self.session).await?;
         let records = records(self.session).await?;
         let record = records.iter().find(|record| record.stack == self.stack.name);
-        let snapshot = |Basis { status, record, found: inventory }: Basis<'_>| {
-            let volumes =
-                copies.iter().map(|item| find_volume(status, &project.full_name(&item.name)));
-            let containers = inventory.of_project(docker_project);
-            (
-                version_of(status, &project),
-                Vec::from_iter(volumes.map(|volume| volume.map(|item| item.number))),
-                record.map(|item| {
-                    (item.phase, item.at_ms, item.is_returning, has_run_since(item, inventory))
-                }),
-                BTreeSet::from_iter(containers.iter().map(|item| item.saved_state.id.clone())),
-            )
-        };
-        if snapshot(confirmed) != snapshot(Basis { status: &status, record, found: &inventory }) {
+        let current = Basis { status: &status, record, found: &inventory };
+
+        let has_same_version =
+            version_of(confirmed.status, &project) == version_of(current.status, &project);
+        // A volume that was recreated has a new number.
+        let has_same_volumes = copies.iter().all(|copy| {
+            let name = project.full_name(&copy.name);
+            let number_in = |status| find_volume(status, &name).map(|volume| volume.number);
+            number_in(confirmed.status) == number_in(current.status)
+        });
+        let has_same_progress = confirmed.progress() == current.progress();
+        let has_same_containers =
+            confirmed.container_ids(docker_project) == current.container_ids(docker_project);
+        if !(has_same_version && has_same_volumes && has_same_progress && has_same_containers) {
             return Err(stale(&project));
         }
         Ok(())
@@ -140,9 +167,13 @@ pub async fn services_of(
     let project_services = crate::cluster::rollout::scope::of_project(&status, &project);
     status.services.retain(|service| {
         let name = project.short_name(&service.name);
-        let is_orphan = service.of_compose && name.starts_with(&format!("{}-", stack.name));
-        project_services.contains(&service.name)
-            && modules.stack_services.get(&*name).map_or(is_orphan, |owner| *owner == stack.name)
+        let belongs_to_stack = match modules.stack_services.get(&*name) {
+            Some(declaring_stack) => *declaring_stack == stack.name,
+            // No Compose file declares it any more. It counts if it once came from a Compose file,
+            // and has this stack's prefix.
+            None => service.of_compose && name.starts_with(&format!("{}-", stack.name)),
+        };
+        project_services.contains(&service.name) && belongs_to_stack
     });
     Ok(status)
 }

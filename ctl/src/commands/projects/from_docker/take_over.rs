@@ -10,7 +10,7 @@
 use super::{
     deployed::find_volume,
     docker,
-    inventory::{Inventory, label, text},
+    inventory::{Container, Inventory, label, text},
     ports::HostPort,
     reach,
     recovery::after_start,
@@ -85,22 +85,7 @@ impl Move<'_> {
             && record.volumes.iter().all(|copy| exists(&copy.name))
             && !steps::has_run_since(&record, &inventory)
         {
-            // A plain `up` may have finished the move with newer images, which Docker's must not
-            // replace.
-            let status = services_of(self.session, self.modules, self.stack).await?;
-            let is_docker_image =
-                |name| record.services.values().any(|service| service.image.as_ref() == Some(name));
-            let has_newer_images =
-                status.services.iter().any(|service| !is_docker_image(&service.image_name));
-            if record.phase == Phase::AtDisco || has_newer_images {
-                return self.until_running(&status).await;
-            }
-            let index = self
-                .start(&mut record, &initial_status, &Interruption::catch())
-                .await
-                .map_err(after_start)?;
-            self.finish(&record, index, BTreeSet::new()).await?;
-            return Ok(Outcome::Moved);
+            return self.complete_earlier_move(&mut record, &initial_status).await;
         }
 
         // Survey the stack in Docker, and ask the user to confirm the move.
@@ -113,17 +98,7 @@ impl Move<'_> {
         // Ignore images whose layers are lost, which Docker's containerd store still lists.
         inventory.images.retain(|image| !list(image["RootFS"].get("Layers")).is_empty());
         inventory.digests = docker::digests(&self.host, &self.given_files(&inventory)).await?;
-        let is_local = self.host.is_here() && self.session.context.socket.is_none();
-        let record = TakenOver {
-            stack: self.stack.name.clone(),
-            docker_project,
-            node: self.host.node.id.clone(),
-            is_local,
-            backs_up: !is_local,
-            project_folder: self.session.context.folder.display().to_string(),
-            at_ms: now_ms(),
-            ..TakenOver::default()
-        };
+        let record = self.new_record(docker_project);
         let direction = Direction::ToCluster { has_other_nodes: initial_status.nodes.len() > 1 };
         let mut survey = Survey::new(self.stack, &inventory, record, direction)?;
         self.choose_uploads(&mut survey, &inventory).await?;
@@ -141,45 +116,98 @@ impl Move<'_> {
             Basis { status: &initial_status, record: earlier_record.as_ref(), found: &inventory };
         self.check_current(confirmed, &record.docker_project, &record.volumes).await?;
 
-        // The downtime begins: stop the containers, and copy their volumes.
+        self.switch_over(&mut record, &groups, &project, &initial_status, reachable_ports).await
+    }
+
+    /// Completes an earlier move that has already copied the data, by starting the services if
+    /// necessary. `initial_status` is the cluster's status from the beginning of this command.
+    async fn complete_earlier_move(
+        &mut self,
+        record: &mut TakenOver,
+        initial_status: &v1::Status,
+    ) -> Result<Outcome, Failure> {
+        // A plain `up` may have finished the move with newer images, which Docker's must not
+        // replace.
+        let status = services_of(self.session, self.modules, self.stack).await?;
+        let is_docker_image =
+            |name| record.services.values().any(|service| service.image.as_ref() == Some(name));
+        let has_newer_images =
+            status.services.iter().any(|service| !is_docker_image(&service.image_name));
+        if record.phase == Phase::AtDisco || has_newer_images {
+            return self.until_running(&status).await;
+        }
+        let index = self
+            .start(record, initial_status, &Interruption::catch())
+            .await
+            .map_err(after_start)?;
+        self.finish(record, index, BTreeSet::new()).await?;
+        Ok(Outcome::Moved)
+    }
+
+    /// Returns an empty record for a move of `docker_project` that begins now.
+    fn new_record(&self, docker_project: String) -> TakenOver {
+        let is_local = self.host.is_here() && self.session.context.socket.is_none();
+        TakenOver {
+            stack: self.stack.name.clone(),
+            docker_project,
+            node: self.host.node.id.clone(),
+            is_local,
+            backs_up: !is_local,
+            project_folder: self.session.context.folder.display().to_string(),
+            at_ms: now_ms(),
+            ..TakenOver::default()
+        }
+    }
+
+    /// Carries out the part of the move during which the stack is down: stops the containers in
+    /// `groups`, copies their volumes, and starts the services. `reachable_ports` have answered
+    /// under Docker, and are checked again at the end.
+    async fn switch_over(
+        &mut self,
+        record: &mut TakenOver,
+        groups: &[Vec<&Container>],
+        project: &ProjectName,
+        initial_status: &v1::Status,
+        reachable_ports: BTreeSet<u16>,
+    ) -> Result<Outcome, Failure> {
         let interruption = Interruption::catch();
-        record.write(&mut self.session.client, &project, Phase::Between).await?;
+        record.write(&mut self.session.client, project, Phase::Between).await?;
         let mut stopping = &groups[..0];
         let copy = async {
             remove_services(self.session, self.modules, self.stack).await?;
             self.progress
                 .line("stopping Docker's containers; after an interruption, repeat this command");
-            stopping = &groups;
-            docker::stop(&self.host, &groups).await?;
+            stopping = groups;
+            docker::stop(&self.host, groups).await?;
             stopping = &[];
-            self.copy(&mut record).await?;
+            self.copy(record).await?;
             steps::status(self.session).await
         };
         let before = match interruption.ends(copy).await {
             Ok(status) => status,
-            Err(failure) => return Err(self.resume(&mut record, stopping, failure).await),
+            Err(failure) => return Err(self.resume(record, stopping, failure).await),
         };
         record.filled_ms = before.volumes.iter().map(|volume| volume.made_ms).max().unwrap_or(0);
 
         // Start the services. On failure, return to Docker only if no task may have run.
-        let failure = match self.start(&mut record, &initial_status, &interruption).await {
+        let failure = match self.start(record, initial_status, &interruption).await {
             Ok(index) => {
                 drop(interruption);
-                return self.finish(&record, index, reachable_ports).await.map(|()| Outcome::Moved);
+                return self.finish(record, index, reachable_ports).await.map(|()| Outcome::Moved);
             }
             Err(failure) => failure,
         };
-        if record.has_data() && self.withdraw(&mut record, &before).await != Ok(true) {
+        if record.has_data() && self.withdraw(record, &before).await != Ok(true) {
             return Err(after_start(failure));
         }
-        Err(self.resume(&mut record, &[], failure).await)
+        Err(self.resume(record, &[], failure).await)
     }
 
     /// Checks in advance for problems that would otherwise show only during the downtime. Fails if
     /// volumes cannot be copied at all. Problems with file owners or the firewall are added to the
     /// survey's differences, which the user must accept.
     async fn rehearse(&mut self, survey: &mut Survey<'_>) -> Result<(), Failure> {
-        let Survey { record, differences, groups, written: writable_paths, .. } = survey;
+        let Survey { record, differences, groups, writable_paths, .. } = survey;
 
         // Test that volumes can be copied out of Docker, by copying an empty one.
         if !record.volumes.is_empty() {
@@ -203,7 +231,7 @@ impl Move<'_> {
         // With user namespace remapping, files on the host have other owners than the containers
         // see.
         let paths = Vec::from_iter(record.folders.values().map(String::as_str));
-        for path in docker::shifted_paths(&self.host, &paths).await? {
+        for path in docker::paths_with_remapped_owners(&self.host, &paths).await? {
             let difference = format!(
                 "Docker shifts the owners in {path} (`userns-remap`), but Disco does not: after \
                  the move, change the owners of its files to the ids that the containers use"
@@ -231,7 +259,7 @@ impl Move<'_> {
             groups.iter().flatten().flat_map(|item| HostPort::all_in(&item.saved_state.ports));
         if self.stack.ingress_has_port_80
             && host_ports.any(|port| port.number == 80 && !port.is_udp)
-            && reach::closes(&rules, 80)
+            && reach::firewall_blocks(&rules, 80)
         {
             let difference = "the firewall closes port 80, which does not affect Docker's \
                         containers, but does affect Disco: allow the ports 80 and 443, as with \
@@ -267,7 +295,8 @@ impl Move<'_> {
     /// --host` writes that option, possibly without knowing that Docker on the server uses the
     /// file.
     fn compare_override(&self, survey: &mut Survey) {
-        let imports = modules::stacks_of(&self.modules.texts[modules::ENTRY]);
+        let cluster_js = &self.modules.texts[modules::ENTRY];
+        let imports = modules::stacks_of(cluster_js);
         let skips_override = imports
             .iter()
             .any(|(file, options)| *file == self.stack.file && options.skips_override);
@@ -278,12 +307,29 @@ impl Move<'_> {
             containers.flat_map(|container| container.label("project.config_files").split(','));
         let Some(file) = files_in_docker.find(|file| is_override(file)) else { return };
 
+        // Nothing is lost if an override file is among the stack's source files all the same.
         let is_override_read_anyway = self.stack.sources.keys().any(is_override);
         if skips_override && !is_override_read_anyway {
             let difference =
                 format!("Docker runs it with {file}: take `override: \"local\"` out of cluster.js");
             survey.differences.add("services", difference);
         }
+    }
+
+    /// Returns the Compose project that Docker has started from the folder of the stack's file, if
+    /// there is exactly one.
+    fn project_started_here<'a>(&self, inventory: &'a Inventory) -> Option<&'a str> {
+        // A path identifies a stack only on this machine, and only if there is no second stack.
+        if !self.host.is_here() || self.modules.stacks.len() != 1 {
+            return None;
+        }
+        let file = self.session.context.folder.join(&self.stack.file);
+        let containers = inventory.containers.iter().filter(|container| {
+            file.parent() == Some(Path::new(container.label("project.working_dir")))
+        });
+        let mut projects =
+            BTreeSet::from_iter(containers.map(|container| container.label("project")));
+        if projects.len() == 1 { projects.pop_first() } else { None }
     }
 
     /// Returns the name of the stack's Compose project in Docker: the one from `--docker-project`,
@@ -305,18 +351,9 @@ impl Move<'_> {
             .collect();
         projects.remove("");
 
-        // If no project has the stack's name, use the only one that was started from this folder.
-        let file = self.session.context.folder.join(&self.stack.file);
-        let from_this_folder = inventory.containers.iter().filter(|container| {
-            self.host.is_here()
-                && self.modules.stacks.len() == 1
-                && file.parent() == Some(Path::new(container.label("project.working_dir")))
-        });
-        let from_this_folder = Vec::from_iter(BTreeSet::from_iter(
-            from_this_folder.map(|container| container.label("project")),
-        ));
-        let guessed = match from_this_folder[..] {
-            [only] if !projects.contains(&*self.stack.name) => only,
+        // If no project has the stack's name, guess the one that was started from this folder.
+        let guessed = match self.project_started_here(inventory) {
+            Some(project) if !projects.contains(&*self.stack.name) => project,
             _ => &self.stack.name,
         };
 
@@ -371,25 +408,8 @@ impl Move<'_> {
         let status = steps::status(self.session).await?;
         let stack_services =
             selection::names(&services_of(self.session, self.modules, self.stack).await?);
-        let Survey { record, lines, differences, images, groups, .. } = survey;
-
-        // Never copy over a volume that another stack uses.
-        record.volumes.retain(|copied| {
-            let name = &copied.name;
-            let is_shared = self.stack.shared_volumes.contains(name);
-            let belongs_to_other_stack = status.volumes.iter().any(|volume| {
-                let owner = ProjectName::from_full_name(&volume.name);
-                let has_others = volume.used_by.iter().any(|user| !stack_services.contains(user));
-                owner.short_name(&volume.name) == *name
-                    && if owner == project { has_others } else { is_shared }
-            });
-            if belongs_to_other_stack {
-                let difference =
-                    format!("another stack has the volume {name} here, so it is not copied");
-                differences.add("data", difference);
-            }
-            !belongs_to_other_stack
-        });
+        self.skip_volumes_of_other_stacks(survey, &status, &project, &stack_services);
+        let Survey { record, lines, differences, groups, .. } = survey;
 
         // Describe what happens to each volume, container and service.
         let names: Vec<&str> = record.volumes.iter().map(|item| item.in_docker.as_str()).collect();
@@ -423,13 +443,60 @@ impl Move<'_> {
             lines.insert((format!("service {}", project.short_name(name)), outcome.into()));
         }
 
-        // Request a plan with placeholder images, and add its changes other than routine updates.
+        self.add_planned_changes(survey, at_docker).await?;
+
+        // Check the disk space. Skip images that the cluster has, and count the others twice,
+        // because a node keeps an image both packed and unpacked.
+        let Survey { record, lines, differences, images, .. } = survey;
+        images.retain(|name, _| status.images.iter().all(|image| image.name != *name));
+        let image_sizes = images.values().filter_map(|image| Some(2 * image["Size"].as_u64()?));
+        let node = &self.host.node.name;
+        lines.insert(check_room(image_sizes.chain(sizes).sum(), self.host.room().await?, node)?);
+        let question = format!("Take `{}` over from Docker on {node}?", record.docker_project);
+        confirm(self.session.out, lines, differences, self.args, self.yes, &question).await
+    }
+
+    /// Removes the volumes that another stack uses from the survey's copies, and reports each one.
+    /// `stack_services` are the full names of this stack's services.
+    fn skip_volumes_of_other_stacks(
+        &self,
+        survey: &mut Survey<'_>,
+        status: &v1::Status,
+        project: &ProjectName,
+        stack_services: &[String],
+    ) {
+        let Survey { record, differences, .. } = survey;
+        record.volumes.retain(|copied| {
+            let name = &copied.name;
+            let is_shared = self.stack.shared_volumes.contains(name);
+            let belongs_to_other_stack = status.volumes.iter().any(|volume| {
+                let owner = ProjectName::from_full_name(&volume.name);
+                let has_others = volume.used_by.iter().any(|user| !stack_services.contains(user));
+                owner.short_name(&volume.name) == *name
+                    && if owner == *project { has_others } else { is_shared }
+            });
+            if belongs_to_other_stack {
+                let difference =
+                    format!("another stack has the volume {name} here, so it is not copied");
+                differences.add("data", difference);
+            }
+            !belongs_to_other_stack
+        });
+    }
+
+    /// Asks the cluster what the move would change, and adds all but routine updates to the survey.
+    /// The images are not copied yet, so the request has placeholders for them.
+    async fn add_planned_changes(
+        &mut self,
+        survey: &mut Survey<'_>,
+        at_docker: Option<&TakenOver>,
+    ) -> Result<(), Failure> {
+        let Survey { record, lines, differences, .. } = survey;
         let mut preview = record.clone();
         for image in preview.services.values_mut().flat_map(|service| &mut service.image) {
             *image = IMAGE_TO_COME.into();
         }
-        let out = self.session.out;
-        self.modules.warn(out);
+        self.modules.warn(self.session.out);
         let mut planner = self.planner(&preview, Caller::detect(self.yes)).await?;
         let plan = planner.request_plan(self.session).await;
 
@@ -457,17 +524,7 @@ impl Move<'_> {
             };
             lines.insert((line.shown.subject, outcome));
         }
-
-        // Check the disk space. Skip images that the cluster has, and count the others twice,
-        // because a node keeps an image both packed and unpacked.
-        images.retain(|name, _| status.images.iter().all(|image| image.name != *name));
-
-        // A node keeps an image packed and unpacked.
-        let image_sizes = images.values().filter_map(|image| Some(2 * image["Size"].as_u64()?));
-        let node = &self.host.node.name;
-        lines.insert(check_room(image_sizes.chain(sizes).sum(), self.host.room().await?, node)?);
-        let question = format!("Take `{}` over from Docker on {node}?", record.docker_project);
-        confirm(out, lines, differences, self.args, self.yes, &question).await
+        Ok(())
     }
 
     /// Copies Docker's images to the cluster and builds any missing ones, while Docker's containers
@@ -476,7 +533,8 @@ impl Move<'_> {
     async fn prepare(&mut self, survey: &mut Survey<'_>) -> Result<(), Failure> {
         self.copy_images(survey).await?;
 
-        // A dry run of the deployment builds the missing images, and returns the services' specs.
+        // Planning the deployment builds the missing images, and returns the services' specs. The
+        // user has confirmed the move already, so plan as with `--yes`.
         let project = self.session.project()?;
         let mut planner = self.planner(&survey.record, Caller::Yes).await?;
         let encoded_specs =
@@ -484,6 +542,7 @@ impl Move<'_> {
         let specs: Vec<ServiceSpec> =
             encoded_specs.values().flat_map(|bytes| codec::decode(bytes)).collect();
 
+        // `name` is a volume or a host folder. It is enough that a path below it is mounted.
         let is_mounted = |name: &String| {
             let containers = specs.iter().filter_map(|spec| spec.container.as_ref());
             let mut mounts = containers.flat_map(|container| &container.mounts);
@@ -523,8 +582,7 @@ impl Move<'_> {
                 .out
                 .say(format!("warning: {reason}; the image will be pulled or built again"));
 
-            // The record says that the copied `image` stands in for the Compose file's tag
-            // (`stands_for`). Clear both, so that the service uses what the file says.
+            // Remove the image from the record, so that its services follow the Compose file.
             for service in survey.record.services.values_mut() {
                 if service.image.as_ref() == Some(name) {
                     service.image = None;
@@ -555,14 +613,15 @@ impl Move<'_> {
 
         let project = self.session.project()?;
         let status = steps::status(self.session).await?;
-        // A service without a volume may be pinned to this node by mounting an empty one,
-        // the "anchor". Create that too, with `None` as its source.
-        let anchor = anchor(&record.stack);
+
+        // Some services may mount an empty volume that pins them to this node. Create that volume
+        // too, as a copy without a source.
+        let pinning_volume = anchor(&record.stack);
         let mut mounts = record.services.values().flat_map(|service| &service.mounts);
-        let anchor_volume =
-            mounts.any(|mount| mount.starts_with(&anchor)).then_some((&anchor, None));
+        let is_pinned = mounts.any(|mount| mount.starts_with(&pinning_volume));
+        let empty_copy = if is_pinned { Some((&pinning_volume, None)) } else { None };
         let copies = record.volumes.iter().map(|item| (&item.name, Some(item.in_docker.as_str())));
-        for (name, from) in copies.chain(anchor_volume) {
+        for (name, from) in copies.chain(empty_copy) {
             self.progress.line(format!("copying volume {name}"));
             let name = project.full_name(name);
             let replaces = status.volumes.iter().any(|volume| volume.name == name);
@@ -589,8 +648,7 @@ impl Move<'_> {
         interruption: &Interruption,
     ) -> Result<u64, Failure> {
         let project = self.session.project()?;
-        // The leader refuses a plan that has become outdated. This then plans again, and the check
-        // of the version below decides whether the new plan may be used.
+        // If somebody changes the project between planning and sending, plan again.
         let index = retry_while_stale(self.session.out, async || {
             // Make a plan and approve it (`settle`). `Caller::Yes` suppresses the prompt, because
             // the user has confirmed the move already.

@@ -128,7 +128,7 @@ impl Move<'_> {
             return Ok(Some(format!("git ignores files of {source}, which other checkouts lack")));
         }
         let is_same =
-            packed.listing().ok() == Some(docker::listing(&self.host, server_path).await?);
+            packed.listing().ok() == Some(docker::digest_of_files(&self.host, server_path).await?);
         Ok((!is_same).then(|| format!("{source} differs from it")))
     }
 }

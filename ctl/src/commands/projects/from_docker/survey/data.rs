@@ -1,10 +1,8 @@
-//! Pairs the volumes and folders of a service with those of its Docker container, by the paths at
-//! which they are mounted. This plans the move of a Compose stack from Docker to the cluster, or
-//! back to Docker: the data of each pair is copied, or used where it is.
+//! Pairs the volumes and folders of a service with those of its Docker container, to plan the move
+//! of a Compose stack from Docker to the cluster, or back. The data of each pair is copied, or used
+//! where it is.
 //!
-//! The pairs go into `record`, and `lines` describes the plan to the user. Anything that would
-//! change what a service sees goes into `differences`, and blocks the move until the user accepts
-//! it.
+//! A difference is anything that would change what a service sees. The user must accept each one.
 
 use super::{COMPOSE_CREATE_HINT, Options, PINNING_VOLUME_TARGET, Survey, file_of};
 use crate::{
@@ -50,7 +48,7 @@ impl<'a> Survey<'a> {
                 (Origin::BindMount(path), Some(DeclaredMount { source, is_writable, .. }))
                     if is_path(source) =>
                 {
-                    self.written.extend(is_writable.then_some(path));
+                    self.writable_paths.extend(is_writable.then_some(path));
                     let source = source.strip_suffix(container.subpath(target)).unwrap_or(source);
                     self.add_folder(source, path, name, target)
                 }
@@ -91,18 +89,29 @@ impl<'a> Survey<'a> {
             }
         }
 
-        // When moving back, report the mounts that the service has gained since, because the
-        // container lacks them.
         if self.deployed_if_moving_back().is_some() {
-            let gained = mounts(options).filter(|mount| !docker_mounts.contains_key(mount.target));
-            for DeclaredMount { source, target, .. } in gained {
-                if target != PINNING_VOLUME_TARGET && Origin::BindMount(source).may_have_data() {
-                    let difference = format!(
-                        "{} lacks {source} at {target}; {COMPOSE_CREATE_HINT}",
-                        container.name()
-                    );
-                    self.differences.add("data", difference);
-                }
+            self.report_gained_mounts(options, container, |target| {
+                docker_mounts.contains_key(target)
+            });
+        }
+    }
+
+    /// For a move back to Docker, reports the mounts that the service has gained, and which its
+    /// `container` therefore lacks. `container_mounts` says whether the container mounts a path.
+    fn report_gained_mounts(
+        &mut self,
+        options: &Options,
+        container: &Container,
+        container_mounts: impl Fn(&str) -> bool,
+    ) {
+        let gained = mounts(options).filter(|mount| !container_mounts(mount.target));
+        for DeclaredMount { source, target, .. } in gained {
+            if target != PINNING_VOLUME_TARGET && Origin::BindMount(source).may_have_data() {
+                let difference = format!(
+                    "{} lacks {source} at {target}; {COMPOSE_CREATE_HINT}",
+                    container.name()
+                );
+                self.differences.add("data", difference);
             }
         }
     }
@@ -116,9 +125,7 @@ impl<'a> Survey<'a> {
     fn add_folder(&mut self, source: &str, path: &str, service: &str, target: &str) -> bool {
         let mut outcome = "is used where it is".to_owned();
 
-        // When moving back to Docker, the service may not have used `path` at all. For a relative
-        // `source`, Disco may have uploaded the files from the user's project folder to the
-        // cluster.
+        // When moving back to Docker, find out where the service has had these files.
         if let Some(deployed) = self.deployed_if_moving_back() {
             if let Some(volume) = deployed.volumes_of_uploaded_paths.get(source) {
                 // The files were uploaded into a volume, so that the service could write to them.
@@ -149,7 +156,7 @@ impl<'a> Survey<'a> {
     /// Disco keeps that data in a volume. Docker's container instead mounts the host folder `path`,
     /// like `/app/data`, at `target`, here `/var/data`. So the data must be copied to that folder.
     ///
-    /// Returns false if the volume and `path` do not correspond, which the caller reports.
+    /// Returns false only if the caller must report that the volume and `path` do not correspond.
     fn pair_volume_with_bind_mount(
         &mut self,
         volume: &UploadVolume,
@@ -165,8 +172,7 @@ impl<'a> Survey<'a> {
         };
         let Some(destination) = destination else { return false };
 
-        // Do not overwrite a destination that contains another mount, for example. Report that
-        // here, and return true so that the caller does not report a mismatch as well.
+        // They correspond, but the copy may be unsafe. That gets a report of its own.
         if let Some(reason) = self.reason_not_to_overwrite(destination, volume) {
             self.differences.add("data", reason);
             return true;
@@ -232,8 +238,7 @@ impl<'a> Survey<'a> {
         // This is the stack as the cluster runs it, or `None` when moving to the cluster.
         let deployed = self.deployed_if_moving_back();
         for DeclaredMount { source, target, is_writable } in mounts(options) {
-            // A service runs on the node that has its volumes, so a move adds an empty volume to
-            // keep it on Docker's machine. That volume has no data to move.
+            // Skip the empty volume that only pins the service to a node.
             if target == PINNING_VOLUME_TARGET {
                 continue;
             }
@@ -262,12 +267,10 @@ impl<'a> Survey<'a> {
         self.record.volumes.iter().any(|volume| volume.name == name)
     }
 
-    /// Reports a difference if we cannot tell which folder on Docker's machine the bind mount
-    /// `source` of `service` means.
+    /// Reports a difference if the absolute path of the bind mount `source` on Docker's machine is
+    /// unknown. Call this only for a `service` without a container, which would show that path.
     ///
     /// On a remote server, `./data` depends on where Compose was run, and `~/data` on who ran it.
-    /// Normally the service's container shows the absolute path, but this service has no container.
-    /// So the message suggests creating one.
     fn report_unknown_host_path(&mut self, source: &str, service: &str) {
         let is_docker_on_this_machine = self.record.is_local;
         if is_docker_on_this_machine || self.record.folder_for(source).is_some() {

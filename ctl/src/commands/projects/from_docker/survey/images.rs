@@ -29,8 +29,9 @@ impl<'a> Survey<'a> {
         let declared = tag_of(self.stack, name);
         let docker_tag =
             container.map(|existing| text(&existing.json["Config"]["Image"])).or(declared);
-        let docker_tag =
-            image::full_name(docker_tag.unwrap_or(name).split('@').next().unwrap_or_default());
+        // Without any tag, try the service's name. Drop a digest like `@sha256:…`.
+        let without_digest = docker_tag.unwrap_or(name).split('@').next().unwrap_or_default();
+        let docker_tag = image::full_name(without_digest);
         let docker_image = self.docker.images.iter().find(|image| match container {
             Some(container) => image["Id"] == container.json["Image"],
             None => list(image.get("RepoTags")).iter().any(|tag| *tag == docker_tag),
@@ -50,7 +51,7 @@ impl<'a> Survey<'a> {
         self.lines.insert((subject, format!("stays Docker's {docker_tag} until {until}")));
         self.images.insert(copied_image_name.clone(), image);
 
-        // The service runs the copied image for as long as the Compose file names the same tag.
+        // Record that the copied image stands in for the declared tag, until that tag is edited.
         service.image = Some(copied_image_name);
         service.stands_for = declared.map(str::to_owned);
         image
@@ -58,7 +59,7 @@ impl<'a> Survey<'a> {
 
     /// For a move back to Docker, compares the container's image with that of the deployed service
     /// `name`, and tells the user if they differ. If the service may have data, the user must also
-    /// accept that, because an older program may not read the data.
+    /// accept that, because an older program may be unable to read newer data.
     ///
     /// Returns the `docker inspect` output of the container's image, or null if Docker lacks it.
     pub(super) fn compare_image(
@@ -72,8 +73,8 @@ impl<'a> Survey<'a> {
         let image =
             self.docker.images.iter().find(|item| item["Id"] == *id).unwrap_or(&Value::Null);
 
-        // A service without a tag builds its image, and the message below says so.
-        let in_cluster = tag_of(self.stack, name).unwrap_or("a build");
+        // A service that builds its image has no tag.
+        let cluster_tag = tag_of(self.stack, name);
 
         // Compare digests, because Docker may have pulled the tag again.
         let mut digests = list(image.get("RepoDigests")).iter().chain([id]).map(text);
@@ -82,7 +83,8 @@ impl<'a> Survey<'a> {
         });
 
         // An image that was copied from Docker has Docker's id in its name.
-        let is_copy_of_dockers_image = in_cluster.starts_with(&copied_image_prefix(id));
+        let is_copy_of_dockers_image =
+            cluster_tag.is_some_and(|tag| tag.starts_with(&copied_image_prefix(id)));
         if has_same_digest || is_copy_of_dockers_image {
             return image;
         }
@@ -98,6 +100,7 @@ impl<'a> Survey<'a> {
         let has_data = mounts(options).any(|mount| mount.is_writable)
             || image["Config"]["Volumes"].as_object().is_some_and(|all| !all.is_empty());
         if has_data {
+            let in_cluster = cluster_tag.unwrap_or("a build");
             let difference = format!(
                 "{} has the image {in_docker}, which may not read the data of {in_cluster}",
                 container.name()

@@ -3,9 +3,6 @@
 //! A `Survey` compares the stack's services with Docker's containers. It produces the `record` of
 //! what moves where, the `lines` of the plan that the user sees, and the `differences`: ways in
 //! which the stack would behave differently afterwards, which the user must allow with `--accept`.
-//!
-//! When moving to the cluster, a service adopts the image, folders and ports of its container.
-//! When moving back, the existing containers cannot be changed, so any mismatch is a difference.
 
 mod data;
 mod images;
@@ -83,7 +80,7 @@ pub struct Survey<'a> {
     /// Docker's images, by the names that they get.
     pub images: BTreeMap<String, &'a Value>,
     /// The writable bind mounts, as the node has them.
-    pub written: BTreeSet<&'a str>,
+    pub writable_paths: BTreeSet<&'a str>,
     /// The plan's lines for everything except volumes: a subject, and what happens to it.
     pub lines: BTreeSet<(String, String)>,
     pub differences: Differences,
@@ -123,12 +120,13 @@ impl<'a> Survey<'a> {
     /// Compares the stack with Docker's containers, to plan a move in `direction`: which volumes,
     /// folders, images and ports belong together, and what would differ afterwards.
     ///
-    /// `record` is what the cluster stores about a moved stack. It is new, or comes from an earlier
-    /// move of this stack. Its lists of volumes, folders, services and containers are filled in
-    /// afresh.
+    /// When moving to the cluster, a service adopts the image, folders and ports of its container.
+    /// When moving back, the containers cannot be changed, so any mismatch is a difference.
+    ///
+    /// `record` is new, or comes from an earlier move of this stack. Its lists are filled afresh.
     ///
     /// # Errors
-    /// One of the containers could not be started again after a stop, such as one with `--rm`.
+    /// Stopping one of the containers would be irreversible, as with `docker run --rm`.
     pub fn new(
         stack: &'a Stack,
         docker: &'a Inventory,
@@ -140,7 +138,7 @@ impl<'a> Survey<'a> {
         // stay stopped, and only get their restart policy back.
         let containers = match direction {
             Direction::ToCluster { .. } => docker.of_project(&record.docker_project),
-            Direction::ToDocker { list, .. } => list.resumed.clone(),
+            Direction::ToDocker { list: start_list, .. } => start_list.resumed.clone(),
         };
 
         // Remember which volumes the earlier move copied. A move back must also handle those that
@@ -163,8 +161,7 @@ impl<'a> Survey<'a> {
             record,
             groups,
             images: BTreeMap::new(),
-            // This will hold the paths of the writable bind mounts.
-            written: BTreeSet::new(),
+            writable_paths: BTreeSet::new(),
             lines: BTreeSet::new(),
             differences: Differences::default(),
         };
@@ -173,10 +170,12 @@ impl<'a> Survey<'a> {
         // Report what the comparison of single services cannot show.
         match direction {
             Direction::ToCluster { .. } => survey.report_unmoved_services_and_volumes(&containers),
-            Direction::ToDocker { deployed, list } => {
+            Direction::ToDocker { deployed, list: start_list } => {
                 survey.add_volumes_no_longer_mounted(deployed, copied_before);
-                survey.report_services_that_would_not_run(list);
-                list.starting().for_each(|container| survey.report_missing_host_paths(container));
+                survey.report_services_that_would_not_run(start_list);
+                start_list
+                    .starting()
+                    .for_each(|container| survey.report_missing_host_paths(container));
             }
         }
         survey.report_effects_on_other_containers(&containers);
@@ -279,8 +278,8 @@ impl<'a> Survey<'a> {
         }
         let has_ports = self.add_ports(name, options, containers, has_other_nodes, service);
 
-        // The scheduler keeps a service on the node that has its volume. If the service depends on
-        // this machine but has no volume, pin it here by mounting an empty one, the "anchor".
+        // A service must stay on this machine if it uses the machine's ports, files or network. A
+        // service always runs where its volume is, so give it an empty volume if it has none.
         let needs_machine =
             has_ports || options.contains_key("volumes") || options.contains_key("network");
         let has_volume = self.record.volumes.iter().any(|volume| volume.service == name);
@@ -319,12 +318,12 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// For a move to the cluster, reports what stays behind: services of the Compose file or of the
-    /// active containers in `members` that are not moved, and the project's volumes that no service
-    /// mounts.
-    fn report_unmoved_services_and_volumes(&mut self, members: &[&Container]) {
+    /// For a move to the cluster, reports the services and volumes that stay behind in Docker.
+    /// `containers` are all containers of the Compose project.
+    fn report_unmoved_services_and_volumes(&mut self, containers: &[&Container]) {
+        // Check each service that is in the Compose file, or has an active container.
         let in_file = self.stack.document["services"].as_object().into_iter().flatten();
-        let active = members
+        let active = containers
             .iter()
             .filter(|container| container.is_active())
             .map(|container| container.label("service"));
@@ -335,6 +334,8 @@ impl<'a> Survey<'a> {
                 self.differences.add("services", difference);
             }
         }
+
+        // Check each of the project's volumes that is stored in Docker's own folder (`is_plain`).
         for volume in &self.docker.volumes {
             let name = text(&volume["Name"]);
             if label(volume, "project") == self.record.docker_project

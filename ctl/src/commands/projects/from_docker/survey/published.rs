@@ -29,8 +29,8 @@ impl Survey<'_> {
         has_other_nodes: bool,
         service: &mut TakenService,
     ) -> bool {
-        // The ports that the service will publish. Without a container, they stay as configured.
-        let mut opened = list(options.get("ports")).to_vec();
+        // Without a container, the service publishes its ports as configured.
+        let mut published = list(options.get("ports")).to_vec();
 
         // A service with the option `network`, such as `host`, has no port mappings to take over.
         if let Some(container) = containers.first()
@@ -49,21 +49,21 @@ impl Survey<'_> {
                 self.differences.add("networks", difference);
             }
 
-            // Replace the configured ports (`declared`) with the container's (`opened`). If the
-            // cluster has other nodes, open them only on the node on Docker's machine. Leave out
-            // port 80 if the cluster's reverse proxy, the ingress, serves it instead.
-            let declared = opened;
+            // Use the container's ports instead, and only on this node. Leave out port 80 if the
+            // cluster's reverse proxy, the ingress, serves it.
+            let declared = published;
             let ingress_has_port_80 = self.stack.ingress_has_port_80;
-            opened = ports::as_in_docker(&declared, bindings, has_other_nodes, ingress_has_port_80);
-            // Save the override, so that later deploys apply it too. Also save the `ports` entries
-            // exactly as `written` in the Compose file. The override ends when the user changes one
-            // of them.
+            published =
+                ports::as_in_docker(&declared, bindings, has_other_nodes, ingress_has_port_80);
+
+            // Save the override for later deploys. It ends when the user edits the Compose file's
+            // `ports`, so also save those exactly as they are written.
             let written = written_ports(self.stack, name).to_vec();
-            service.ports = Some(TakenPorts { written, declared, opened: opened.clone() });
+            service.ports = Some(TakenPorts { written, declared, opened: published.clone() });
         }
 
-        self.lines.extend(opened.iter().filter_map(|port| ports::line(name, port)));
-        !opened.is_empty()
+        self.lines.extend(published.iter().filter_map(|port| ports::line(name, port)));
+        !published.is_empty()
     }
 
     /// For a move back to Docker, reports where the container's published ports differ from those
@@ -94,10 +94,8 @@ impl Survey<'_> {
         let uses_reverse_proxy = self.stack.ingress_has_port_80
             || deployed.service(name).is_some_and(|service| !service.public.is_empty());
 
-        // On the user's own machine (`is_local`), the cluster publishes `8080:80` only on
-        // localhost, while Docker publishes it on all addresses. That is just what the Compose file
-        // asks of Docker. So accept it for a container that did not run before the move to the
-        // cluster (`is_added`), such as one that Compose has created since.
+        // On the user's own machine, the cluster binds `8080:80` to localhost, while Docker binds
+        // it to all addresses. Allow that for a container that did not run before the move.
         let is_new_container = container.saved_state.is_added;
         let allows_more_addresses = self.record.is_local && is_new_container;
         let container = container.name();
@@ -118,8 +116,6 @@ impl Survey<'_> {
                 continue;
             }
 
-            // The port is fine if the cluster already listens on all of its addresses. With the
-            // exception above, it is enough that the cluster listens on some of them.
             let is_as_open_in_cluster = cluster_ports.iter().any(|other| other.covers(port));
             let is_open_at_fewer_addresses = cluster_ports.iter().any(|other| port.covers(*other));
             let is_expected =
