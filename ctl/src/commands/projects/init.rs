@@ -70,10 +70,13 @@ type Prepared = (Vec<(&'static str, String)>, &'static str);
 /// The project's name is not valid, or there are no examples for the provider.
 pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> {
     if let Some(name) = &global.project {
+        // `/` names the project that has created the cluster, so a new project cannot use it.
         let project = ProjectName::parse(name).filter(|project| !project.is_first());
         let project = project.ok_or_else(|| {
             Failure::error(format!("`{}` is not a valid project name", plain(name)))
         })?;
+
+        // Put the name into the example script, in place of its sample name.
         let text = PROJECT.replace(PROJECT_NAME, &format!("\"{project}\""));
         return Ok((
             vec![("cluster.js", text)],

@@ -1,9 +1,7 @@
 //! `disco plan`: shows what `disco apply` would change.
 //!
-//! A `Plan` has one line for each change. A line starts with a sign, like `+` or `-`; one that only
-//! informs has `REMARK_SIGN`. Safety checks then review the plan, and produce `Concern`s. Each is a
-//! plan line or a general warning, together with whether it needs a confirmation or forbids the
-//! apply.
+//! A plan has one line for each change. Safety checks review it and produce `Concern`s. A concern
+//! is a plan line or a general warning, with whether it needs a confirmation or forbids the apply.
 
 use super::apply::{ClientEdits, Planner, group_planning_reads};
 use crate::{
@@ -58,8 +56,8 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let concerns = review(&plan, &planner.draft, &intent);
     planner.consent.check_not_refused(&concerns)?;
 
-    // The scripts client.js and hosts.js describe the machines and their firewall. Only `disco
-    // bootstrap` carries out their edits, so list those as changes for later.
+    // Only `disco bootstrap` applies edits of client.js and hosts.js, which describe the machines.
+    // List the firewall changes among those edits for later, and print warnings for the rest.
     let firewall_changes = match ClientEdits::read(&session.context, out).await {
         Some(edits) => edits.plan(out).await,
         None => Vec::new(),
@@ -77,6 +75,8 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
             out.say(format!("later: {} {}", plain(&change.subject), plain(&change.detail)));
         }
     }
+
+    // Print the warnings that `disco apply` would show before it asks for consent.
     planner.consent.warn(&concerns);
     if out.json {
         out.document(&document(&plan, &concerns))?;
@@ -101,9 +101,7 @@ fn document(plan: &Plan, concerns: &[Concern]) -> Value {
     let mut items =
         Vec::from_iter(plan.deferred_changes.iter().map(|line| (line.clone(), Vec::new())));
 
-    // Every other line comes wrapped in a `Concern`, even a harmless one. A `Line` is a change, and
-    // a `Remark` is a note of the same form. The remaining variants are general warnings, questions
-    // and errors.
+    // Each remaining line of the plan has exactly one concern, even if it is harmless.
     let mut concerns_without_line = Vec::new();
     for concern in concerns {
         match &concern.message {
@@ -114,8 +112,8 @@ fn document(plan: &Plan, concerns: &[Concern]) -> Value {
         }
     }
 
-    // Those general concerns will be attached to the first item. An empty plan has no such item.
-    // Add a dummy one if a warning would stop an unattended apply, so that it is not lost.
+    // Concerns without a line go into the first item. Give an empty plan such an item if a warning
+    // would stop an unattended apply.
     if items.is_empty() && concerns.iter().any(is_warning_to_confirm) {
         let placeholder = v1::PlannedChange {
             sign: REMARK_SIGN.into(),
@@ -129,10 +127,12 @@ fn document(plan: &Plan, concerns: &[Concern]) -> Value {
     items.sort_by_key(|(line, _)| line.sign == REMARK_SIGN);
 
     // Users' scripts count the items, which is why general warnings get no items of their own.
-    // `append` drains `concerns_without_line`, so only the first item receives them.
+    if let Some((_, first_concerns)) = items.first_mut() {
+        first_concerns.append(&mut concerns_without_line);
+    }
+
     let mut json_items = Vec::new();
-    for (line, mut item_concerns) in items {
-        item_concerns.append(&mut concerns_without_line);
+    for (line, item_concerns) in items {
         let mut item = json::planned(&line);
         item["concerns"] = item_concerns.into();
         json_items.push(item);

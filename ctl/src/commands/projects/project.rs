@@ -26,7 +26,8 @@ pub async fn run(mut session: ClusterSession, command: ProjectCommand) -> Result
                 Some(name) => name.clone(),
                 None => session.project()?.to_string(),
             };
-            let status = session.client.status(false).await.context(fetch::CANNOT)?;
+            let status = session.client.status(/* stale */ false).await.context(fetch::CANNOT)?;
+            // Save the managers' addresses, and renew the client certificate if that is due.
             session.remember(&status).await;
             fetch::run(session, &find(&status, &name)?, args).await
         }

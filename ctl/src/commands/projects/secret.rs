@@ -95,16 +95,15 @@ async fn change(
     let allow_stale = false;
     let before = session.client.status(allow_stale).await.map_err(to_failure)?;
     if !is_rollback {
-        // Refuse a name that stands for several different values in the project's env files.
+        // Refuse to set `PASSWORD` if two env files give it different values, for example.
         secret_delivery::check_unambiguous(&mut session.client, &project, names).await?;
     }
     let secrets_before = read_secrets(&mut session, allow_stale).await?;
     let reply = session.client.change(&project, change).await.map_err(to_failure)?;
     let mut secrets = read_secrets(&mut session, allow_stale).await?;
 
-    // A secret overrides the Compose variable of the same name. After a rollback, services may get
-    // the deployed value of that variable again, and no longer be listed as users of the secret.
-    // They restart too, so add the users from before the change.
+    // A rollback can make a service stop using the secret, and fall back to the Compose variable of
+    // the same name. That service restarts too, so also follow the users from before the change.
     for old in secrets_before {
         if let Some(current) = secrets.iter_mut().find(|current| current.name == old.name) {
             current.used_by.extend(old.used_by);

@@ -1,9 +1,8 @@
 //! Waits until a value from `disco secret set NAME` has reached the services that use it.
 //!
-//! A Compose file may use the value as the variable `${NAME}`. Disco then stores the surrounding
-//! text, like `postgres://app:${NAME}@db`, as a secret that is a template, and the cluster fills in
-//! each new value by itself. Any other use of the variable needs a new deploy. A project that comes
-//! from git is redeployed automatically; for other projects, the command fails with a hint.
+//! A Compose file may use the value in a text like `postgres://app:${NAME}@db`. Where possible, the
+//! cluster stores that text as a template, and fills in each new value by itself. Elsewhere, as in
+//! an image name, it cannot. The manifest lists how the deployed version uses each variable.
 
 use super::deploy::{command::until_settled, requests};
 use crate::{
@@ -120,9 +119,10 @@ pub async fn check_unambiguous(
     let entries = manifest(client, project).await?.unwrap_or_default().entries;
     let mut secret_by_variable = BTreeMap::new();
     for entry in entries.iter().filter(|entry| names.contains(&entry.name)) {
-        if let Place::Secret(secret) = &entry.place
-            && let Some(other_secret) =
-                secret_by_variable.insert((&entry.stack, &entry.name), secret)
+        // Each value of a variable is stored in a secret of its own, so compare the secrets' names.
+        let Place::Secret(secret) = &entry.place else { continue };
+        let previous = secret_by_variable.insert((&entry.stack, &entry.name), secret);
+        if let Some(other_secret) = previous
             && other_secret != secret
         {
             return Err(Failure::negative(format!(
@@ -167,8 +167,7 @@ async fn undeliverable_values(
     let Some(stored) = variables::stored(client, project).await.map_err(cannot)? else {
         return Ok(Vec::new());
     };
-    // The manifest lists the variables that the Compose files used at the last deploy. It is
-    // missing if an old release of `disco` made that deploy.
+    // There is no manifest if an old release of `disco` made the last deploy.
     let manifest = Manifest::of(&stored);
     let set_by_secret_command = &stored.by_hand;
     let template_secrets = &stored.composed;
@@ -188,13 +187,12 @@ async fn undeliverable_values(
             Some(manifest) => manifest.entries.iter().any(|entry| entry.name == *name),
             None => true,
         };
-        // Normally, the stack `shop` gets `TOKEN` through a secret `shop-TOKEN`, which holds the
-        // template `${TOKEN}`. But a user or an earlier release may have stored fixed text in
-        // `shop-TOKEN`. The new value then has no way in. `passes_variable` recognizes such secrets
-        // by their names.
+
+        // The stack `shop` gets `TOKEN` through the secret `shop-TOKEN`. If that holds fixed text
+        // instead of a template, the new value cannot be filled in.
         let holds_fixed_value = |secret: &v1::SecretInfo| {
             !template_secrets.contains(&secret.name)
-                && passes_variable(secret, name, project, status)
+                && is_secret_for_variable(secret, name, project, status)
         };
         if may_be_variable && secrets.iter().any(holds_fixed_value) {
             // This has the same effect as a variable that was unset at the last deploy, so give
@@ -209,7 +207,7 @@ async fn undeliverable_values(
 ///
 /// This is recognized by the names. For example, the Compose stack `shop` passes `TOKEN` in the
 /// secret `shop-TOKEN` to services like `shop-web`.
-fn passes_variable(
+fn is_secret_for_variable(
     secret: &v1::SecretInfo,
     variable: &str,
     project: &ProjectName,
@@ -265,23 +263,8 @@ async fn until_replaced(
     names: &[String],
 ) -> Result<(), Failure> {
     let status = client.status(false).await.map_err(cannot)?;
-    let is_blocked = |service: &v1::Service| {
-        service
-            .condition()
-            .cause()
-            .is_some_and(|cause| cause.reason.is_obstacle() && !cause.message.is_empty())
-    };
-
-    let is_awaited = |current: &&v1::Service| {
-        let Some(old) = rollout::scope::find(before, &current.name) else { return false };
-
-        // Do not wait for a service that was blocked before and still is, for example by another
-        // missing secret.
-        let is_excused = current.running == 0 && is_blocked(old) && is_blocked(current);
-        users.contains(&current.name)
-            && (old.version != current.version || current.roll() != Roll::Done)
-            && !is_excused
-    };
+    let is_awaited =
+        |service: &&v1::Service| users.contains(&service.name) && is_restarting(service, before);
     let mut awaited: Vec<String> =
         status.services.iter().filter(is_awaited).map(|service| service.name.clone()).collect();
     if awaited.is_empty() {
@@ -298,7 +281,7 @@ async fn until_replaced(
         .await
         .map_err(|failure| failure.hint(&hint))?;
 
-    // A service may have been rolled back before the wait began.
+    // A service may have been rolled back before the wait began. `roll_problem` then says why.
     let was_rolled_back = |service: &&v1::Service| {
         awaited.contains(&service.name) && !service.roll_problem.is_empty()
     };
@@ -312,11 +295,28 @@ async fn until_replaced(
     }
 }
 
+/// Returns whether the service has got a new version since `before`, or is in a rolling update. A
+/// service that stays blocked, for example by another missing secret, does not count.
+fn is_restarting(current: &v1::Service, before: &v1::Status) -> bool {
+    let Some(old) = rollout::scope::find(before, &current.name) else { return false };
+    let stays_blocked = current.running == 0 && is_blocked(old) && is_blocked(current);
+    let is_updating = old.version != current.version || current.roll() != Roll::Done;
+    is_updating && !stays_blocked
+}
+
+/// Returns whether the service reports a problem that the cluster cannot resolve by itself.
+fn is_blocked(service: &v1::Service) -> bool {
+    service
+        .condition()
+        .cause()
+        .is_some_and(|cause| cause.reason.is_obstacle() && !cause.message.is_empty())
+}
+
 /// Returns whether `project`, which is deployed from git, needs a new deploy to get the new value
-/// of one of the secrets `names`.
+/// of a secret in `names`.
 ///
-/// `deploy_service` is the service that polls the project's repository and deploys it. It can pass
-/// secrets on to the project as Compose variables.
+/// `deploy_service` polls the project's repository and deploys it. If that service has a secret in
+/// its environment variable `APPLY_TOKEN`, the project gets the secret as `${TOKEN}`.
 async fn needs_deploy(
     client: &mut Client,
     deploy_service: &str,
@@ -324,12 +324,10 @@ async fn needs_deploy(
     names: &[String],
 ) -> Result<bool, Failure> {
     let spec = read_deploy_service_spec(client, deploy_service).await?;
-    // The manifest lists the variables of the project's deployed version.
     let manifest = manifest(client, project).await?;
     let Some(env_secrets) = spec.and_then(|spec| spec.env_secrets) else { return Ok(false) };
 
     for (env_name, secret) in &env_secrets {
-        // The service's environment variable `APPLY_TOKEN` becomes the project's `${TOKEN}`.
         let Some(variable) = env_name.strip_prefix(APPLY_PREFIX) else { continue };
         if !names.contains(secret) {
             continue;
@@ -372,11 +370,15 @@ async fn until_deployed(
 ) -> Result<(), Failure> {
     out.say(format!("project `{project}` gets the value with a deploy"));
     let deploy = until_settled(client, project, None).await?;
+    let runs_wanted_commit = deploy.deployed == deploy.wanted;
+    let has_pending_work = deploy.awaits_poll || deploy.next.is_some();
+
+    // `git_error` is a failure to read the repository, and `fault` a failure to deploy a commit.
     let (reason, flag) = if let Some(number) = deploy.pinned_version {
         (format!("a rollback has pinned version {number}"), "--unpin")
     } else if let Some(reason) = deploy.git_error.or(deploy.fault.map(|fault| fault.why)) {
         (reason, "--retry")
-    } else if deploy.deployed != deploy.wanted || deploy.awaits_poll || deploy.next.is_some() {
+    } else if !runs_wanted_commit || has_pending_work {
         ("its commit was not deployed again".to_owned(), "--retry")
     } else {
         return Ok(());
@@ -402,8 +404,7 @@ async fn redeploy_or_explain(
     let deploy = requests::read(client, project, allow_stale).await.map_err(cannot)?;
     let comes_from_git = deploy.deployed.is_some();
 
-    // A deploy does not help if the variable is used in a field that cannot take a secret, such as
-    // an image name.
+    // `NoSecret` means that the variable is used where no secret is allowed, as in an image name.
     let deploy_would_help = obstacle != Obstacle::NoSecret;
     if deploy_would_help && comes_from_git {
         // After a rollback, the project is pinned to an old version, and the cluster refuses to
@@ -416,7 +417,7 @@ async fn redeploy_or_explain(
     let (reason, hint) = match obstacle {
         // The variable had no value at the last deploy, so no template has a place for it.
         Obstacle::Unset => ("the running version does not refer to this secret", "run `disco up`"),
-        // For example, `.env` has the line `URL=https://${NAME}`.
+        // An env file uses the value inside another variable, as in `URL=https://${NAME}`.
         Obstacle::Nested => (
             "a file with variables builds another value from it",
             "run `disco up` in a folder that has this file",

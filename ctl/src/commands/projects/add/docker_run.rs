@@ -133,42 +133,43 @@ pub fn run(global: &GlobalFlags, out: Out, words: &[String]) -> Result<Exit, Fai
     let at_localhost = has_cluster_js && context.uses_shared_node();
     let compose_files =
         ComposeFiles { first: path.display().to_string(), at_localhost, ..Default::default() };
-    let report_written = || {
-        out.say(plain(&format!("wrote {file}, with the service `{name}`")));
-        if document["services"][&name]["restart"] == "no" {
-            out.say(
-                "as with Docker, it does not start again by itself: see `restart` in that file",
-            );
-        }
-        for (volume, _) in document["volumes"].as_object().into_iter().flatten() {
-            out.say(plain(&format!(
-                "if Docker has data in its volume `{volume}`, stop that container, and run `disco \
-                 volume import {volume} docker:{volume}` before the first `disco up`"
-            )));
-        }
-    };
 
-    // Validate the new file by reading it back, and delete it on any failure.
-    let result = super::read_options_for_new_stack(&context, &compose_files)
-        .and_then(|reading| modules::stack(&context, &file, &reading))
-        .and_then(|_| {
-            report_written();
-            if has_cluster_js {
-                // Continue as `disco add FILE` does. `false` means no `--eject`: cluster.js imports
-                // the file instead of getting a JavaScript translation of it.
-                return super::run(global, out, &compose_files, false);
-            }
-            out.say(if is_first {
-                "next: `disco up` runs it here, and `disco init --host USER@HOST` names a server".into()
-            } else {
-                format!("next: list it under `include:` in your Compose file, or run `disco -f {file} up`")
-            });
-            Ok(Exit::Done)
-        });
-    result.map_err(|failure| {
+    // From here on, any failure deletes the new file again.
+    let undo = |failure: Failure| {
         let _ = fs::remove_file(&path);
         failure.inside("nothing was written")
-    })
+    };
+
+    // Validate the new file by reading it back.
+    let read_options = super::read_options_for_new_stack(&context, &compose_files).map_err(undo)?;
+    modules::stack(&context, &file, &read_options).map_err(undo)?;
+    report_written(out, &file, &name, &document);
+
+    if has_cluster_js {
+        // Import the file, as `disco add FILE` does.
+        return super::run(global, out, &compose_files, /* eject */ false).map_err(undo);
+    }
+    out.say(if is_first {
+        "next: `disco up` runs it here, and `disco init --host USER@HOST` names a server".into()
+    } else {
+        format!("next: list it under `include:` in your Compose file, or run `disco -f {file} up`")
+    });
+    Ok(Exit::Done)
+}
+
+/// Tells the user that `file` now holds the Compose `document` with the service `name`, and what
+/// to know before starting that service.
+fn report_written(out: Out, file: &str, name: &str, document: &Value) {
+    out.say(plain(&format!("wrote {file}, with the service `{name}`")));
+    if document["services"][name]["restart"] == "no" {
+        out.say("as with Docker, it does not start again by itself: see `restart` in that file");
+    }
+    for (volume, _) in document["volumes"].as_object().into_iter().flatten() {
+        out.say(plain(&format!(
+            "if Docker has data in its volume `{volume}`, stop that container, and run `disco \
+             volume import {volume} docker:{volume}` before the first `disco up`"
+        )));
+    }
 }
 
 /// Adds a hint to a failed `disco run` if it seems to have been given an image instead of a

@@ -1,11 +1,6 @@
 //! `disco init --host`: sets a project folder up for one server or a cloud provider, so that no
 //! file needs an edit before `disco up`. The main result is cluster.js, the script that declares
 //! what the cluster runs.
-//!
-//! The module `server` checks the SSH login, `site` finds the service behind the public domain
-//! name, and `script` generates cluster.js. Nothing is written before all of them have succeeded.
-//! If the server already belongs to a cluster, `existing_node` offers to add the folder to it as a
-//! project.
 
 mod existing_node;
 mod script;
@@ -24,6 +19,7 @@ use crate::{
         files::replace_file,
         modules::{self, ENTRY, Modules},
     },
+    install::session::Session,
     project::take_over::ways_to_join,
     terminal::{
         message::{Exit, Failure, FailureContext as _},
@@ -81,69 +77,13 @@ pub async fn run(
         None => None,
     };
 
-    let mut notes = Vec::new();
-    let mut first_stack = None;
-    let mut is_in_docker = false;
-    let mut next_step = "`disco restore PLACE` brings a cluster back from its backups, and `disco \
-                    bootstrap` makes an empty one";
-    if let Some(cluster_js) = &mut cluster_js {
-        next_step = default_next_step;
-        let mut docker_projects = BTreeMap::new();
-        if let Some(session) = &session {
-            next_step = "`disco up` installs Disco on the server, and starts the services";
-            docker_projects = server::docker_projects(session).await;
+    let Findings { mut notes, first_stack, is_in_docker, mut next_step } = match &mut cluster_js {
+        Some(cluster_js) => {
+            adapt_script(&context, out, session.as_ref(), site, cluster_js, default_next_step)
+                .await?
         }
-
-        // Adapt each Compose import to the server. Skip its override file unless Docker uses it
-        // there.
-        let mut stacks = Vec::new();
-        for (file, old_options) in modules::stacks_of(cluster_js) {
-            let name = script::stack_name(&old_options)?;
-            let used_override = docker_projects.get(name).copied();
-            if used_override.is_some() {
-                next_step = "Docker on the server has this stack: `disco up --from-docker` takes \
-                        it over, with its data";
-            }
-            let may_have_override = old_options.merge.is_none() && !is_dockerfile(&file);
-            let skips_override = may_have_override && used_override != Some(true);
-            if may_have_override {
-                notes.extend(override_note(&context.folder.join(&file), skips_override));
-            }
-            let mut new_options = ReadOptions {
-                binds_ports_to_localhost: false,
-                skips_override,
-                ..old_options.clone()
-            };
-            let stack = modules::stack(&context, &file, &new_options)?;
-            new_options.ingress_has_port_80 |= site.is_some() && site::publishes_port_80(&stack);
-            stacks.push(stack);
-            *cluster_js = script::with_reading(cluster_js, &old_options, &new_options)?;
-        }
-
-        // Mention Docker's other stacks, because one of them may be this stack under another name.
-        is_in_docker = stacks.iter().any(|stack| docker_projects.contains_key(&stack.name));
-        let mut other_projects = Vec::from_iter(docker_projects.keys().map(String::as_str));
-        other_projects
-            .retain(|name| !name.is_empty() && stacks.iter().all(|stack| stack.name != *name));
-        if !other_projects.is_empty() {
-            let advice = if is_in_docker {
-                ""
-            } else {
-                "; if one is this stack, a plain `disco up` would start it without its data: run \
-                 `disco up --from-docker --docker-project NAME`"
-            };
-            notes.push(format!(
-                "Docker on the server has other stacks: {}{advice}",
-                other_projects.join(", ")
-            ));
-        }
-
-        if let Some(site) = site {
-            notes.push(publish(out, site, &stacks, cluster_js).await?);
-        }
-        notes.extend(stacks.iter().flat_map(site::open_port_warnings));
-        first_stack = stacks.first().map(|stack| stack.name.clone());
-    }
+        None => Findings::without_script(),
+    };
 
     // If the server has a node, offer to add the folder to its cluster. Without a terminal, the
     // folder becomes a first project as usual, because a script may be replacing a lost folder.
@@ -185,23 +125,141 @@ pub async fn run(
     }
     notes.iter().flat_map(|note| note.lines()).for_each(|line| out.say(plain(line)));
 
-    // Write the files.
     if let Some(server) = server {
         files.retain(|(name, _)| *name != "hosts.js");
         files.push(("hosts.js", server.hosts_js()));
     }
     match cluster_js {
-        Some(cluster_js) if has_existing_script => {
-            replace_file(&context.folder.join(ENTRY), cluster_js.as_bytes(), 0o644)
-                .with_context(|| format!("cannot write {ENTRY}"))?;
-            out.say(format!("adapted {ENTRY}"));
-        }
+        Some(cluster_js) if has_existing_script => replace_script(&context, out, &cluster_js)?,
         Some(cluster_js) => files.push((ENTRY, cluster_js)),
         // Write no example cluster.js: after a restore, the first `disco up` would replace the
         // restored services with it.
         None => {}
     }
     init::write(global, out, &files, next_step)
+}
+
+/// What `init` has found out about the folder's stacks, and wants to tell the user.
+struct Findings {
+    notes: Vec<String>,
+    /// The name of the first Compose stack that cluster.js imports.
+    first_stack: Option<String>,
+    /// Docker on the server has one of the folder's stacks.
+    is_in_docker: bool,
+    next_step: &'static str,
+}
+
+impl Findings {
+    /// Returns the findings for a folder that has no cluster.js and gets none.
+    fn without_script() -> Findings {
+        let next_step = "`disco restore PLACE` brings a cluster back from its backups, and `disco \
+                         bootstrap` makes an empty one";
+        Findings { notes: Vec::new(), first_stack: None, is_in_docker: false, next_step }
+    }
+}
+
+/// Adapts `cluster_js` to the server, and adds the public name `site`. `session` is the SSH login
+/// on the server. There is none for a cloud provider, and `next_step` then stays as it is.
+async fn adapt_script(
+    context: &Context,
+    out: Out,
+    session: Option<&Session>,
+    site: Option<Site>,
+    cluster_js: &mut String,
+    mut next_step: &'static str,
+) -> Result<Findings, Failure> {
+    let mut notes = Vec::new();
+    let mut docker_projects = BTreeMap::new();
+    if let Some(session) = session {
+        next_step = "`disco up` installs Disco on the server, and starts the services";
+        docker_projects = server::docker_projects(session).await;
+    }
+
+    let stacks = adapt_imports(
+        context,
+        cluster_js,
+        &docker_projects,
+        site.is_some(),
+        &mut notes,
+        &mut next_step,
+    )?;
+
+    let is_in_docker = stacks.iter().any(|stack| docker_projects.contains_key(&stack.name));
+    notes.extend(other_stacks_note(&docker_projects, &stacks, is_in_docker));
+
+    if let Some(site) = site {
+        notes.push(publish(out, site, &stacks, cluster_js).await?);
+    }
+    notes.extend(stacks.iter().flat_map(site::open_port_warnings));
+    let first_stack = stacks.first().map(|stack| stack.name.clone());
+    Ok(Findings { notes, first_stack, is_in_docker, next_step })
+}
+
+/// Adapts each Compose import in `cluster_js` to the server, and returns the imported stacks. An
+/// override file is skipped, unless Docker uses it on the server.
+///
+/// `docker_projects` maps each Compose project on the server to whether it uses an override file.
+/// `has_site` means that `--public` was given. `notes` and `next_step` are advice for the user.
+fn adapt_imports(
+    context: &Context,
+    cluster_js: &mut String,
+    docker_projects: &BTreeMap<String, bool>,
+    has_site: bool,
+    notes: &mut Vec<String>,
+    next_step: &mut &'static str,
+) -> Result<Vec<Stack>, Failure> {
+    let mut stacks = Vec::new();
+    for (file, old_options) in modules::stacks_of(cluster_js) {
+        let name = script::stack_name(&old_options)?;
+        let used_override = docker_projects.get(name).copied();
+        if used_override.is_some() {
+            *next_step = "Docker on the server has this stack: `disco up --from-docker` takes \
+                        it over, with its data";
+        }
+        let may_have_override = old_options.merge.is_none() && !is_dockerfile(&file);
+        let skips_override = may_have_override && used_override != Some(true);
+        if may_have_override {
+            notes.extend(override_note(&context.folder.join(&file), skips_override));
+        }
+        let mut new_options =
+            ReadOptions { binds_ports_to_localhost: false, skips_override, ..old_options.clone() };
+        let stack = modules::stack(context, &file, &new_options)?;
+        new_options.ingress_has_port_80 |= has_site && site::publishes_port_80(&stack);
+        stacks.push(stack);
+        *cluster_js = script::with_reading(cluster_js, &old_options, &new_options)?;
+    }
+    Ok(stacks)
+}
+
+/// Returns a note about the server's Docker projects that are not among `stacks`, because one of
+/// them may be this folder's stack under another name. `is_in_docker` means that Docker has one of
+/// `stacks` under the same name.
+fn other_stacks_note(
+    docker_projects: &BTreeMap<String, bool>,
+    stacks: &[Stack],
+    is_in_docker: bool,
+) -> Option<String> {
+    let mut other_projects = Vec::from_iter(docker_projects.keys().map(String::as_str));
+    other_projects
+        .retain(|name| !name.is_empty() && stacks.iter().all(|stack| stack.name != *name));
+    if other_projects.is_empty() {
+        return None;
+    }
+    let advice = if is_in_docker {
+        ""
+    } else {
+        "; if one is this stack, a plain `disco up` would start it without its data: run \
+                 `disco up --from-docker --docker-project NAME`"
+    };
+    Some(format!("Docker on the server has other stacks: {}{advice}", other_projects.join(", ")))
+}
+
+/// Replaces the folder's cluster.js with the adapted text `cluster_js`.
+fn replace_script(context: &Context, out: Out, cluster_js: &str) -> Result<(), Failure> {
+    replace_file(&context.folder.join(ENTRY), cluster_js.as_bytes(), 0o644)
+        .with_context(|| format!("cannot write {ENTRY}"))?;
+    out.say(format!("adapted {ENTRY}"));
+    Ok(())
 }
 
 /// Runs `disco init` when the command line names no Compose file. Usually that writes an example
@@ -309,8 +367,8 @@ fn read_existing_script(
     Ok(text)
 }
 
-/// Returns whether the command line (`compose_files`) names any file besides one Compose file that
-/// `cluster_js` already imports.
+/// Returns whether the file arguments (`compose_files`) ask for anything that `cluster_js` may
+/// lack: an env file, a second Compose file, or a first one that the script does not import.
 fn names_other_files(
     context: &Context,
     compose_files: &ComposeFiles,
@@ -324,6 +382,8 @@ fn names_other_files(
     if main_file.is_empty() {
         return Ok(false);
     }
+
+    // Imports are relative to the project folder. `inside` fails for a file outside of it.
     let relative_path = inside(context, main_file)?;
     Ok(!modules::is_imported(cluster_js, &relative_path))
 }

@@ -1,9 +1,7 @@
 //! Generates and edits the text of cluster.js, the script that declares a project's services, for
-//! `disco init --host`.
+//! `disco init --host`. An existing script is edited in place, so that the user's additions stay.
 //!
-//! A folder that has run on the user's own machine already has a generated cluster.js. It is
-//! adapted to the server by replacing text, so that the user's additions stay. A stack is the set
-//! of services of one Compose file, and has the name of the Compose project.
+//! A stack is the set of services of one Compose file, and has the name of the Compose project.
 
 use crate::{
     commands::projects::{
@@ -61,39 +59,40 @@ pub fn with_reading(text: &str, old: &ReadOptions, new: &ReadOptions) -> Result<
 }
 
 /// Edits the `cluster.stack(…)` call in the cluster.js `text`, so that it passes `options` for
-/// `service`. Fails if the call no longer looks as `disco` has written it.
+/// `service`. `--public` uses this. Fails if the call no longer looks as `disco` has written it.
 pub fn with_options(text: &str, service: &str, options: Value) -> Result<String, Failure> {
-    let edited = text.lines().find_map(|line| {
-        let (stack, rest) = line.strip_prefix("  cluster.stack(")?.split_once(");")?;
+    /// The start of the generated comment that shows how to add options by hand.
+    const EXAMPLE_COMMENT: &str = " // as a site:";
 
-        // Drop the generated comment that shows how to add such options.
-        let rest = if rest.starts_with(" // as a site:") { "" } else { rest };
+    for line in text.lines() {
+        let Some(call) = line.strip_prefix("  cluster.stack(") else { continue };
+        let Some((arguments, rest)) = call.split_once(");") else { continue };
+        let has_options_already = arguments.contains(',');
+        if has_options_already {
+            continue;
+        }
+        let rest = if rest.starts_with(EXAMPLE_COMMENT) { "" } else { rest };
         let options = one_line(&json!({ service: options }));
-        let call = format!("  cluster.stack({stack}, {options});{rest}");
-        (!stack.contains(',')).then(|| text.replacen(line, &call, 1))
-    });
-    edited.ok_or_else(|| {
-        cannot_adapt("its call of `cluster.stack` was edited")
-            .hint("leave out --public, and give the service the option `public` there")
-    })
+        let new_line = format!("  cluster.stack({arguments}, {options});{rest}");
+        return Ok(text.replacen(line, &new_line, 1));
+    }
+    Err(cannot_adapt("its call of `cluster.stack` was edited")
+        .hint("leave out --public, and give the service the option `public` there"))
 }
 
-/// Whether the script declares a project that is named after its stack, and sets no cluster options.
+/// Whether the script declares a project that is named after its stack, and has no cluster options.
 pub fn is_project_of_stack(text: &str, stack: &str) -> bool {
     text.contains(&project_export_line(stack)) && !text.contains("new Cluster")
 }
 
-/// Adapts the cluster.js in `text`, which so far ran on the user's own machine, for a new cluster
-/// on a server.
+/// Adapts the cluster.js in `text` to be the first project of a new cluster.
 ///
-/// On the user's machine, the project shared a cluster with others, so the script names it: `export
-/// const project = "shop";`. The new cluster's main ("first") project has no name, and must
-/// configure the cluster in a function `init()`. So this replaces that line with the `init()` from
-/// `example`, a sample cluster.js. `stack` is the Compose project's name, here `shop`.
+/// The script of any later project has a line like `export const project = "shop";`. The first
+/// project has a function `init()` instead, which configures the cluster. So this replaces that
+/// line with the `init()` of the script `example`. `stack` is the stack's name, here `shop`.
 pub fn as_first_project(text: &str, stack: &str, example: &str) -> String {
-    // Without that line, the project is named after its stack when it runs on the user's machine.
-    // If the line has a different name, removing it would rename that project and separate it from
-    // its volumes. Leave such a script unchanged, and also one that already configures a cluster.
+    // Keep the script unless that line has exactly the stack's name, which is the default on the
+    // user's machine. With any other name, the project there would lose access to its volumes.
     if !is_project_of_stack(text, stack) {
         return text.to_owned();
     }
@@ -109,8 +108,7 @@ pub fn as_first_project(text: &str, stack: &str, example: &str) -> String {
     let init_start = before_configure.find("\nexport").expect("the example has init()");
     let (imports, init_function) = before_configure.split_at(init_start);
 
-    // `text` was generated from a template that begins with the comment "One of several projects on
-    // a cluster". Remove that comment, because it no longer applies.
+    // Remove the generated comment "One of several projects on a cluster", which no longer applies.
     let (opening_comment, _) =
         ORDINARY_PROJECT_TEMPLATE.split_once("export").expect("the example has exports");
     let body = text.strip_prefix(opening_comment).unwrap_or(text);

@@ -33,8 +33,10 @@ const LINE_BYTES_MAX: u64 = 64 * 1024;
 /// lines of standard input.
 pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let project = session.project()?;
+    // Fail if the cluster is too old to tell this project from its first one.
     session.client.must_know(&project).await.context(CANNOT)?;
-    let status = session.client.status(false).await.context(CANNOT)?;
+    let status = session.client.status(/* stale */ false).await.context(CANNOT)?;
+    // Save the managers' addresses, and renew the client certificate if that is due.
     session.remember(&status).await;
     if !io::stdin().is_terminal() {
         return batch(session, &project).await;
@@ -77,7 +79,8 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         evaluate_and_print(&mut session, &project, &mut variables, &line).await?;
 
         // The line may have changed the services or nodes, so refresh the completions.
-        if let (Ok(status), Some(helper)) = (session.client.status(true).await, editor.helper_mut())
+        if let Ok(status) = session.client.status(/* stale */ true).await
+            && let Some(helper) = editor.helper_mut()
         {
             helper.0 = CompletionNames::of(&status, &project);
         }
