@@ -1,6 +1,5 @@
-//! Rewrites a Dockerfile's `COPY` and `ADD` steps for Buildah. The cluster's nodes build images
-//! with Buildah, but users expect the result of Docker's BuildKit. A warning that begins with "on
-//! a node" names a difference that remains.
+//! Rewrites a Dockerfile's `COPY` and `ADD` steps for Buildah, with which the cluster's nodes build
+//! images. Where the result still differs from that of Docker's BuildKit, the user gets a warning.
 
 use super::{
     expansion::{evaluate, translate_variable_references},
@@ -11,7 +10,8 @@ use disco_compose::dockerfile_syntax::{Instruction, unquote};
 use std::{fs, path::Path};
 
 const WILDCARDS: [char; 3] = ['*', '?', '['];
-/// The characters that Buildah would interpret in a here-document, and arguments that stand for them.
+/// The characters that Buildah would interpret in a here-document, and arguments that stand for
+/// them.
 const LETTERS: &str = r#""'\$"#;
 const LETTER_ARGUMENTS: &str =
     r#"DISCO_LETTER_1='"' DISCO_LETTER_2="'" DISCO_LETTER_3="\\" DISCO_LETTER_4='$'"#;
@@ -78,7 +78,8 @@ fn rewrite_flags(rewriter: &mut Rewriter, step: &mut Instruction, from: &str, so
                 None => step.flags.push(flag),
             },
             ("--exclude", pattern) => step.flags.extend(exclusions(rewriter, pattern, sources)),
-            // With `--chown`, `--link` decides who owns the destination folders, so it must stay.
+            // `--link` has a side effect in BuildKit: it resets the owner of existing destination
+            // folders. Keep the flag if the user has chosen that owner with `--chown`.
             ("--link", "true") if has_chown => {
                 // Buildah finds a `--link` step in its cache only if the step before it has made a
                 // layer. A `RUN` that does nothing makes one.

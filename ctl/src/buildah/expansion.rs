@@ -56,10 +56,11 @@ fn translate_reference(rewriter: &mut Rewriter, text: &mut &str) -> String {
     translate_operator(rewriter, name, operator)
 }
 
-/// Returns the replacement for the opening of a reference like `${A-x}`, up to and including its
-/// `operator`: `-`, `+`, `?` or `:?`. Buildah lacks these operators, so the outcome is decided
-/// here, from the value that the Dockerfile has given the variable `name` so far. The caller
-/// appends the remaining `x}`.
+/// Translates the first half of a variable reference whose `operator` Buildah lacks: `-`, `+`, `?`
+/// or `:?`. The outcome is decided here, from the value that the variable `name` has so far.
+///
+/// The result has an open brace, because the caller copies the second half unchanged. For
+/// `${A-x}`, this function replaces `${A-`, and the caller appends `x}`.
 fn translate_operator(rewriter: &mut Rewriter, name: &str, operator: &str) -> String {
     // The caller always appends `x}`, so an unwanted `x` must be swallowed. This opening turns the
     // reference into `${A}${DISCO_NONE:+x}`, which expands to just the value of `A`.
@@ -73,8 +74,7 @@ fn translate_operator(rewriter: &mut Rewriter, name: &str, operator: &str) -> St
             rewriter.warn(&format!("on a node, the build does not stop if {name} has no value"));
             only_value
         }
-        // `${A+x}` with `A` set becomes `${DISCO_NONE:-x}`, which expands to `x`. (The arms above
-        // have handled all other operators for a variable that is set.)
+        // Only `+` gets here. `${A+x}` with `A` set becomes `${DISCO_NONE:-x}`, which gives `x`.
         (_, Some(_)) => "${DISCO_NONE:-".into(),
         // `${A-x}` or `${A+x}` with `A` unset becomes `${A:-x}` or `${A:+x}`. That differs only if
         // the base image sets `A` to an empty value, so look for `"A="` in its JSON configuration.
@@ -87,8 +87,9 @@ fn translate_operator(rewriter: &mut Rewriter, name: &str, operator: &str) -> St
     }
 }
 
-/// Expands a word that [`translate_variable_references`] has returned. The result guides the rewriter's decisions;
-/// Buildah computes the real value. Patterns, as in `${A#b}`, are not applied.
+/// Expands a word that [`translate_variable_references`] has returned. The result guides the
+/// rewriter's decisions; Buildah computes the real value. Patterns, as in `${A#b}`, are not
+/// applied.
 pub fn evaluate(mut word: &str, values: &BTreeMap<String, String>) -> String {
     evaluate_nested(&mut word, values, 0)
 }

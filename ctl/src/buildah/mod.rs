@@ -1,10 +1,8 @@
-//! `disco __dockerfile`: rewrites a Dockerfile, so that Buildah builds the image that BuildKit
-//! would build. The cluster's machines (nodes) build with Buildah, but users expect Docker's
-//! result. Forms that cannot be rewritten get a warning with their line.
+//! `disco __dockerfile`: rewrites a Dockerfile, so that Buildah builds the image that Docker's
+//! BuildKit would build. The cluster's nodes build with Buildah, but users expect Docker's result.
+//! Where a difference remains, the user gets a warning.
 //!
-//! `scripts/builder/disco-build` runs this command in the builder image, with the Dockerfile's path
-//! and the options and environment of `buildah build`. The command prints the new Dockerfile, and
-//! writes `PATH.lines` and `PATH.bases` (see [`rewriter::Output`]).
+//! `scripts/builder/disco-build` runs this command before each `buildah build`.
 
 mod build;
 mod copy;
@@ -44,6 +42,8 @@ const EXPANDED: [&str; 11] = [
     "WORKDIR",
 ];
 
+/// Takes the Dockerfile's path, and the options and environment of `buildah build`. Prints the new
+/// Dockerfile, and writes `PATH.lines` and `PATH.bases` (see [`rewriter::Output`]).
 pub fn main() -> ExitCode {
     match rewrite_file(&Vec::from_iter(env::args().skip(2))) {
         Ok(()) => ExitCode::SUCCESS,
@@ -118,6 +118,8 @@ fn rewrite_step(rewriter: &mut Rewriter, mut step: Instruction) -> Result<(), St
     }
     // `EXPANDED` lists the instructions in which the builder substitutes variables like `$A`.
     if EXPANDED.contains(&step.verb.as_str()) {
+        // The directive `# escape` can make the backtick the escape character. On a node, that
+        // works for line continuations, but not inside an instruction's operands.
         if rewriter.escape == '`' && step.operands.contains(['\\', '`']) {
             rewriter.warn("on a node, `escape` applies only to the ends of lines");
         }

@@ -20,6 +20,7 @@ impl Mount {
         let mut mount = Mount { kind: "bind".into(), ..Mount::default() };
         for option in unquote(flag.strip_prefix("--mount=")?, '\\').split(',') {
             let (name, value) = option.split_once('=').unwrap_or((option, "true"));
+            let has_value = option.contains('=');
             let is_true = matches!(value.to_lowercase().as_str(), "true" | "t" | "1");
             match name.to_lowercase().as_str() {
                 "type" => mount.kind = value.to_lowercase(),
@@ -31,8 +32,9 @@ impl Mount {
                 "size" => mount.set("tmpfs-size", value),
                 // A node runs one build at a time, so the two mean the same.
                 "sharing" if value == "private" => mount.set("sharing", "locked"),
-                // Buildah's own switches, like `Z`, take no value.
-                _ if name == option && name != "required" => mount.set(name, ""),
+                // Buildah's own switches, like `Z`, stay without a value. A bare `required` is
+                // BuildKit's, and becomes `required=true` in the next arm.
+                _ if !has_value && name != "required" => mount.set(name, ""),
                 other => mount.set(other, value),
             }
         }

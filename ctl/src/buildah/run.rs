@@ -1,8 +1,7 @@
-//! Rewrites a Dockerfile's `RUN` steps for Buildah. The cluster's nodes build images with Buildah,
-//! but users expect the result of Docker's BuildKit. A warning that begins with "on a node" names
-//! a difference that remains.
+//! Rewrites a Dockerfile's `RUN` steps for Buildah, with which the cluster's nodes build images.
+//! Where the result still differs from that of Docker's BuildKit, the user gets a warning.
 //!
-//! Each `RUN` step can see the folder `TOOLS_DIR`, which has a few helper programs for the workarounds.
+//! The workarounds use a few helper programs, which each `RUN` step finds in `TOOLS_DIR`.
 
 use super::{
     build::short_digest,
@@ -12,7 +11,7 @@ use super::{
 };
 use disco_compose::dockerfile_syntax::{Instruction, split_words};
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Emits a `RUN` step so that Buildah, which builds on the nodes, gives the same result as Docker's
 /// BuildKit. Translates its mounts, emulates secrets in environment variables, and warns about what
@@ -80,8 +79,8 @@ fn rewrite_mounts(rewriter: &mut Rewriter, step: &mut Instruction) -> Result<Str
 }
 
 /// If the step is `RUN <<EOF` with a here-document that begins with `#!`, saves that script as a
-/// file in `TOOLS_DIR`, and makes the step run the file. Buildah would otherwise mount the script below
-/// `/dev`, which does not work in the chroot in which the step runs.
+/// file in `TOOLS_DIR`, and makes the step run the file. Buildah would otherwise mount the script
+/// below `/dev`, which does not work in the chroot in which the step runs.
 fn move_shebang_script_to_file(rewriter: &mut Rewriter, step: &mut Instruction) {
     if is_heredoc_script(step) && step.documents[0].content.starts_with("#!") {
         let content = step.documents.remove(0).content;
@@ -104,55 +103,69 @@ fn hint_for_failure(rewriter: &Rewriter, text: &str) -> &'static str {
     }
 }
 
-/// Works around Buildah's problems with the source of a `RUN --mount`. If Buildah's cache would
-/// miss changes to the source, inserts a cache key that depends on all inputs of the build. A
-/// writable mount of a single local file is made read-only, with a warning.
+/// Works around Buildah's problems with the source of a `RUN --mount`.
 ///
 /// # Errors
-/// A context cannot be read.
+/// A build context cannot be read.
 fn fix_mount_source(rewriter: &mut Rewriter, mount: &mut Mount) -> Result<(), String> {
     // Stage names are case-sensitive only in Buildah, so use the spelling of the `FROM` line.
     if let Some(name) = rewriter.canonical_stage_name(mount.option("from")) {
         mount.set("from", &name);
     }
-    // Find the source's local path. It has none if the mount is from a stage or an image.
-    let (from, source) = (mount.option("from"), mount.option("source"));
-    let relative = evaluate(source, rewriter.values()).trim_matches('/').to_owned();
-    let path: Option<PathBuf> =
-        rewriter.build.folder(from).map(|folder| folder.join(&relative).components().collect());
 
-    // Buildah's cache notices changes to local files, but not to those of a stage or behind a
-    // symbolic link. A source with a variable might turn out to be such a link.
-    let cache_misses_changes = match &path {
-        Some(path) => mount.kind == "bind" && (source.contains('$') || path.is_symlink()),
-        None => may_name_stage(from),
-    };
-    if cache_misses_changes {
-        rewriter.warn(
-            "on a node, a step that mounts a stage or a symbolic link runs again after any change",
-        );
-        let digest =
-            rewriter.build.digest().map_err(|it| format!("cannot read a context: {it}"))?;
-        rewriter.insert("ARG", cache_key(digest));
+    // A mount from a stage or an image has no context folder, and so no local path.
+    let source = evaluate(mount.option("source"), rewriter.values()).trim_matches('/').to_owned();
+    let context_folder = rewriter.build.folder(mount.option("from"));
+    let local_path: Option<PathBuf> =
+        context_folder.map(|folder| folder.join(&source).components().collect());
+
+    if cache_misses_changes(mount, local_path.as_deref()) {
+        rerun_after_any_change(rewriter)?;
     }
-
-    // Buildah gives the step an empty file for a writable mount of a single file.
-    if mount.kind == "bind" && mount.is_writable == Some(true) && !relative.is_empty() {
-        match path {
-            Some(path) if path.is_file() => {
-                rewriter.warn(&format!(
-                    "on a node, the mounted file {source} is read-only; COPY it if the step must \
-                     change it"
-                ));
-                mount.is_writable = None;
-            }
-            Some(_) => {}
-            None => rewriter.warn(&format!(
-                "on a node, {source} is empty if it is a single file; mount a file without `rw`"
-            )),
-        }
+    let is_root_folder = source.is_empty();
+    if mount.kind == "bind" && mount.is_writable == Some(true) && !is_root_folder {
+        fix_writable_file(rewriter, mount, local_path.as_deref());
     }
     Ok(())
+}
+
+/// Whether Buildah's cache may fail to notice a change in the mounted files. The cache sees local
+/// files, but not those of a stage or behind a symbolic link.
+fn cache_misses_changes(mount: &Mount, local_path: Option<&Path>) -> bool {
+    let Some(path) = local_path else { return may_name_stage(mount.option("from")) };
+    // A source with a variable might turn out to be a link.
+    mount.kind == "bind" && (mount.option("source").contains('$') || path.is_symlink())
+}
+
+/// Makes the next step run again whenever any input of the build changes, by inserting a dummy
+/// `ARG` that is named after the digest of all inputs.
+fn rerun_after_any_change(rewriter: &mut Rewriter) -> Result<(), String> {
+    rewriter.warn(
+        "on a node, a step that mounts a stage or a symbolic link runs again after any change",
+    );
+    let digest = rewriter.build.digest().map_err(|it| format!("cannot read a context: {it}"))?;
+    rewriter.insert("ARG", cache_key(digest));
+    Ok(())
+}
+
+/// Makes a writable bind mount read-only if its source is a single file, because Buildah would give
+/// the step an empty file. Without a `local_path`, the source cannot be examined, so only warns.
+fn fix_writable_file(rewriter: &mut Rewriter, mount: &mut Mount, local_path: Option<&Path>) {
+    let source = mount.option("source");
+    match local_path {
+        Some(path) if path.is_file() => {
+            rewriter.warn(&format!(
+                "on a node, the mounted file {source} is read-only; COPY it if the step must \
+                 change it"
+            ));
+            // Use the default, which for a bind mount is read-only.
+            mount.is_writable = None;
+        }
+        Some(_) => {}
+        None => rewriter.warn(&format!(
+            "on a node, {source} is empty if it is a single file; mount a file without `rw`"
+        )),
+    }
 }
 
 /// Whether the `from` option of a mount may name a build stage instead of an image. A name with a

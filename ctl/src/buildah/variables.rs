@@ -1,6 +1,6 @@
 //! Rewrites a Dockerfile's `ARG` steps for Buildah, and tracks the variables that `ARG` and `ENV`
 //! set. The cluster's nodes build images with Buildah, but users expect the result of Docker's
-//! BuildKit. A warning that begins with "on a node" names a difference that remains.
+//! BuildKit.
 
 use super::{
     build::short_digest,
@@ -51,7 +51,7 @@ pub fn split_dependent_arguments(step: Instruction, escape: char) -> Vec<Instruc
 /// BuildKit: Buildah's cache does not notice changed values, and in Buildah an `ENV` of the same
 /// name wins over the argument.
 pub fn arg(rewriter: &mut Rewriter, mut step: Instruction) {
-    // This digest changes whenever the value of one of the step's arguments may change.
+    // Hash what the arguments' values depend on. The hash serves as a cache key below.
     let values_digest = fingerprint(rewriter, &step.operands);
     let is_before_first_stage = rewriter.stage.number == 0;
 
@@ -66,8 +66,8 @@ pub fn arg(rewriter: &mut Rewriter, mut step: Instruction) {
         let Some(value) = value_of(rewriter, &argument) else { continue };
         warn_if_platform_overrides(rewriter, &name, &value);
 
-        // A global argument affects the cache only where a stage declares it again, so save the
-        // digest for that declaration.
+        // An `ARG` before the first `FROM` is global. A stage sees it only after repeating
+        // `ARG NAME`, so save the hash for the cache key of that later step.
         if is_before_first_stage {
             rewriter.fingerprints.insert(name.clone(), values_digest.clone());
             rewriter.globals.insert(name, value);
@@ -186,23 +186,23 @@ pub fn inherit_arguments(rewriter: &mut Rewriter) {
     for argument in &arguments {
         let name = &argument.name;
         let value = value_of(rewriter, argument).unwrap_or_default();
-        // If a name was declared several times, repeat all its defaults in order, so the last one
-        // wins.
-        let is_redeclared = arguments.iter().filter(|other| other.name == *name).count() > 1;
-        if let Some(pair) = override_env(rewriter, argument, &value) {
+        if let Some(assignment) = override_env(rewriter, argument, &value) {
             // An `ENV` variable has the same name, and would win in Buildah. So assign the
             // argument's value to that variable.
-            rewriter.insert("ENV", pair);
-        } else if let Some(default) = &argument.default
-            && (is_redeclared || default.contains(['"', '\'', '$', '\\']))
-        {
-            rewriter.insert("ARG", format!("{name}={default}"));
+            rewriter.insert("ENV", assignment);
+        } else if let Some(default) = &argument.default {
+            let needs_expansion = default.contains(['"', '\'', '$', '\\']);
+            // If a name was declared twice, repeat both declarations, so that the last still wins.
+            let is_redeclared = arguments.iter().filter(|other| other.name == *name).count() > 1;
+            if needs_expansion || is_redeclared {
+                rewriter.insert("ARG", format!("{name}={default}"));
+            }
         }
         rewriter.stage.values.insert(name.clone(), value);
     }
 
-    // A default may use a variable that has changed since the original declaration. Expanding it
-    // again then gives another value than in BuildKit, so warn.
+    // If `B` has changed since `ARG A="$B"`, declaring `A` again gives it a new value, whereas
+    // BuildKit keeps the old one. Warn of that.
     for (name, value) in &parent_values {
         if rewriter.stage.values.get(name) != Some(value) {
             rewriter.warn(&format!("on a node, the default of {name} is computed again here"));
@@ -215,6 +215,7 @@ pub fn inherit_arguments(rewriter: &mut Rewriter) {
 pub fn env(rewriter: &mut Rewriter, step: &Instruction) {
     let words = split_words(&step.operands, rewriter.escape);
     let pairs: Vec<(&str, &str)> = match words.first() {
+        // The legacy form, `ENV NAME some value`, sets one variable to the rest of the line.
         Some(name) if !name.contains('=') => vec![(name, step.operands[name.len()..].trim_start())],
         _ => words.iter().filter_map(|word| word.split_once('=')).collect(),
     };
@@ -225,6 +226,7 @@ pub fn env(rewriter: &mut Rewriter, step: &Instruction) {
     let previous_values = stage.values.clone();
     for (name, value) in pairs {
         stage.values.insert(name.into(), evaluate(value, &previous_values));
+        // The name now belongs to `ENV`, even if an `ARG` has overridden it before.
         stage.env_names.insert(name.into());
         stage.overridden.remove(name);
         stage.arguments.retain(|argument| argument.name != name);
