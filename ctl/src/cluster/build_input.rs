@@ -73,13 +73,12 @@ impl BuildInput {
         architecture: &str,
         sends_all_files: bool,
     ) -> Result<BuildInput, Failure> {
-        // The context is "narrow", or filtered, if only the files that the Dockerfile copies are
-        // sent.
-        let is_narrow = !recipe.context_patterns.is_empty();
+        // A filtered context has only the files that the Dockerfile copies.
+        let is_context_filtered = !recipe.context_patterns.is_empty();
         let mut input = BuildInput {
             small_files: Vec::new(),
             folders: Vec::new(),
-            is_context_filtered: is_narrow,
+            is_context_filtered,
             secrets: Vec::new(),
         };
 
@@ -93,7 +92,8 @@ impl BuildInput {
             }
         }
 
-        // Add the base images first, because the main build needs them.
+        // Add the base images first, because the main build needs them. A prefix like `base0000-`
+        // keeps the names of each build's files apart.
         for (number, base) in recipe.bases.iter().enumerate() {
             input.add(base, architecture, &format!("base{number:04}-"))?;
         }
@@ -103,9 +103,8 @@ impl BuildInput {
         if recipe.listings.are_stored() {
             input.request_context_caching();
         }
-        // Tell the node's build script that the context is filtered, by appending an empty file
-        // named `narrow`. `given_file` encodes a name and its content.
-        if is_narrow {
+        // An empty file named `narrow` tells the node's build script that the context is filtered.
+        if is_context_filtered {
             input.small_files.extend(given_file("narrow", b""));
         }
         // An empty line ends the section with the commands and the other small files.
@@ -188,16 +187,7 @@ impl BuildInput {
             .transpose()?
             .map(|dockerfile_text| add_file("Dockerfile", dockerfile_text))
             .or(build.dockerfile);
-        let folders = [&mut build.context]
-            .into_iter()
-            .chain(build.contexts.values_mut())
-            .filter(|location| !BuildSpec::is_address(location));
-        for (location, number) in folders.zip(folder_numbers) {
-            let changed =
-                || recipe.build_failure().because("its .dockerignore has changed meanwhile");
-            let number = number.ok_or_else(changed)?;
-            *location = format!("{CACHE}/work/{number}");
-        }
+        Self::use_node_folders(recipe, &mut build, folder_numbers)?;
 
         // Pass secrets and SSH keys as files.
         for value in build.secrets.values_mut() {
@@ -221,7 +211,6 @@ impl BuildInput {
             *agent = format!("{name}={}", keys.collect::<Result<Vec<_>, Failure>>()?.join(","));
         }
 
-        // Write the Buildah command as a shell script.
         let command = BuildRecipe { build, ..recipe.clone() }.command(
             Builder::BUILDAH,
             architecture,
@@ -233,6 +222,19 @@ impl BuildInput {
         // pick another one from the context.
         let ignore_flag =
             recipe.context().map(|_| format!("--ignorefile={}", add_file("ignore", Vec::new())));
+        let script = Self::shell_script(recipe, &command, ignore_flag);
+        given_files.push(given_file(&format!("{prefix}command"), script.as_bytes()));
+        self.small_files.extend(given_files.concat());
+        Ok(())
+    }
+
+    /// Converts the Buildah `command` to a shell script. The script's own arguments (`"$@"`) take
+    /// the place of the words `buildah build`, so that the node can choose the program.
+    fn shell_script(
+        recipe: &BuildRecipe,
+        command: &std::process::Command,
+        ignore_flag: Option<String>,
+    ) -> String {
         let variables = command.get_envs().map(|(name, value)| {
             format!("{}={}", name.display(), value.unwrap_or_default().display())
         });
@@ -240,10 +242,26 @@ impl BuildInput {
             .into_iter()
             .chain(command.get_args().skip(1).map(|word| word.display().to_string()));
         let version_check = if recipe.bases.is_empty() { "" } else { NEEDS_BASES };
-        let script =
-            format!("{version_check}exec env{} \"$@\"{}\n", quoted(variables), quoted(arguments));
-        given_files.push(given_file(&format!("{prefix}command"), script.as_bytes()));
-        self.small_files.extend(given_files.concat());
+        format!("{version_check}exec env{} \"$@\"{}\n", quoted(variables), quoted(arguments))
+    }
+
+    /// Replaces the path of each local context in `build` with its folder on the node.
+    /// `folder_numbers` has the index of each in `self.folders`, the main context first.
+    fn use_node_folders(
+        recipe: &BuildRecipe,
+        build: &mut BuildSpec,
+        folder_numbers: Vec<Option<usize>>,
+    ) -> Result<(), Failure> {
+        let folders = [&mut build.context]
+            .into_iter()
+            .chain(build.contexts.values_mut())
+            .filter(|location| !BuildSpec::is_address(location));
+        for (location, number) in folders.zip(folder_numbers) {
+            let changed =
+                || recipe.build_failure().because("its .dockerignore has changed meanwhile");
+            let number = number.ok_or_else(changed)?;
+            *location = format!("{CACHE}/work/{number}");
+        }
         Ok(())
     }
 
@@ -285,14 +303,14 @@ impl Folder {
         architecture: &str,
         sends_all_files: bool,
     ) -> io::Result<Folder> {
-        // The context is identified by the path of its `.dockerignore`.
+        // Listings are stored under keys that have the form of paths.
         let key = sources.key();
         let listing = recipe.listings.of(sources)?;
 
         // Name the node's cache folder after the path within the project. All checkouts of the
         // project then share that folder, instead of each leaving one behind.
-        let relative_key = key.strip_prefix(recipe.folder).unwrap_or(&key);
-        let name = digest_of(relative_key.as_os_str().as_bytes()).hex()[..16].to_owned();
+        let path_in_project = key.strip_prefix(recipe.folder).unwrap_or(&key);
+        let name = digest_of(path_in_project.as_os_str().as_bytes()).hex()[..16].to_owned();
         // Load the listing that was last sent. Each architecture has a node of its own, and so its
         // own listing. `base` is the id of that upload, which the node must still have in its
         // cache.

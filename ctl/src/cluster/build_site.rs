@@ -32,34 +32,33 @@ pub async fn choose<'a>(
 ) -> Result<BuildSite<'a>, Failure> {
     // The user's choice: `Some(true)` for the nodes, `Some(false)` for this machine, or none.
     let on_node = is_wanted_on_node(recipe)?;
-    let nodes = nodes(recipe, planned).map(BuildSite::Nodes);
-    let nodes = nodes.with_context(|| format!("{} on a node", recipe.build_failure().what()));
+    let node_site = check_nodes_can_build(recipe, planned)
+        .map(BuildSite::Nodes)
+        .with_context(|| format!("{} on a node", recipe.build_failure().what()));
     if on_node == Some(true) {
-        return nodes;
+        return node_site;
     }
+    let as_build_failure = |cause: Failure| cause.inside(recipe.build_failure().what());
+    // Calling `cluster.builds()` in cluster.js sets these options.
+    let has_opted_in = planned.is_some_and(|planned| planned.options.is_some());
     let is_native = recipe.architectures.iter().all(|architecture| architecture == ARCH);
     match Builder::find().await.map(BuildSite::Here) {
-        local_site if on_node == Some(false) => {
-            local_site.map_err(|failure| failure.inside(recipe.build_failure().what()))
-        }
+        local_site if on_node == Some(false) => local_site.map_err(as_build_failure),
         Ok(local_site) if is_native => Ok(local_site),
         // For a foreign architecture, prefer the nodes. Failing that, this machine may have an
         // emulator.
-        Ok(local_site) => Ok(nodes.unwrap_or(local_site)),
+        Ok(local_site) => Ok(node_site.unwrap_or(local_site)),
         // The local builder is installed but does not work; perhaps it is merely stopped. A build
         // runs with extra privileges, which is a risk for a node. So fall back to the nodes only if
-        // cluster.js has opted in with `cluster.builds()`, which sets `planned.options`.
-        Err(local_site)
-            if Builder::is_installed()
-                && planned.is_none_or(|planned| planned.options.is_none()) =>
-        {
-            Err(local_site.inside(recipe.build_failure().what()).hint(
+        // the user has opted in.
+        Err(local_error) if Builder::is_installed() && !has_opted_in => {
+            Err(as_build_failure(local_error).hint(
                 "start the builder on this machine, or let a node build: DISCO_BUILD_ON=cluster, \
                  or `cluster.builds()`",
             ))
         }
         // Otherwise use the nodes. If they cannot build either, report both errors.
-        Err(local_site) => nodes.map_err(|failure| failure.because(local_site.in_one_line())),
+        Err(local_error) => node_site.map_err(|failure| failure.because(local_error.in_one_line())),
     }
 }
 
@@ -85,11 +84,11 @@ pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
 
 /// Checks that the nodes can build this image and its base images: the cluster supports builds, the
 /// client has the permission, the build needs nothing that exists only on this machine, and the
-/// builder image is available. Returns the content of `planned` if so.
+/// builder image is available.
 ///
-/// `planned` is the cluster's report on its ability to build. It is `None` while the cluster still
-/// works as an older release, which has no builds on nodes.
-fn nodes<'a>(
+/// `planned` is the cluster's report on its ability to build, and is returned on success. It is
+/// `None` while the cluster still works as an older release, which has no builds on nodes.
+fn check_nodes_can_build<'a>(
     recipe: &BuildRecipe,
     planned: Option<&'a PlannedBuilds>,
 ) -> Result<&'a PlannedBuilds, Failure> {
@@ -102,7 +101,7 @@ fn nodes<'a>(
             .coded(ErrorCode::own("denied")));
     }
     for base in &recipe.bases {
-        nodes(base, Some(planned))?;
+        check_nodes_can_build(base, Some(planned))?;
     }
 
     // Reject features that only a local build supports.
@@ -139,8 +138,8 @@ fn nodes<'a>(
             .hint(format!("{workaround}, or build on your machine")));
     }
 
-    // Builds run in Disco's own builder image, unless the user has configured another. Check that
-    // the cluster has that image, or that this machine can upload it.
+    // Builds run in Disco's own builder image, unless the user has configured another. Looking for
+    // that image's archives fails if neither the cluster nor this machine has the image.
     if has_usual_builder(planned) {
         builder_image::archives(planned, &recipe.architectures)?;
     }

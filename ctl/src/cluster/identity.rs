@@ -115,50 +115,60 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
     certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect()
 }
 
-/// Renews this folder's certificate if it is past half of its lifetime, or was issued before the
-/// cluster kept a list of administrators.
-///
-/// Also renews it during and after a CA rotation. `change` is the rotation in progress, if any. The
-/// folder trusts both CAs from the time the new CA starts signing until the cluster drops the old
-/// CA.
+/// Renews this folder's certificate if it is old, or if a rotation of the cluster's CA requires it.
+/// `rotation` is the rotation in progress, if any.
 pub async fn renew_if_due(
     context: &Context,
     client: &mut Client,
-    change: Option<&v1::CaStatus>,
+    rotation: Option<&v1::CaStatus>,
 ) -> Result<(), Failure> {
-    let Some(identity) = context.identity()? else { return Ok(()) };
-    let trust = trust(&identity)?;
-    let trusted_count = authorities(&identity)?.len();
-    // `trust.identity()` is the parsed client certificate. One for deploying or monitoring cannot
-    // be renewed. The user must get a new one with `disco ca issue`.
+    let Some(stored_files) = context.identity()? else { return Ok(()) };
+    let trust = trust(&stored_files)?;
+    let trusted_ca_count = authorities(&stored_files)?.len();
+    // A certificate for deploying or monitoring cannot be renewed. The user must get a new one
+    // with `disco ca issue`.
     if trust.identity().is_some_and(|certificate| {
         matches!(certificate.subject, disco_pki::Subject::Deploy(..) | disco_pki::Subject::Read(_))
     }) {
         return Ok(());
     }
-    // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the
-    // folder may stay unused for months. This way, the certificate is still valid half a year after
-    // the last use.
-    let half_life_ms = |certificate: &disco_pki::Identity| {
-        certificate.not_before_ms / 2 + certificate.not_after_ms / 2
-    };
-    let is_old = trust.identity().as_ref().is_some_and(|certificate| {
-        now_ms() > half_life_ms(certificate) || is_unlisted(certificate)
-    });
-    let certificates = trust.certificate_status();
+    let is_old = trust.identity().as_ref().is_some_and(is_old);
+    if is_old || lags_rotation(&trust, trusted_ca_count, rotation) {
+        return renew(context, client).await;
+    }
+    Ok(())
+}
 
-    // In a rotation's first stage, `introduced`, the new CA does not sign yet. In the later stages,
-    // renew if we do not trust the new CA yet, or if it has not signed our certificate. After the
-    // rotation, renew in order to drop the old CA.
-    let lags_rotation = match change {
-        Some(change) => {
-            change.stage != "introduced"
-                && (trusted_count == 1
-                    || certificates.newest_signing_ca != certificates.newest_trusted_ca)
+/// Whether the certificate is past half of its lifetime, or was issued before the cluster kept a
+/// list of administrators.
+///
+/// Nodes renew after two thirds of the lifetime. A folder renews earlier, because it may stay
+/// unused for months. This way, the certificate is still valid half a year after the last use.
+fn is_old(certificate: &disco_pki::Identity) -> bool {
+    let midpoint_ms = certificate.not_before_ms / 2 + certificate.not_after_ms / 2;
+    now_ms() > midpoint_ms || is_unlisted(certificate)
+}
+
+/// Whether the folder must renew its certificate to catch up with a rotation of the cluster's CA.
+/// The folder should trust both CAs from the time the new CA starts signing until the cluster drops
+/// the old CA.
+fn lags_rotation(
+    trust: &disco_pki::TlsTrust,
+    trusted_ca_count: usize,
+    rotation: Option<&v1::CaStatus>,
+) -> bool {
+    let status = trust.certificate_status();
+    match rotation {
+        // No rotation is in progress, so drop the old CA if the folder still has it.
+        None => trusted_ca_count > 1,
+        // In this first stage, the new CA does not sign yet.
+        Some(rotation) if rotation.stage == "introduced" => false,
+        Some(_) => {
+            let lacks_new_ca = trusted_ca_count == 1;
+            let is_signed_by_old_ca = status.newest_signing_ca != status.newest_trusted_ca;
+            lacks_new_ca || is_signed_by_old_ca
         }
-        None => trusted_count > 1,
-    };
-    if is_old || lags_rotation { renew(context, client).await } else { Ok(()) }
+    }
 }
 
 /// Asks a trusted manager to issue a new certificate for this folder.

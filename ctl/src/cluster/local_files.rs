@@ -1,11 +1,9 @@
 //! Sends the local files and folders that cluster.js mounts into containers:
 //! `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! The cluster says which paths it wants. `disco` packs them once per command, and sends a list of
-//! their digests along with the modules (cluster.js and its imports). With these digests,
-//! `disco plan` can report a changed file without sending it, and `disco apply` sends only what the
-//! cluster lacks. If the nodes run on this machine, nothing is sent: they mount the paths
-//! themselves. What a local run has written there is not sent to a server.
+//! `disco` packs each path once per command, and first sends only its digests. So `disco plan` can
+//! report a changed file without uploading it, and `disco apply` uploads only what the cluster
+//! lacks. Nodes on this machine need no upload, because they mount the paths themselves.
 
 use super::{archive::Archive, client::Client};
 use crate::{
@@ -93,24 +91,12 @@ impl LocalFiles {
                     writable_in_place.push(path);
                 }
                 continue;
-            } else if is_outside_project {
-                let failure = Failure::negative(format!(
-                    "{declared_in}: `{}` is outside of the project folder",
-                    &path[2..]
-                ));
-                return Err(failure.hint(
-                    "only files in the project folder are sent to the nodes: run `disco` in a \
-                     folder that contains both this path and the Compose file, and pass the file \
-                     with -f",
-                ));
-            } else if nodes_are_local {
-                let volume = volume_name(&path);
-                let steps = "copy the data out with `disco cp`, run `disco down`, and put it into \
-                           the folder";
-                out.say(format!(
-                    "{path} stays a volume; to mount the folder itself, {steps}, after `disco \
-                     volume rm {volume}`"
-                ));
+            }
+            if is_outside_project {
+                return Err(outside_project(&path, declared_in));
+            }
+            if nodes_are_local {
+                out.say(stays_a_volume(&path));
             }
 
             // Pack the path. Leave out what a local run wrote, unless the user asked to send it.
@@ -174,42 +160,11 @@ impl LocalFiles {
                     }
                     LocalPathContent::Folder(None)
                 }
-                None => {
-                    return Err(missing(
-                        &path,
-                        is_writable,
-                        modules.mounts.get(&path).map_or(ENTRY, String::as_str),
-                    ));
-                }
+                None => return Err(missing(&path, is_writable, declared_in)),
                 Some(packed) => {
-                    for path in &packed.left_out {
-                        out.say(format!(
-                            "warning: {} is not sent: it is neither a file, a folder nor a link",
-                            path.display()
-                        ));
-                    }
-                    for path in &packed.private {
-                        out.say(format!(
-                            "warning: the nodes get {}, and store it unencrypted",
-                            path.display()
-                        ));
-                    }
-                    if let Some(resolved) = &packed.outside {
-                        out.say(format!(
-                            "warning: {path} leads to {}, which is outside of the project folder",
-                            resolved.display()
-                        ));
-                    }
+                    warn_of_contents(out, &path, &packed);
 
-                    let content = match packed.is_folder {
-                        // An empty folder deletes nothing: its files may just be missing from this
-                        // checkout.
-                        true if is_writable && has_volume && packed.is_empty => {
-                            LocalPathContent::Folder(None)
-                        }
-                        true => LocalPathContent::Folder(Some(packed.digests)),
-                        false => LocalPathContent::File(packed.digests),
-                    };
+                    let content = content_of(&packed, is_writable && has_volume);
                     if content != LocalPathContent::Folder(None) {
                         list.fingerprints.insert(path.clone(), packed.fingerprint);
                         archives.push((path.clone(), Arc::new(packed)));
@@ -297,6 +252,57 @@ pub fn as_mounted(typed: &str) -> String {
     format!("./{}", Vec::from_iter(parts).join("/"))
 }
 
+/// Returns the error for a `path` like `./../data`, which the file `declared_in` mounts.
+fn outside_project(path: &str, declared_in: &str) -> Failure {
+    Failure::negative(format!("{declared_in}: `{}` is outside of the project folder", &path[2..]))
+        .hint(
+            "only files in the project folder are sent to the nodes: run `disco` in a folder that \
+             contains both this path and the Compose file, and pass the file with -f",
+        )
+}
+
+/// Returns the note for a path that local nodes do not mount directly, because it has a volume.
+fn stays_a_volume(path: &str) -> String {
+    let volume = volume_name(path);
+    let steps = "copy the data out with `disco cp`, run `disco down`, and put it into the folder";
+    format!(
+        "{path} stays a volume; to mount the folder itself, {steps}, after `disco volume rm \
+         {volume}`"
+    )
+}
+
+/// Describes a packed path for the cluster. `updates_volume` says that the upload would change the
+/// files in an existing volume.
+fn content_of(packed: &PackedFiles, updates_volume: bool) -> LocalPathContent {
+    if !packed.is_folder {
+        return LocalPathContent::File(packed.digests);
+    }
+    // An empty folder deletes nothing: its files may just be missing from this checkout.
+    if updates_volume && packed.is_empty {
+        return LocalPathContent::Folder(None);
+    }
+    LocalPathContent::Folder(Some(packed.digests))
+}
+
+/// Warns if the packed `path` has special files or secrets, or leads out of the project folder.
+fn warn_of_contents(out: Out, path: &str, packed: &PackedFiles) {
+    for file in &packed.left_out {
+        out.say(format!(
+            "warning: {} is not sent: it is neither a file, a folder nor a link",
+            file.display()
+        ));
+    }
+    for file in &packed.private {
+        out.say(format!("warning: the nodes get {}, and store it unencrypted", file.display()));
+    }
+    if let Some(resolved) = &packed.outside {
+        out.say(format!(
+            "warning: {path} leads to {}, which is outside of the project folder",
+            resolved.display()
+        ));
+    }
+}
+
 /// Whether the nodes can mount the project's files directly instead of getting an upload. The
 /// cluster must use the `local` provider and only loopback addresses. The caller must be an
 /// administrator, because a direct mount gives a container access to a path on the host.
@@ -305,7 +311,8 @@ fn are_nodes_here(context: &Context, planned: &v1::PlanReply) -> Result<bool, Fa
     // The cluster's reply to a plan states the caller's role only in its section about builds.
     let is_admin =
         codec::decode::<PlannedBuilds>(&planned.node_builds).is_ok_and(|builds| builds.is_admin);
-    // This flag is unset if the nodes run an older release, or their upgrade is not finished.
+    // `knows_scopes` serves as a version test: it is false if the nodes run an older release, or
+    // if their upgrade is not finished.
     let is_recent_release = planned.knows_scopes;
     let is_upload_forced = context.socket.is_some()
         || std::env::var_os(UPLOAD_VARIABLE).is_some_and(|value| !value.is_empty());
@@ -352,8 +359,8 @@ fn add_direct_mount(
 }
 
 /// Records in `list` the folders inside `mounted` that hold a cluster's private keys, so that they
-/// are hidden from the container. Keys can be in a project's `.disco` (`guard::STATE_FOLDER`), and in the
-/// output folder of `disco init --image` (`guard::IMAGE`).
+/// are hidden from the container. Keys can be in a project's `.disco` (`guard::STATE_FOLDER`), and
+/// in the output folder of `disco init --image` (`guard::IMAGE`).
 fn hide_key_folders(project_folder: &Path, mounted: &Path, list: &mut FileList) {
     let mut hide_keys_in = |parent: &Path| {
         for folder in [parent.join(guard::STATE_FOLDER), parent.join(guard::IMAGE)] {

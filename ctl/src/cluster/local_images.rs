@@ -1,9 +1,8 @@
-//! Sends the images that come from files or folders on this machine. cluster.js declares such an
-//! image with `image: "./app.tar"` or `build`.
+//! Sends the cluster the images that come from files or folders on this machine. cluster.js
+//! declares such an image with `image: "./app.tar"` or `build`.
 //!
-//! `disco apply` sends these images before it sends the modules. The file `.disco/images` records
-//! the source of each image that was sent, so that an unchanged image is not sent again, and so
-//! that `disco plan` can name a changed one without a builder.
+//! The file `.disco/images` records the source of each image that was sent. So `disco apply` skips
+//! an unchanged image, and `disco plan` can tell that an image has changed without building it.
 
 use super::{
     archive::{Archive, layers_in_cluster},
@@ -124,8 +123,8 @@ impl Sent {
         !recipe.has_remote_inputs() && self.has_sources_of(recipe) == Some(true)
     }
 
-    /// Whether this image is used again without a build, provided that [`Self::has_images_of`] finds
-    /// no change.
+    /// Whether this image is used again without a build, provided that [`Self::has_images_of`]
+    /// finds no change.
     fn is_reused_for(&self, recipe: &BuildRecipe) -> bool {
         let has_same_site = build_site::is_wanted_on_node(recipe)
             .is_ok_and(|requested| requested.is_none_or(|on_node| on_node == self.is_from_node()));
@@ -213,7 +212,7 @@ pub async fn send_changed(
             LocalImageSource::Archive(path) => {
                 let id = archive_id(&path).map_err(|error| unreadable(&path, &error))?;
                 match record_with_source(&id) {
-                    Some(record_with_source) => record_with_source,
+                    Some(unchanged) => unchanged,
                     None => Sent {
                         digest: send_file(client, out, &full_name, &path).await?,
                         source: id,
@@ -255,20 +254,17 @@ pub async fn send_changed(
                     });
 
                     // Upload only if the build has produced other image ids than last time.
-                    let mut digest = record_with_source(&ids)
-                        .map(|record_with_source| record_with_source.digest)
-                        .unwrap_or_default();
+                    let mut digest =
+                        record_with_source(&ids).map(|it| it.digest).unwrap_or_default();
                     if digest.is_empty() {
-                        for image in &images {
-                            digest = send_built(
-                                client,
-                                out,
-                                &full_name,
-                                image,
-                                has_mixed_architectures.then_some(digest),
-                            )
-                            .await?;
-                        }
+                        digest = send_all_built(
+                            client,
+                            out,
+                            &full_name,
+                            &images,
+                            has_mixed_architectures,
+                        )
+                        .await?;
                     }
                     Sent {
                         digest,
@@ -283,8 +279,8 @@ pub async fn send_changed(
                     // the user has already let a node run these very steps.
                     let is_allowed = planned.options.is_some()
                         || last.is_some_and(|it| it.is_from_node() && it.is_repeated_by(&recipe));
-                    let mut attempt = recipe.narrowed();
-                    let mut new_record = Sent::before_build(&attempt, last, out);
+                    let attempt = recipe.narrowed();
+                    let new_record = Sent::before_build(&attempt, last, out);
                     out.say(built_on_node(&recipe));
                     if policy == BuildPolicy::AskForNodes && !is_allowed {
                         return Ok(Outcome { is_any_new, awaits_build: true, changes: Vec::new() });
@@ -293,16 +289,7 @@ pub async fn send_changed(
                         builder_image::provide(client, context, out, project, planned).await?;
                     }
 
-                    // If the builder needs more than the narrowed context, retry with all of it.
-                    loop {
-                        let built =
-                            node_builder::build(client, out, project, &attempt, planned).await?;
-                        if let Some(digest) = built {
-                            break Sent { digest, ..new_record };
-                        }
-                        attempt.context_patterns.clear();
-                        new_record = Sent::before_build(&attempt, last, out);
-                    }
+                    build_on_node(client, out, project, attempt, planned, new_record, last).await?
                 }
             },
         };
@@ -382,12 +369,13 @@ fn compare_unmounted(
     last: Option<&Sent>,
     out: Out,
 ) -> Option<String> {
+    // A path counts only if every service that uses this image mounts it.
     let mounted = recipe.draft.paths_mounted_by_all_users(recipe.name);
     if mounted.is_empty() {
         return None;
     }
     let paths = Vec::from_iter(mounted.iter().map(|path| plain_path(&recipe.folder.join(path))));
-    let unmounted = recipe.fingerprint_without(&paths).ok()??;
+    let Ok(Some(unmounted)) = recipe.fingerprint_without(&paths) else { return None };
     let only_mounts_changed = last.is_some_and(|last| {
         last.fingerprint.as_ref() != fingerprint && last.unmounted.as_ref() == Some(&unmounted)
     });
@@ -409,6 +397,23 @@ fn listings(context: &Context) -> Listings {
         Listings::default()
     } else {
         Listings::stored_in(&context.disco())
+    }
+}
+
+/// Warns if an image's archive, build context or Dockerfile does not exist. That is no error,
+/// because a script may still create the file between the plan and the apply.
+fn warn_if_missing(out: Out, source: &LocalImageSource) {
+    let path = match source {
+        LocalImageSource::Archive(path) => Some(path.clone()),
+        LocalImageSource::Built(recipe) => {
+            recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile())
+        }
+    };
+    if let Some(path) = path.filter(|path| !path.exists()) {
+        out.say(format!(
+            "warning: `disco apply` needs {}, which does not exist",
+            plain(&path.display().to_string())
+        ));
     }
 }
 
@@ -439,20 +444,7 @@ pub async fn changed(
     let mut needing_consent = Vec::new();
 
     for (name, source) in plan.local_images.iter().zip(sources) {
-        let path = match &source {
-            LocalImageSource::Archive(path) => Some(path.clone()),
-            LocalImageSource::Built(recipe) => {
-                recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile())
-            }
-        };
-
-        // Only warn, because a script may still create the file between the plan and the apply.
-        if let Some(path) = path.filter(|path| !path.exists()) {
-            out.say(format!(
-                "warning: `disco apply` needs {}, which does not exist",
-                plain(&path.display().to_string())
-            ));
-        }
+        warn_if_missing(out, &source);
 
         let full_name = project.image_name(name);
         let last =
@@ -690,24 +682,62 @@ async fn send_file(
     Ok(archive.map_err(|error| unreadable(path, &error))?.send(client, out, name).await?.digest)
 }
 
+/// Builds `recipe` on a node, and returns `record` with the new image's digest. If the build needs
+/// more files than the recipe's filtered context has, repeats it with the whole context. `last` is
+/// the record of the previous build.
+async fn build_on_node(
+    client: &mut Client,
+    out: Out,
+    project: &ProjectName,
+    mut recipe: BuildRecipe<'_>,
+    planned: &PlannedBuilds,
+    mut record: Sent,
+    last: Option<&Sent>,
+) -> Result<Sent, Failure> {
+    loop {
+        if let Some(digest) = node_builder::build(client, out, project, &recipe, planned).await? {
+            return Ok(Sent { digest, ..record });
+        }
+        recipe.context_patterns.clear();
+        record = Sent::before_build(&recipe, last, out);
+    }
+}
+
+/// Pushes the `images` of one build under `name`, one for each architecture. Returns the digest
+/// that the name has after the last push.
+async fn send_all_built(
+    client: &mut Client,
+    out: Out,
+    name: &str,
+    images: &[BuiltImage],
+    is_multi_architecture: bool,
+) -> Result<String, Failure> {
+    let mut digest = String::new();
+    for image in images {
+        let adds_to_image = is_multi_architecture.then_some(digest);
+        digest = send_built(client, out, name, image, adds_to_image).await?;
+    }
+    Ok(digest)
+}
+
 /// Pushes a locally built image under `name`, and returns its digest in the cluster. The data comes
 /// from the image's OCI layout if it has one, and otherwise from a command like `docker save`.
 ///
-/// A multi-architecture image takes one push per architecture. `joins` is then the digest from the
-/// previous push, or empty for the first. It is `None` for an ordinary image.
+/// `adds_to_image` is `None` for an ordinary image. A multi-architecture image takes one push per
+/// architecture: the first passes an empty string, and each later one the digest of the one before.
 async fn send_built(
     client: &mut Client,
     out: Out,
     name: &str,
     image: &BuiltImage,
-    joins: Option<String>,
+    adds_to_image: Option<String>,
 ) -> Result<String, Failure> {
     let read_failure =
         || Failure::negative(format!("cannot read the image {name} from its builder"));
     if let Some(layout) = &image.layout {
         let file = Archive::file(layout).map_err(|e| read_failure().caused_by(&e))?;
         let archive = Archive::of(file).await.map_err(|e| read_failure().caused_by(&e))?;
-        let archive = archive.ok_or_else(read_failure)?.added_to_image(joins);
+        let archive = archive.ok_or_else(read_failure)?.added_to_image(adds_to_image);
         return Ok(archive.send(client, out, name).await?.digest);
     }
     let mut save_process = image
@@ -720,7 +750,9 @@ async fn send_built(
         File::from(OwnedFd::from(save_process.stdout.take().expect("the stream is a pipe")));
     // `Archive::of` returns `None` if the output is empty, which means that the builder has failed.
     let sent = match Archive::of(output).await.map_err(|e| read_failure().caused_by(&e))? {
-        Some(archive) => archive.added_to_image(joins).send(client, out, name).await.map(Some),
+        Some(archive) => {
+            archive.added_to_image(adds_to_image).send(client, out, name).await.map(Some)
+        }
         None => Ok(None),
     };
     // If the archive was not read to its end, the program gets SIGPIPE and ends, too.

@@ -1,12 +1,8 @@
-//! Keeps a Compose stack that was migrated from Docker to Disco on the host folders, ports and
-//! images that it had in Docker.
+//! Supports Compose stacks that the user has migrated from Docker to Disco. Such a stack keeps
+//! using the host folders, ports and images that it had in Docker.
 //!
-//! The migration records these in a `TakenOver`, which is saved in the project's key-value store in
-//! the cluster, so that every checkout finds the same record. Each later plan or apply adjusts its
-//! `Draft`, the configuration that it is about to send, to that record. The flag `--send-files
-//! PATH` ends this for one path, whose local files are then uploaded as usual.
-//!
-//! The cluster reads a part of the record too (`docker_moves.rs` in the core).
+//! The migration saves these in the cluster, in a record (`TakenOver`). Each later plan or apply
+//! adjusts its `Draft`, the configuration that it is about to send, to that record.
 
 use super::client::{CallError, Client};
 use crate::{
@@ -15,6 +11,7 @@ use crate::{
 };
 use disco_compose::{Stack, full_name, script};
 pub use disco_core::logic::state::MovePhase as Phase;
+use disco_model::volumes::local_files::FileList;
 use disco_model::{
     projects::{plan_line::PlannedChange, project::ProjectName, scope::PullPolicy},
     services::{container::contains, docker::TAKEN_OVER_KEYS, image},
@@ -111,8 +108,10 @@ pub fn first_page() -> v1::KvList {
     v1::KvList { prefix: TAKEN_OVER_KEYS.into(), ..Default::default() }
 }
 
-/// Reads the records of all Compose stacks that were migrated from Docker into `project`. They are
-/// stored in the project's key-value store.
+/// Reads the migration records of `project` from its key-value store, where every checkout finds
+/// the same ones. The cluster reads a part of them too (`docker_moves.rs` in the core).
+///
+/// In the result, a service no longer uses Docker's image if the user has pushed a newer one.
 pub async fn read_all(
     client: &mut Client,
     project: &ProjectName,
@@ -143,17 +142,22 @@ pub async fn read_all(
     }
 
     for record in &mut records {
-        // `stands_for` is the tag, like `app:latest`, for which a service still runs the image that
-        // was copied from Docker. Clear it if the user has pushed that tag since the migration, so
-        // that the service uses the new image.
-        let mut pushed = client.status(false).await?.images;
-        pushed.retain(|image| image.pushed_ms > record.at_ms);
-        for service in record.services.values_mut() {
-            (service.stands_for)
-                .take_if(|name| pushed.iter().any(|image| image.name == image::full_name(name)));
-        }
+        let mut pushed_later = client.status(false).await?.images;
+        pushed_later.retain(|image| image.pushed_ms > record.at_ms);
+        stop_using_docker_images(record, |tag| {
+            pushed_later.iter().any(|image| image.name == image::full_name(tag))
+        });
     }
     Ok(records)
+}
+
+/// Makes the services in `record` use their image tags again, for the tags that `is_updated`
+/// selects. After a migration, a service with `image: postgres:16` runs a copy of Docker's image
+/// instead, for as long as its `stands_for` holds that tag.
+fn stop_using_docker_images(record: &mut TakenOver, is_updated: impl Fn(&str) -> bool) {
+    for service in record.services.values_mut() {
+        service.stands_for.take_if(|tag| is_updated(tag));
+    }
 }
 
 /// Returns the request that plans or applies `draft`. A stack that was migrated from Docker is
@@ -177,13 +181,22 @@ pub async fn request(
             continue;
         }
         let mut services = draft.modules.stack_services.iter();
-        if services.any(|(name, stack)| *stack == record.stack && draft.concerns(name)) {
+        let deploys_this_stack =
+            services.any(|(name, stack)| *stack == record.stack && draft.concerns(name));
+        if deploys_this_stack {
+            // Refuse if Docker has newer data than this cluster.
             record.check_has_data()?;
         }
         let is_migration_itself = false;
         record.adjust_draft(&mut adjusted, is_migration_itself);
     }
     Ok(adjusted.request(project))
+}
+
+/// Whether `draft` belongs to the migration itself, and not to a later plan or apply. Only the
+/// migration adjusts its draft in place; other commands adjust a temporary copy.
+fn is_migration_command(draft: &Draft) -> bool {
+    !draft.taken_over.is_empty()
 }
 
 /// Returns a plan entry for each local path that has files but is not uploaded, because its stack
@@ -196,10 +209,7 @@ pub async fn kept_paths(
     draft: &Draft,
 ) -> Vec<PlannedChange> {
     let mut plan_entries = Vec::new();
-    // Only the migration commands pass a draft that is already adjusted to a record. These entries
-    // are meant for the ordinary applies that follow.
-    let is_migration_command = !draft.taken_over.is_empty();
-    if !draft.modules.has_stacks || is_migration_command {
+    if !draft.modules.has_stacks || is_migration_command(draft) {
         return plan_entries;
     }
 
@@ -214,11 +224,11 @@ pub async fn kept_paths(
             let mounts_inside =
                 || declared_mounts.iter().filter(|mount| contains(path, mount.source));
             let local_path = context.folder.join(path);
-            if let Some(node_path) = record.folder_for(path)
-                && mounts_inside().next().is_some()
-                && has_files(&local_path)
-                && !(record.is_local && node_path == local_path)
-            {
+            let Some(node_path) = record.folder_for(path) else { continue };
+            let is_mounted = mounts_inside().next().is_some();
+            // If the node mounts this very folder, local edits do arrive.
+            let is_same_folder = record.is_local && node_path == local_path;
+            if is_mounted && has_files(&local_path) && !is_same_folder {
                 plan_entries.push(PlannedChange::PathKept {
                     path: path.clone(),
                     on_node: node_path.display().to_string(),
@@ -246,10 +256,8 @@ pub async fn note_applied(
     project: &ProjectName,
     draft: &Draft,
 ) -> Result<(), Failure> {
-    // An ordinary apply adjusts a copy of its draft. Only the migration commands pass the adjusted
-    // draft here, and they update the record themselves.
-    let is_migration_command = !draft.taken_over.is_empty();
-    if !draft.modules.has_stacks || is_migration_command {
+    // The migration commands update the record themselves.
+    if !draft.modules.has_stacks || is_migration_command(draft) {
         return Ok(());
     }
     // A read error matters only if there are paths of `--send-files` to record.
@@ -319,11 +327,9 @@ pub async fn release_images(
 ) -> Result<(), Failure> {
     for before in read_all(client, project).await.context("cannot pull")? {
         let mut record = before.clone();
-        for service in record.services.values_mut() {
-            // `stands_for` is the tag, like `postgres:16`, in whose place the service runs the
-            // copied image. Clear it if that tag was pulled.
-            service.stands_for.take_if(|tag| pulled.values().any(|newest| newest.name == *tag));
-        }
+        stop_using_docker_images(&mut record, |tag| {
+            pulled.values().any(|newest| newest.name == tag)
+        });
         if record != before {
             // The migration's progress (`phase`) stays the same.
             record.write(client, project, before.phase).await?;
@@ -378,8 +384,9 @@ impl TakenOver {
         self.folders.len() < before
     }
 
-    /// Fails if Docker has the stack's newest data, so that services in Disco would start with
-    /// stale data. The error names the command that resolves this.
+    /// Fails unless this cluster has the stack's newest data, because its services would otherwise
+    /// start with stale data. The data is here from the time when the migration starts the services
+    /// (`Starting`). The error names the command that resolves the problem.
     pub fn check_has_data(&self) -> Result<(), CallError> {
         let stack = &self.stack;
         let reason = match self.phase {
@@ -410,19 +417,7 @@ impl TakenOver {
         let mut effective = self.clone();
         effective.forget_folders_in(&draft.sent_paths);
         for (name, options) in &mut stack.services {
-            // For each `./` mount, note the folder that Docker used, so that the path is not
-            // uploaded.
-            let relative_mounts = mounts(options).filter(|mount| mount.source.starts_with("./"));
-            for DeclaredMount { source, is_writable, .. } in relative_mounts {
-                let Some(node_path) = effective.folder_for(source) else { continue };
-                let node_path = node_path.display().to_string();
-                // Writable folders get backups as volumes do, if the migration has enabled that.
-                if is_writable && self.backs_up {
-                    draft.files.backed_up.insert(node_path.clone());
-                }
-                draft.files.moved.insert(source.into(), node_path);
-            }
-            // Then rewrite the mounts themselves to those folders.
+            effective.list_docker_folders(options, &mut draft.files);
             effective.move_folders(options);
 
             // `tag` is the registry image that the Compose file names, like `postgres:16`, or
@@ -434,20 +429,18 @@ impl TakenOver {
             // Look up what the migration has recorded for this service.
             let service = self.service(name, tag);
             let keeps_image = match tag {
-                // Docker's image was recorded for one tag (`stands_for`). Keep it until the user
-                // writes another tag into the Compose file.
+                // Keep Docker's image while the Compose file names the same tag as at the
+                // migration.
                 Some(tag) => service.stands_for.as_deref() == Some(tag),
                 // A built service uses Docker's image only during the migration itself.
                 None => is_move,
             };
-            // Apply the record to the service's options. `written_ports` is the field `ports` as
-            // the Compose file has it now.
-            service.adjust_options(options, written_ports(&original, name), keeps_image);
+            let ports_in_file = written_ports(&original, name);
+            service.adjust_options(options, ports_in_file, keeps_image);
         }
 
-        // The cluster receives each Compose file converted to a JavaScript module, so convert the
-        // changed stack again. Find the module by its text, because its name differs from the
-        // file's if the user chose the file with `disco -f FILE`.
+        // The cluster receives the stack as generated JavaScript, so replace the old text with a
+        // new one. Compare texts, because with `disco -f FILE` the name differs from the file's.
         let old_text = script::module(&original);
         for text in draft.modules.texts.values_mut().filter(|text| **text == old_text) {
             *text = script::module(stack);
@@ -455,9 +448,26 @@ impl TakenOver {
         draft.taken_over.insert(self.stack.clone());
     }
 
+    /// Records in `files` which folder Docker used for each `./` mount in a service's `options`, so
+    /// that these paths are not uploaded.
+    fn list_docker_folders(&self, options: &Map<String, Value>, files: &mut FileList) {
+        let relative_mounts = mounts(options).filter(|mount| mount.source.starts_with("./"));
+        for DeclaredMount { source, is_writable, .. } in relative_mounts {
+            let Some(node_path) = self.folder_for(source) else { continue };
+            let node_path = node_path.display().to_string();
+            // Writable folders get backups as volumes do, if the migration has enabled that.
+            if is_writable && self.backs_up {
+                files.backed_up.insert(node_path.clone());
+            }
+            files.moved.insert(source.into(), node_path);
+        }
+    }
+
     /// Rewrites the bind mounts in a service's `options` to the folders that Docker used on the
-    /// node. If such a folder is on this machine and contains a `.disco`, covers that with a tmpfs
-    /// to hide the cluster's keys from the container.
+    /// node.
+    ///
+    /// Such a folder may be a project folder on this machine, with the cluster's keys in its
+    /// subfolder `.disco`. A tmpfs is then mounted over that subfolder, to hide the keys.
     fn move_folders(&self, options: &mut Map<String, Value>) {
         let mut hidden = Vec::new();
         for mount in options.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten()
@@ -481,9 +491,11 @@ impl TakenOver {
     pub fn folder_for(&self, source: &str) -> Option<PathBuf> {
         // The record writes the home folder as `~`, because it differs between users.
         let source = portable(source);
+        // The map is sorted, so in reverse `./data/db` comes before `./data`.
         let mut longest_first = self.folders.iter().rev();
         let (node_path, subpath) = longest_first.find_map(|(recorded_source, node_path)| {
             let subpath = Path::new(&source).strip_prefix(recorded_source).ok()?;
+            // A source like `./../x` begins with `./`, but is not inside that folder.
             (!subpath.starts_with("..")).then_some((Path::new(node_path), subpath))
         })?;
         let is_gone = |path: &Path| path.try_exists().is_ok_and(|exists| !exists);
@@ -517,25 +529,30 @@ impl TakenService {
             options.insert("image".into(), json!(image));
         }
         let is_target_unused = |mount: &&String| {
-            mounts(options).all(|declared| mount.split(':').nth(1) != Some(declared.target))
+            // A mount has the form `SOURCE:TARGET`.
+            let target = mount.split(':').nth(1);
+            mounts(options).all(|declared| target != Some(declared.target))
         };
         let extra_mounts =
             self.mounts.iter().filter(is_target_unused).map(|mount| json!(mount)).collect();
         extend(options, "volumes", extra_mounts);
 
-        // The migration has recorded three lists: the entries of `ports` in the Compose file
-        // (`written`), the same entries converted to Disco's options (`declared`), and the ports
-        // that Docker had really opened (`opened`). Use Docker's ports while the file still has all
-        // its old entries, and add the ports that the user has declared since.
-        if let Some(ports) = &self.ports
-            && ports.written.iter().all(|entry| ports_in_file.contains(entry))
-        {
-            let is_added =
-                |port: &&Value| !ports.declared.contains(port) && !ports.opened.contains(port);
-            let added = list(options.get("ports")).iter().filter(is_added);
-            let merged_ports = ports.opened.iter().chain(added).cloned().collect();
-            options.insert("ports".into(), merged_ports);
+        self.keep_docker_ports(options, ports_in_file);
+    }
+
+    /// Sets the `ports` in `options` to those that Docker had opened, plus any that the user has
+    /// added since. Does nothing once the user has changed or removed one of the old entries.
+    fn keep_docker_ports(&self, options: &mut Map<String, Value>, ports_in_file: &[Value]) {
+        let Some(old) = &self.ports else { return };
+        let has_all_old_entries = old.written.iter().all(|entry| ports_in_file.contains(entry));
+        if !has_all_old_entries {
+            return;
         }
+        // `declared` holds the old entries, converted from Compose's syntax to that of `options`.
+        let is_added = |port: &&Value| !old.declared.contains(port) && !old.opened.contains(port);
+        let added = list(options.get("ports")).iter().filter(is_added);
+        let merged_ports = old.opened.iter().chain(added).cloned().collect();
+        options.insert("ports".into(), merged_ports);
     }
 }
 

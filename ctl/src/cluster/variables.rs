@@ -1,9 +1,8 @@
 //! Reads a project folder's configuration for a plan or an apply. The result, `Modules`, holds
 //! cluster.js, its imports, and the Compose files with their `${VARIABLES}` filled in.
 //!
-//! The cluster stores the variables of each deployed version (`disco_compose::stored`), so that an
-//! apply from a checkout without the `.env` does not erase them. The folder has a file of its own
-//! in `.disco`, the `Memory`, with salted hashes of the values that it has set.
+//! The cluster stores the variables of each deployed version, so that an apply from a checkout
+//! without the `.env` does not erase them.
 
 use super::{
     client::{CallError, Client, mismatched},
@@ -122,9 +121,9 @@ pub async fn modules(
     Ok(modules)
 }
 
-/// Saves in `.disco` which variables this folder has set. A later apply can then tell a variable
-/// that the user has deleted from one that the folder never had. Call this after the modules have
-/// been sent.
+/// Saves salted hashes of the variables that this folder has set, in a file in `.disco`. A later
+/// apply can then tell a variable that the user has deleted from one that the folder never had.
+/// Call this after the modules have been sent.
 pub fn remember(
     context: &Context,
     project: &ProjectName,
@@ -135,10 +134,10 @@ pub fn remember(
     let memory = modules.known.next_memory(&modules.variables);
     let Some(file) = memory_file(context, project) else { return Ok(()) };
 
-    // The cluster remembers which folder sent a secret, by an id that is derived from the salt. To
-    // keep that id, a folder with secrets must save its salt even if it has no variables.
-    let needs_salt =
-        !modules.secrets.is_empty() && !matches!(context.json::<Memory>(&file), Ok(Some(_)));
+    // The salt also gives the folder its id, by which the cluster remembers who sent a secret. So a
+    // folder that has sent secrets needs the file even if it has no variables.
+    let has_file = || matches!(context.json::<Memory>(&file), Ok(Some(_)));
+    let needs_salt = !modules.secrets.is_empty() && !has_file();
     let has_changed = memory != modules.known.memory;
     // The id is empty if the command has read the configuration offline, without loading the file.
     // Its blank `Memory` must not replace the file.
@@ -157,8 +156,9 @@ fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
 /// Refuses an apply that seems to lose the value of a deployed variable. `has_env` says whether the
 /// folder has a `.env` file.
 ///
-/// This is the fallback for versions deployed by releases up to 88f832cc, which stored no list of
-/// variables (manifest). The only sign of a loss is then a secret that would be removed or changed.
+/// This is the fallback if an old release (up to commit 88f832cc) has deployed the current version,
+/// and stored no list of its variables. The only sign of a loss is then a secret that would be
+/// removed or changed.
 async fn check_without_manifest(
     client: &mut Client,
     context: &Context,
@@ -170,14 +170,13 @@ async fn check_without_manifest(
     // `user:${PASSWORD}@db`. Gaps in a folder without `.env` suggest a checkout that never had the
     // values.
     let seems_to_have_values = has_env || modules.variables.gaps.is_empty();
-    // Trust a folder that has applied before and has seen the deployed version, because its
-    // variables are up to date.
+    // A folder that has applied before, and has missed no later deployment, has current variables.
     if seems_to_have_values && knows_deployed_version(client, context, project, modules).await? {
         return Ok(());
     }
 
     // Do a dry run in the cluster, and look at the secrets that it would remove or change.
-    // `into_no` makes an error exit with 1, and `coded` is the machine-readable form of a change.
+
     let planned = client.plan(Draft::new(modules.clone()).request(project)).await;
     let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
     for encoded_change in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
@@ -205,6 +204,25 @@ async fn knows_deployed_version(
         && version::unseen(client, context, project, modules, has_changes).await.is_none())
 }
 
+/// Returns the variables without a value, here or in the cluster, whose absence may be the reason
+/// why secrets of `stack` would be changed or `removed`.
+fn variables_that_may_explain_loss<'a>(
+    modules: &'a Modules,
+    has_env: bool,
+    stack: &str,
+    removed: &[String],
+) -> Vec<&'a str> {
+    let may_explain_loss = |name: &&str| {
+        let is_part_of_longer_value = modules.variables.gaps.contains(*name);
+        // A variable's own secret is named `STACK-VARIABLE`.
+        let is_its_secret_removed = removed.contains(&format!("{stack}-{name}"));
+        // Without a `.env`, any unset variable may explain a removed secret.
+        let is_env_file_needed = !has_env && !removed.is_empty();
+        is_part_of_longer_value || is_its_secret_removed || is_env_file_needed
+    };
+    modules.variables.unknown.iter().map(String::as_str).filter(may_explain_loss).collect()
+}
+
 /// Fails if a deploy would damage secrets only because this folder does not set some variables.
 ///
 /// Suppose that an earlier release, which stored no variables, deployed `user:${PASSWORD}@db` as a
@@ -228,27 +246,13 @@ fn check_secret_changes(
     let possibly_incomplete = changed.into_iter().filter(|name| !is_whole_variable(name));
     let lost: Vec<String> = removed.iter().cloned().chain(possibly_incomplete).collect();
 
-    // Find the unset variables that may be the cause.
-    let may_cause_loss = |name: &&str| {
-        // `gaps` lists the unset variables that are part of a longer value.
-        let leaves_value_incomplete = modules.variables.gaps.contains(*name);
-        // A variable's own secret is named `STACK-VARIABLE`.
-        let is_its_secret_removed = removed.contains(&format!("{stack}-{name}"));
-        // Without a `.env`, any unset variable may explain a removed secret.
-        let is_env_file_needed = !has_env && !removed.is_empty();
-        leaves_value_incomplete || is_its_secret_removed || is_env_file_needed
-    };
-    // These variables are not set here, and the cluster lists no value for them either.
-    let unset_variables = &modules.variables.unknown;
-    let lacking: Vec<&str> =
-        unset_variables.iter().map(String::as_str).filter(may_cause_loss).collect();
+    let lacking = variables_that_may_explain_loss(modules, has_env, stack, removed);
 
     let is_stack_in_folder = modules.stacks.iter().any(|local_stack| local_stack.name == stack);
     if lost.is_empty() || lacking.is_empty() || !is_stack_in_folder {
         return Ok(());
     }
-    // The hint's second half says how to fix this for good: after one deploy from a folder that has
-    // the variables, a current cluster stores their values.
+
     Err(Failure::negative(format!("this folder lacks {}", lacking.join(", ")))
         .because(format!("the project would lose the secrets {}", lost.join(", ")))
         .hint(

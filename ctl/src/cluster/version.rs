@@ -46,9 +46,9 @@ pub async fn repeated(
     if planned.same_as_version != Some(deployed_log_index) {
         return None;
     }
-    // Compare the draft's Compose variables (its manifest) with the deployed ones.
-    let changes_variables = modules.known.is_changed_by(&draft.manifest());
-    if changes_variables {
+    let deployed_variables = &modules.known;
+    let new_variables = draft.manifest();
+    if deployed_variables.is_changed_by(&new_variables) {
         return None;
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tonic::Streaming;
 
 /// The pause between two attempts.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub struct Watcher {
     stale: bool,
@@ -18,7 +18,7 @@ pub struct Watcher {
     /// limit.
     answered: bool,
     /// The first time after the last answer that a stream ended or failed.
-    refused_since: Option<Instant>,
+    failing_since: Option<Instant>,
     /// Why no node answers, as last printed. Kept so that the same reason is not printed twice in a
     /// row.
     told: String,
@@ -33,7 +33,7 @@ impl Watcher {
             query,
             stream: None,
             answered: false,
-            refused_since: None,
+            failing_since: None,
             told: String::new(),
         }
     }
@@ -95,9 +95,9 @@ impl Watcher {
                     empty_slot.insert(client.watch(self.stale, self.query.clone()).await?)
                 }
             };
-            let refusal = match stream.message().await {
+            let stream_error = match stream.message().await {
                 Ok(Some(reply)) => {
-                    self.refused_since = None;
+                    self.failing_since = None;
                     return reply.result.ok_or_else(mismatched);
                 }
                 Ok(None) => None,
@@ -105,19 +105,20 @@ impl Watcher {
             };
             // The stream has ended or failed: ask the next node.
             self.stream = None;
+            // The client lists the address in use first.
             let address = client.addresses().into_iter().next().unwrap_or_default();
             client.try_next_address();
-            let since = *self.refused_since.get_or_insert_with(Instant::now);
-            if let Some(status) = refusal
+            let since = *self.failing_since.get_or_insert_with(Instant::now);
+            if let Some(status) = stream_error
                 && since.elapsed() > client.time_limits().if_reachable
             {
-                self.refused_since = None;
+                self.failing_since = None;
                 return Err(client.unanswered(
                     vec![(address, status.message().to_owned())],
                     ConnectionHint::of(&status),
                 ));
             }
-            async_io::Timer::after(AGAIN).await;
+            async_io::Timer::after(RETRY_PAUSE).await;
         }
     }
 }

@@ -36,6 +36,7 @@ pub async fn removal_warning(
     context: &Context,
     removed: &v1::Node,
 ) -> Option<String> {
+    // Both reads may be stale (`true`), so any manager can answer from its own copy of the state.
     let status = client.status(true).await.ok()?;
     let mut logins = listed(client, true, "cannot list the logins").await.ok()?.listed;
     let folder_key = identity::own_key(context).ok().flatten();
@@ -45,6 +46,7 @@ pub async fn removal_warning(
         return None;
     }
     let names = Vec::from_iter(logins.iter().map(|login| format!("`{}`", plain(&login.name))));
+    // With the provider `hosts`, a client also looks for managers among the servers in hosts.js.
     let has_hosts = context.remote_cluster().is_some_and(|cluster| cluster.provider == "hosts");
     let exception = if has_hosts { ", unless their folders have the current hosts.js" } else { "" };
     Some(format!(

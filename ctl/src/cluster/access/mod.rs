@@ -48,29 +48,26 @@ impl Access {
         }
     }
 
-    /// Builds the access data for the task that deploys a project from git, inside the cluster.
-    /// That task is handed a `DeployOrder` (its "briefing"), with a certificate and its key, the
-    /// CAs and the managers' addresses.
+    /// Builds the access data for the task that deploys a project from git, inside the cluster. The
+    /// cluster hands that task an `order` with its credentials and the managers' addresses.
     ///
-    /// The order names neither the cluster's cloud provider nor further addresses at which to look
-    /// for the cluster (`seeds`), so those fields stay empty.
-    pub fn of_briefing(
-        DeployOrder { cluster: (id, name), managers, authorities, certificate, key, .. }: &DeployOrder,
-    ) -> Access {
-        let (managers, addresses) =
-            managers.iter().map(|(id, address)| (id.to_string(), address.clone())).unzip();
+    /// The order names no cloud provider and no fallback addresses (`seeds`), so those stay empty.
+    pub fn of_briefing(order: &DeployOrder) -> Access {
+        let (cluster_id, cluster_name) = &order.cluster;
+        let (manager_ids, addresses) =
+            order.managers.iter().map(|(id, address)| (id.to_string(), address.clone())).unzip();
         Access {
             cluster: ClusterFile {
-                id: id.to_string(),
-                name: name.clone(),
+                id: cluster_id.to_string(),
+                name: cluster_name.clone(),
                 provider: String::new(),
             },
             addresses,
-            managers,
+            managers: manager_ids,
             seeds: Vec::new(),
-            ca: authorities.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect(),
-            certificate: pem::certificate_to_pem(&certificate.0),
-            key: pem::key_to_pem(key.as_bytes()),
+            ca: order.authorities.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect(),
+            certificate: pem::certificate_to_pem(&order.certificate.0),
+            key: pem::key_to_pem(order.key.as_bytes()),
         }
     }
 

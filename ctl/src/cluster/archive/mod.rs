@@ -44,14 +44,14 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
 
 /// A file or a pipe with an image.
 pub struct Archive {
-    from: File,
+    file: File,
     /// The first bytes. [`Archive::of`] reads them to find out whether the archive is empty,
     /// and which format it has.
-    begin: Vec<u8>,
+    first_bytes: Vec<u8>,
     /// The length of the archive. `None`: it comes from a pipe.
     bytes: Option<u64>,
-    joins: Option<String>,
-    /// The digest and size of `from`, if [`Archive::resumable`] has prepared it.
+    adds_to_image: Option<String>,
+    /// The digest and size of `file`, if [`Archive::resumable`] has prepared it.
     resumable: Option<v1::FileInfo>,
 }
 
@@ -128,24 +128,27 @@ impl Archive {
         }
     }
 
-    /// Waits for the first bytes of the archive, because `docker save` may be slow to start.
-    /// Returns `None` if the archive is empty.
+    /// Opens the image archive in `file`, which may be a pipe. Waits for the first bytes, because
+    /// `docker save` may be slow to start. Returns `None` if the archive is empty.
     ///
     /// # Errors
     /// The same errors as read(2).
-    pub async fn of(mut from: File) -> io::Result<Option<Archive>> {
-        let metadata = from.metadata()?;
-        let begin = smol::unblock(move || {
-            let mut begin = Vec::new();
-            (&mut from).take(512).read_to_end(&mut begin)?;
-            io::Result::Ok((from, begin))
-        });
-        let (from, begin) = begin.await?;
-        Ok((!begin.is_empty()).then_some(Archive {
-            from,
-            begin,
+    pub async fn of(mut file: File) -> io::Result<Option<Archive>> {
+        let metadata = file.metadata()?;
+        let read_first_bytes = move || {
+            let mut first_bytes = Vec::new();
+            (&mut file).take(512).read_to_end(&mut first_bytes)?;
+            io::Result::Ok((file, first_bytes))
+        };
+        let (file, first_bytes) = smol::unblock(read_first_bytes).await?;
+        if first_bytes.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Archive {
+            file,
+            first_bytes,
             bytes: metadata.is_file().then_some(metadata.len()),
-            joins: None,
+            adds_to_image: None,
             resumable: None,
         }))
     }
@@ -153,8 +156,8 @@ impl Archive {
     /// Makes the push add to a multi-architecture image. `joins` is the digest of an earlier push
     /// whose images for other architectures are retained, or empty to start a new set. With `None`,
     /// this is an ordinary push.
-    pub fn added_to_image(self, joins: Option<String>) -> Archive {
-        Archive { joins, ..self }
+    pub fn added_to_image(self, digest: Option<String>) -> Archive {
+        Archive { adds_to_image: digest, ..self }
     }
 
     /// Pushes the archive as the image `name`, shows a progress bar, and waits until the managers
@@ -172,7 +175,7 @@ impl Archive {
         let (pieces, piece_receiver) = async_channel::bounded(AHEAD);
         let header = v1::ImagePiece {
             name: name.to_owned(),
-            joins: self.joins.clone(),
+            joins: self.adds_to_image.clone(),
             resumable: self.resumable.clone(),
             ..Default::default()
         };
@@ -222,22 +225,13 @@ impl Archive {
                                 let arrived = size(ready.offset);
                                 out.say(format!("resuming the upload of {name} after {arrived}"));
                             }
-                            let bytes_read = bytes_read.clone();
-                            // This thread cannot be ended while it waits for input. It ends with
-                            // the process.
-                            std::thread::spawn(move || {
-                                let upload_result =
-                                    archive.upload(&pieces, &bytes_read, &ready, compresses);
-
-                                // If the node has ended the call, its reply explains the error.
-                                // Otherwise pass `pieces` along to keep it open, because closing it
-                                // would tell the node that the archive is complete.
-                                if let Err(error) = upload_result
-                                    && !pieces.is_closed()
-                                {
-                                    let _ = error_sender.send_blocking((error, pieces));
-                                }
-                            });
+                            archive.spawn_upload(
+                                pieces,
+                                bytes_read.clone(),
+                                ready,
+                                compresses,
+                                error_sender,
+                            );
                         }
                     }
                     Progress::Copied(percent) => {
@@ -251,26 +245,47 @@ impl Archive {
                     Progress::Done(pushed) => return Ok(pushed),
                 },
                 Some(Ok(_)) => return Err(mismatched().failure(error_summary)),
-                Some(Err(status)) => {
-                    let failure = Failure::negative(error_summary).because_of(&status);
-
-                    // If the node found the archive invalid, add a hint on how to make one.
-                    return Err(match owner(name) {
-                        // The archive was not the cause.
-                        _ if code_of(&status) != "invalid" => failure,
-                        Some(_) if is_image_name(name) => failure,
-                        // The image comes from an archive file beside cluster.js, so Docker does
-                        // not know it by this name.
-                        Some(_) => {
-                            failure.hint("`docker save IMAGE -o FILE` writes a suitable archive")
-                        }
-                        None => {
-                            failure.hint(format!("docker save {name} | disco image push {name}"))
-                        }
-                    });
-                }
+                Some(Err(status)) => return Err(Self::push_failure(error_summary, name, &status)),
             }
         }
+    }
+
+    /// Describes a failed push of the image `name`. If the node found the archive invalid, adds a
+    /// hint on how to make a valid one.
+    fn push_failure(summary: String, name: &str, status: &tonic::Status) -> Failure {
+        let failure = Failure::negative(summary).because_of(status);
+        if code_of(status) != "invalid" {
+            return failure;
+        }
+        match owner(name) {
+            Some(_) if is_image_name(name) => failure,
+            // The image comes from an archive file beside cluster.js, so Docker does not know it by
+            // this name.
+            Some(_) => failure.hint("`docker save IMAGE -o FILE` writes a suitable archive"),
+            None => failure.hint(format!("docker save {name} | disco image push {name}")),
+        }
+    }
+
+    /// Runs [`Self::upload`] on a new thread, which reports a failure through `errors`. The thread
+    /// cannot be stopped while it waits for input, so it may live until the process exits.
+    fn spawn_upload(
+        self,
+        pieces: Sender<Vec<u8>>,
+        bytes_read: Arc<AtomicU64>,
+        ready: v1::PushReady,
+        compresses: bool,
+        errors: Sender<(io::Error, Sender<Vec<u8>>)>,
+    ) {
+        std::thread::spawn(move || {
+            let result = self.upload(&pieces, &bytes_read, &ready, compresses);
+            // If the node has ended the call, its reply explains the error. Otherwise pass `pieces`
+            // along to keep it open, because closing it would mean that the archive is complete.
+            if let Err(error) = result
+                && !pieces.is_closed()
+            {
+                let _ = errors.send_blocking((error, pieces));
+            }
+        });
     }
 
     /// Reads the archive and sends it in chunks through `pieces`, adding its progress to
@@ -283,34 +298,32 @@ impl Archive {
         ready: &v1::PushReady,
         compresses: bool,
     ) -> io::Result<()> {
-        // A resumable archive was copied to a temporary file beforehand, so an interrupted push can
-        // continue at the offset that the node has reached.
+        // Continue an interrupted push at the offset that the node has reached. A resumable archive
+        // is entirely in a temporary file, and its `first_bytes` are empty.
         if self.resumable.is_some() {
-            self.from.seek(SeekFrom::Start(ready.offset))?;
+            self.file.seek(SeekFrom::Start(ready.offset))?;
             bytes_read.store(ready.offset, Ordering::Relaxed);
         }
-        // `kept_alive` times the keep-alive messages that are sent while reading.
-        let source =
-            Source { from: self.from, done: bytes_read, pieces, kept_alive: Instant::now() };
-        // `self.begin` holds the first bytes, which were already read to detect the format. If it
-        // is a plain tar archive, `pack` drops the known layers and may gzip the rest.
-        pack(&self.begin, source, Pieces(pieces), &ready.known_layers, compresses)
+        let rest = Source { file: self.file, bytes_read, pieces, last_keepalive: Instant::now() };
+        // `pack` detects the format from the first bytes. From a plain tar archive, it drops the
+        // known layers, and may gzip the rest.
+        pack(&self.first_bytes, rest, Pieces(pieces), &ready.known_layers, compresses)
     }
 }
 
-/// Writes the archive that consists of `begin` and `rest` to `to`. If `begin` shows that it is an
-/// uncompressed tar archive, the `known_layers` that the node already has are left out. Such an
-/// archive is also gzipped if `compresses` is set.
+/// Writes the archive that consists of `first_bytes` and `rest` to `to`. If `begin` shows that it
+/// is an uncompressed tar archive, the `known_layers` that the node already has are left out. Such
+/// an archive is also gzipped if `compresses` is set.
 fn pack(
-    begin: &[u8],
+    first_bytes: &[u8],
     rest: impl Read,
     to: impl Write,
     known_layers: &[v1::FileInfo],
     compresses: bool,
 ) -> io::Result<()> {
     // Anything else is compressed already, or is no archive, which the node will say.
-    let is_tar = begin.get(257..262) == Some(b"ustar");
-    let mut input = BufReader::with_capacity(PIECE, begin.chain(rest));
+    let is_tar = first_bytes.get(257..262) == Some(b"ustar");
+    let mut input = BufReader::with_capacity(PIECE, first_bytes.chain(rest));
     let mut copy = |to: &mut dyn Write| {
         if is_tar && !known_layers.is_empty() {
             known_layers::leave_out(&mut input, to, known_layers)
@@ -352,19 +365,19 @@ async fn ask_for_layers(client: &mut Client, name: &str) -> Vec<v1::FileInfo> {
 
 /// Reads an archive, and lets the person and the node know that it goes on.
 struct Source<'a> {
-    from: File,
-    done: &'a AtomicU64,
+    file: File,
+    bytes_read: &'a AtomicU64,
     pieces: &'a Sender<Vec<u8>>,
-    kept_alive: Instant,
+    last_keepalive: Instant,
 }
 
 impl Read for Source<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.from.read(into)?;
-        self.done.fetch_add(bytes as u64, Ordering::Relaxed);
-        if self.kept_alive.elapsed() > KEEPALIVE_EVERY {
+        let bytes = self.file.read(into)?;
+        self.bytes_read.fetch_add(bytes as u64, Ordering::Relaxed);
+        if self.last_keepalive.elapsed() > KEEPALIVE_EVERY {
             let _ = self.pieces.try_send(Vec::new());
-            self.kept_alive = Instant::now();
+            self.last_keepalive = Instant::now();
         }
         Ok(bytes)
     }

@@ -1,8 +1,7 @@
-//! Prepares an archive so that an interrupted push of it can resume.
+//! Prepares an image archive so that an interrupted push of it can resume.
 //!
-//! The node recognizes the archive of an earlier push by its digest. So the bytes to send are first
-//! written to a temporary file and hashed. An archive results in the same bytes again, as long as
-//! the layers that the cluster has do not change.
+//! The node recognizes a repeated push by the digest of the bytes to send. So these bytes are first
+//! written to a temporary file and hashed.
 
 use super::{Archive, ask_for_layers, known_layers::temporary_file, pack};
 use crate::cluster::client::Client;
@@ -25,19 +24,18 @@ impl Archive {
         let known_layers = ask_for_layers(client, name).await;
 
         smol::unblock(move || {
-            // Copy the archive without the known layers, and with compression (`true`). `begin`
-            // holds its first bytes, which were already read, and the file `from` has the rest.
-            pack(&self.begin, &self.from, &mut copy, &known_layers, true)?;
+            // Write a compressed copy without the layers that the cluster has. A retry produces
+            // the same copy, unless the cluster has gained or lost one of the layers.
+            pack(&self.first_bytes, &self.file, &mut copy, &known_layers, true)?;
             copy.rewind()?;
             let mut hashing = HashingReader::new(&mut copy);
             let bytes = io::copy(&mut hashing, &mut io::sink())?;
             let digest = hashing.finish().bytes().to_vec();
             Ok(Archive {
-                from: copy,
-                begin: Vec::new(),
+                file: copy,
+                first_bytes: Vec::new(),
                 bytes: Some(bytes),
-                // Still add to the same multi-architecture image, if any.
-                joins: self.joins,
+                adds_to_image: self.adds_to_image,
                 resumable: Some(v1::FileInfo { digest, bytes }),
             })
         })

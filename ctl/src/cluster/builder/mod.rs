@@ -1,15 +1,7 @@
-//! Builds images on this machine with Docker, Podman or Buildah.
+//! Builds images on this machine with a builder: Docker, Podman or Buildah.
 //!
-//! Only the layers that the cluster lacks are sent. Docker with the containerd image store and
-//! buildx exports only these layers, through a folder in `TMPDIR` or `/var/tmp`. Other builders
-//! export the whole image; Docker then keeps the last build as its cache, under a name like
-//! `disco-build:3fa85f641c2b`.
-//!
-//! `.disco/sources` caches the file list of each context, so that a command reads only changed
-//! files. That cache is safe to delete.
-//!
-//! To notice a changed base image, `disco` compares image ids with the builder that made the last
-//! build, and asks no registry. A missing image or a stopped builder counts as no change.
+//! A `BuildRecipe` describes the build of one image. Its `bases` are the builds of other services
+//! whose images its Dockerfile uses, as in `FROM`.
 
 pub mod used_images;
 
@@ -85,6 +77,11 @@ impl Builder {
     ///
     /// `docker info` is slow because it starts every plugin, so it is skipped if `did_last_time`
     /// says that the previous build wrote a layout.
+    ///
+    /// The layout is a folder in
+    /// `TMPDIR` or `/var/tmp`, from which only the layers that the cluster lacks are read. Other
+    /// builders export the whole image. Docker then keeps the last build as its cache, under a name
+    /// like `disco-build:3fa85f641c2b`.
     pub async fn can_export_oci_layout(self, did_last_time: bool) -> bool {
         if self.0 != "docker" || env::var("DOCKER_BUILDKIT").is_ok_and(|is_on| is_on != "1") {
             return false;
@@ -107,8 +104,8 @@ impl Builder {
 pub struct BuiltImage {
     builder: Builder,
     pub id: String,
-    /// A name of its own, which lasts as long as this value. With the containerd image store, Docker
-    /// does not know the id that it has given.
+    /// A name of its own, which lasts as long as this value. With the containerd image store,
+    /// Docker does not know the id that it has given.
     tag: Option<String>,
     /// An OCI layout, without the layers that the cluster has. It lasts as long as this value.
     pub layout: Option<PathBuf>,
@@ -167,7 +164,7 @@ impl<'a> BuildRecipe<'a> {
         // must be a file.
         let can_cache = self.listings.are_stored() && self.build.inline.is_none();
         let folder = if can_cache { self.context() } else { None };
-        let part = folder.and_then(|folder| copied_paths(&folder, &self.text()?));
+        let part = folder.and_then(|folder| copied_paths(&folder, &self.dockerfile_text()?));
         BuildRecipe { context_patterns: part.unwrap_or_default(), ..self.clone() }
     }
 
@@ -182,13 +179,15 @@ impl<'a> BuildRecipe<'a> {
     }
 
     /// Adds to `bases` the builds of other services that this image is based on, dependencies
-    /// first. `chain` holds the services being visited, to detect cycles.
+    /// first. If there are any, also turns off `pull` for this build. `chain` holds the services
+    /// being visited, to detect cycles.
     fn find_bases(
         &mut self,
         chain: &mut Vec<&'a str>,
         bases: &mut Vec<Self>,
     ) -> Result<(), Failure> {
         for name in self.named_images() {
+            // Find the service in the project's Compose files whose `build` produces this image.
             let Some(producer) = self.draft.modules.builder_of(&name) else { continue };
             let Some(Ok((_, build))) = producer.build.as_ref().map(BuildSpec::read) else {
                 continue;
@@ -201,15 +200,15 @@ impl<'a> BuildRecipe<'a> {
                 ..self.clone()
             };
 
-            // Do not build the base in two cases. First, the deployment pulls that service's
-            // published image instead (`registry_images`). Second, the base's own Dockerfile starts
-            // from the name that it produces: with `image: nginx` and `FROM nginx`, the name means
-            // the registry's image.
+            let is_pulled_instead = self.draft.scope.registry_images.contains_key(base.name);
+            if is_pulled_instead {
+                continue;
+            }
+            // If a service has both `image: nginx` and `FROM nginx`, then `nginx` means the
+            // registry's image, which needs no build.
             let is_own_output =
                 |name: &String| self.draft.modules.builder_of(name) == Some(producer);
-            if self.draft.scope.registry_images.contains_key(base.name)
-                || base.named_images().iter().any(is_own_output)
-            {
+            if base.named_images().iter().any(is_own_output) {
                 continue;
             }
 
@@ -244,10 +243,10 @@ impl<'a> BuildRecipe<'a> {
         self.build.args.iter().filter_map(argument).collect()
     }
 
-    /// Returns the images that the Dockerfile and the additional contexts name. A name that cannot
-    /// be expanded is empty.
+    /// Returns the names of the images that the build uses, from its Dockerfile and from its
+    /// `docker-image://` contexts. A name whose variables cannot be expanded is returned as `""`.
     fn named_images(&self) -> Vec<String> {
-        let text = self.text().unwrap_or_default();
+        let text = self.dockerfile_text().unwrap_or_default();
         let mut names = Vec::new();
         for architecture in &self.architectures {
             let mut arguments = platform_arguments(architecture);
@@ -271,14 +270,10 @@ impl<'a> BuildRecipe<'a> {
         for base in &self.bases {
             base.warn_of_private_files(out);
         }
-        let steps = steps_of_dockerfile(&self.text().unwrap_or_default(), &self.arguments());
+        let steps =
+            steps_of_dockerfile(&self.dockerfile_text().unwrap_or_default(), &self.arguments());
 
-        // List the contexts' names in the order of `self.sources()`. The main context has no name.
-        let named_contexts =
-            self.build.contexts.iter().filter(|(_, location)| !BuildSpec::is_address(location));
-        let main = self.context().map(|_| None);
-        let names = main.into_iter().chain(named_contexts.map(|(name, _)| Some(name.as_str())));
-        for (context, sources) in names.zip(self.sources()) {
+        for (context, sources) in self.local_context_names().zip(self.sources()) {
             let ignore_file = sources.ignore_file();
             let ignore_file =
                 ignore_file.strip_prefix(self.folder).unwrap_or(ignore_file).display();
@@ -297,9 +292,18 @@ impl<'a> BuildRecipe<'a> {
     }
 
     /// Returns the Dockerfile's text, if it is available locally.
-    fn text(&self) -> Option<String> {
+    fn dockerfile_text(&self) -> Option<String> {
         let path = || self.dockerfile().filter(|path| path.is_file());
         self.build.inline.clone().or_else(|| fs::read_to_string(path()?).ok())
+    }
+
+    /// Returns the name of each local build context, in the order of [`Self::sources`]. The main
+    /// context has no name, and appears as `None`.
+    fn local_context_names(&self) -> impl Iterator<Item = Option<&str>> {
+        let main = self.context().is_some().then_some(None);
+        let named =
+            self.build.contexts.iter().filter(|(_, location)| !BuildSpec::is_address(location));
+        main.into_iter().chain(named.map(|(name, _)| Some(name.as_str())))
     }
 
     /// Checks every path that the build reads. Returns a list, for display, of what the build uses
@@ -310,10 +314,33 @@ impl<'a> BuildRecipe<'a> {
     /// not name. The build options come from the leader, which must not be able to request
     /// arbitrary local data.
     pub fn check(&self) -> Result<Vec<String>, Failure> {
-        let build = &self.build;
+        let outside_uses = self.outside_uses()?;
+        let uses_of_bases =
+            self.bases.iter().map(Self::check).collect::<Result<Vec<_>, _>>()?.concat();
 
-        // Each entry of these two lists begins with the text that the modules (cluster.js and its
-        // imports) must contain if the build is to use something outside the project folder.
+        // Only a base image has a `tag`. Its options come from this folder and not from the leader,
+        // so they can be trusted.
+        let is_base_image = self.tag.is_some();
+        for (as_written, description) in &outside_uses {
+            let mention = as_written.trim_start_matches("./");
+            let is_mentioned = self.draft.modules.texts.values().any(|text| text.contains(mention));
+            if !is_base_image && !is_mentioned {
+                return Err(self
+                    .build_failure()
+                    .because(format!(
+                        "the build would get {description}, but the modules do not name it"
+                    ))
+                    .hint(format!("write \"{as_written}\" in cluster.js as one string")));
+            }
+        }
+        let descriptions = outside_uses.into_iter().map(|(_, description)| description);
+        Ok(descriptions.chain(uses_of_bases).collect())
+    }
+
+    /// Lists what the build uses from outside the project folder. Each pair has the text by which
+    /// the build's options request the resource, and a description for the user.
+    fn outside_uses(&self) -> Result<Vec<(&str, String)>, Failure> {
+        let build = &self.build;
         let mut outside_uses = Vec::new();
         let mut paths = Vec::new();
         for location in [&build.context].into_iter().chain(build.contexts.values()) {
@@ -379,32 +406,7 @@ impl<'a> BuildRecipe<'a> {
             }
         }
 
-        let uses_of_bases =
-            self.bases.iter().map(Self::check).collect::<Result<Vec<_>, _>>()?.concat();
-
-        // Refuse an outside resource that no module mentions. Only a base image has a `tag`, and it
-        // is exempt, because its options come from this folder and not from the leader.
-        match outside_uses.iter().find(|(as_written, _)| {
-            self.tag.is_none()
-                && !self
-                    .draft
-                    .modules
-                    .texts
-                    .values()
-                    .any(|text| text.contains(as_written.trim_start_matches("./")))
-        }) {
-            Some((as_written, description)) => Err(self
-                .build_failure()
-                .because(format!(
-                    "the build would get {description}, but the modules do not name it"
-                ))
-                .hint(format!("write \"{as_written}\" in cluster.js as one string"))),
-            None => Ok(outside_uses
-                .into_iter()
-                .map(|(_, description)| description)
-                .chain(uses_of_bases)
-                .collect()),
-        }
+        Ok(outside_uses)
     }
 
     /// Whether the build, or that of a base, pulls images, reads a remote context or ignores the
@@ -436,16 +438,15 @@ impl<'a> BuildRecipe<'a> {
             return Ok(None);
         }
 
-        // The text of this build's own options is not hashed, because the image's name is derived
-        // from it. Secrets are not hashed either, just as the builders' caches ignore them.
+        // The build's options need no hashing: changed options give the image a new name, which
+        // causes a build anyway. Secrets are ignored, as in the builders' caches.
         let mut hasher = Hasher::default();
         hasher.update(self.architectures.concat().as_bytes());
         hasher.update(self.context_patterns.join(" ").as_bytes());
-        // `bases` are the builds of other services whose images this Dockerfile uses, as in `FROM`.
-        // Hash their inputs, and also their options, which this image's name does not cover.
+        // The options of a base do not affect this image's name, so hash them with its inputs.
         for base in &self.bases {
-            let Some(sources) = base.fingerprint_without(left_out)? else { return Ok(None) };
-            hasher.update(format!("{sources} {:?}", base.build).as_bytes());
+            let Some(base_hash) = base.fingerprint_without(left_out)? else { return Ok(None) };
+            hasher.update(format!("{base_hash} {:?}", base.build).as_bytes());
         }
         for sources in self.sources() {
             self.listings.of(&sources)?.hash(&mut hasher, left_out)?;
@@ -633,8 +634,23 @@ impl<'a> BuildRecipe<'a> {
                 .map(|(name, location)| ("build-context", format!("{name}={location}"))),
         );
 
-        // Each user of a machine can read command lines, so private values go through the
-        // environment.
+        let private_env = self.add_arguments_and_secrets(&mut flags)?;
+        command
+            .envs(private_env)
+            .args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
+        command.args((build.pull || self.flags.pull).then_some("--pull"));
+        command.args((build.no_cache || self.flags.no_cache).then_some("--no-cache"));
+        command.arg(self.context().unwrap_or_else(|| build.context.clone().into()));
+        Ok(command)
+    }
+
+    /// Adds the `build-arg` and `secret` flags to `flags`. Returns the environment variables that
+    /// carry their private values, because every user of a machine can read a command line.
+    fn add_arguments_and_secrets(
+        &self,
+        flags: &mut Vec<(&str, String)>,
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        let build = &self.build;
         let mut private_env = BTreeMap::new();
         for (name, value) in &build.args {
             let argument = match value {
@@ -674,14 +690,7 @@ impl<'a> BuildRecipe<'a> {
             };
             flags.push(("secret", format!("id={name},{source}")));
         }
-
-        command
-            .envs(private_env)
-            .args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
-        command.args((build.pull || self.flags.pull).then_some("--pull"));
-        command.args((build.no_cache || self.flags.no_cache).then_some("--no-cache"));
-        command.arg(self.context().unwrap_or_else(|| build.context.clone().into()));
-        Ok(command)
+        Ok(private_env)
     }
 
     pub fn build_failure(&self) -> Failure {
@@ -695,7 +704,7 @@ impl<'a> BuildRecipe<'a> {
     /// Builds on a node do not need this: there, the Dockerfile is rewritten to get correct cache
     /// keys.
     fn misleads_buildah(&self) -> bool {
-        let Some(text) = self.text() else {
+        let Some(text) = self.dockerfile_text() else {
             return true;
         };
         let steps = Dockerfile::parse(&text).instructions;
@@ -707,33 +716,35 @@ impl<'a> BuildRecipe<'a> {
             step.to_string().contains('$') && !matches!(step.verb.as_str(), "RUN" | "FROM")
         });
 
-        // An argument that the Dockerfile does not name may be for an ONBUILD step of its base
-        // image.
-        let is_named = |name: &String| steps.iter().any(|step| step.operands.contains(name));
-        let has_triggers = steps.iter().any(|step| step.verb == "ONBUILD")
-            || !self.build.args.keys().all(is_named);
+        // ONBUILD steps may expand variables too, and those of a base image are not visible here.
+        // A build argument that the Dockerfile never mentions may be meant for such a step.
+        let is_mentioned = |name: &String| steps.iter().any(|step| step.operands.contains(name));
+        let may_run_onbuild_steps = steps.iter().any(|step| step.verb == "ONBUILD")
+            || !self.build.args.keys().all(is_mentioned);
 
-        // The cache may miss changes behind a `--mount` without a type, from another stage or
-        // image, or with a source that is a variable or a symbolic link.
-        let is_link = |source: &str| {
-            self.context()
-                .is_none_or(|folder| folder.join(source.trim_matches(['/', '"'])).is_symlink())
-        };
-        let hides_changes = |mount: &str| {
-            let source = mount.split(',').find_map(|option| {
-                option.strip_prefix("source=").or_else(|| option.strip_prefix("src="))
-            });
-            !mount.contains("type=")
-                || mount.contains("from=")
-                || source.is_some_and(|source| source.contains('$') || is_link(source))
-        };
+        let flags = steps.iter().flat_map(|step| &step.flags);
+        let mut mounts = flags.filter_map(|flag| flag.strip_prefix("--mount="));
         expands_arguments
-            || has_triggers
-            || steps
-                .iter()
-                .flat_map(|step| &step.flags)
-                .filter_map(|word| word.strip_prefix("--mount="))
-                .any(hides_changes)
+            || may_run_onbuild_steps
+            || mounts.any(|options| self.cache_may_miss_mounted_changes(options))
+    }
+
+    /// Whether Buildah's cache may fail to notice changed files behind a `--mount` with these
+    /// `options`. The cache is reliable only for a mount with an explicit type, whose source is a
+    /// plain path in the local build context.
+    fn cache_may_miss_mounted_changes(&self, options: &str) -> bool {
+        if !options.contains("type=") || options.contains("from=") {
+            return true;
+        }
+        let source = options.split(',').find_map(|option| {
+            option.strip_prefix("source=").or_else(|| option.strip_prefix("src="))
+        });
+        let Some(source) = source else { return false };
+        if source.contains('$') {
+            return true;
+        }
+        let Some(context_folder) = self.context() else { return true };
+        context_folder.join(source.trim_matches(['/', '"'])).is_symlink()
     }
 
     fn needs_buildkit(&self) -> bool {
@@ -820,8 +831,10 @@ fn new_layout(name: &str) -> Option<PathBuf> {
 }
 
 /// Whether an environment variable of this name would change how the builder itself behaves. A
-/// build argument with such a name must be passed on the command line instead of in the
-/// environment. Names like `GIT_TOKEN` are exempt, because other users can read a command line.
+/// build argument with such a name must be passed on the command line instead.
+///
+/// Returns false for credentials like `GIT_TOKEN`. They must stay in the environment, because other
+/// users can read a command line.
 fn steers_builders(name: &str) -> bool {
     const NAMES: [&str; 8] = [
         "PATH",

@@ -2,7 +2,8 @@
 //!
 //! `FROM company-base` may name an image that exists only in the builder's store. Rebuilding that
 //! image changes no file of the project, so each build on this machine records the ids of such
-//! images. Only the builder's store is asked, never a registry.
+//! images. Only the store of the last build's builder is asked, never a registry. A missing image
+//! or a stopped builder counts as no change.
 
 use super::{BuildRecipe, Builder, PROGRAMS};
 use crate::terminal::out::Out;
@@ -34,8 +35,8 @@ impl UsedImages {
     /// Takes over the new ids of the base images that another build has built too. `before` and
     /// `after` are the images at the start and the end of that other build.
     ///
-    /// Each build first builds its bases, and without a cache gives them new ids. If that counted as
-    /// a change, two images with a common base would cause each other's rebuild for ever.
+    /// Each build first builds its bases, and without a cache gives them new ids. If that counted
+    /// as a change, two images with a common base would cause each other's rebuild for ever.
     pub fn follow_bases(&mut self, before: &UsedImages, after: &UsedImages) {
         for (base, new_id) in after.ids.iter().filter(|(name, _)| after.bases.contains(*name)) {
             let old_id = before.ids.get(base);
@@ -104,8 +105,8 @@ impl ImageLookup {
     ) -> UsedImages {
         // Names that always mean the same content, like those with a digest, are left out.
         let names = recipe.changeable_images();
-        // Answers are cached by the builder's program name, like `docker`, and the image name.
-        let key = |name: &String| (builder.0, name.clone());
+        let Builder(program) = builder;
+        let key = |name: &String| (program, name.clone());
         let uncached = Vec::from_iter(names.iter().filter(|it| !self.cache.contains_key(&key(it))));
         if !uncached.is_empty() && !self.has_timed_out {
             match image_ids(builder, &uncached).await {
@@ -114,11 +115,15 @@ impl ImageLookup {
             }
         }
 
-        let with_id = |name: &String| Some((name.clone(), self.cache.get(&key(name))?.clone()?));
+        let with_id = |name: &String| match self.cache.get(&key(name)) {
+            Some(Some(id)) => Some((name.clone(), id.clone())),
+            // The store lacks the image, or the builder has not answered.
+            Some(None) | None => None,
+        };
         let ids = names.iter().filter_map(with_id).collect();
-        // Also note which of the images this build makes itself, from another service's sources.
+        // Some of the images belong to other services, and are rebuilt as part of this build.
         let bases = names.into_iter().filter(|name| recipe.builds_base(name)).collect();
-        UsedImages { builder: builder.0.into(), ids, bases }
+        UsedImages { builder: program.into(), ids, bases }
     }
 
     /// Returns the images that a finished build has used. `before` is the result of
@@ -135,9 +140,9 @@ impl ImageLookup {
         let mut used = self.current_ids(recipe, builder, out).await;
 
         // A build with `pull` fetches newer images itself, so the current ids are those that it
-        // used. Check the builds of its base images too, which ran as part of it.
-        let has_pulled =
-            recipe.bases.iter().chain([recipe]).any(|it| it.build.pull || it.flags.pull);
+        // used. The recipe may have built other services' images first, so check those builds too.
+        let mut all_builds = recipe.bases.iter().chain([recipe]);
+        let has_pulled = all_builds.any(|it| it.build.pull || it.flags.pull);
         if has_pulled {
             return used;
         }
@@ -145,7 +150,6 @@ impl ImageLookup {
         // Otherwise, an id can differ because somebody else rebuilt that image during the build.
         // Record the id from before the build, so that the next comparison notices the change.
         for (name, old_id) in &before.ids {
-            // `before.bases` names the images that those base builds have produced.
             let is_made_by_this_build = before.bases.contains(name);
             if !is_made_by_this_build {
                 used.ids.insert(name.clone(), old_id.clone());
@@ -194,8 +198,8 @@ impl BuildRecipe<'_> {
     }
 }
 
-/// Returns the id of each image, in the order of `names`, or `None` after a timeout. An image has no
-/// id if it is missing, or if the builder does not work.
+/// Returns the id of each image, in the order of `names`, or `None` after a timeout. An image has
+/// no id if it is missing, or if the builder does not work.
 async fn image_ids(builder: Builder, names: &[&String]) -> Option<Vec<Option<String>>> {
     // One call with several names would not say which of them are missing. So start a call for each
     // name, all at the same time.

@@ -1,15 +1,6 @@
-//! Connects to managers of release 69c97c8. The certificate of such a manager does not state its
-//! role. The manager can still prove its role, because only managers have the key of the cluster's
-//! CA.
-//!
-//! The client makes a new key and asks the node to sign an administrator's certificate for it. A
-//! worker that pretends to be a manager cannot sign this certificate. The worker cannot get the
-//! signature from a manager either, because managers refuse that request from workers. After this
-//! proof, the client discards the key and sends its requests over the same connection.
-//!
-//! This is weaker than a manager's certificate, because the client talks to the server before it
-//! knows its role. So a folder stops doing it for good once it has seen that its cluster has
-//! finished the upgrade.
+//! Connects to managers of the old release 69c97c8, whose certificates do not state their role.
+//! Such a manager proves its role by signing a certificate, because only managers have the key of
+//! the cluster's CA.
 
 use super::{Client, Key, tunnels};
 use disco_pki::{ExpectedServer, KnownManagers, Subject, TlsTrust};
@@ -50,13 +41,18 @@ impl Client {
     }
 }
 
-/// Returns the connection only if the node at `address` proves that it is one of these managers.
+/// Connects to `address`, and returns the connection if the node proves that it is a manager.
+///
+/// The node must sign an administrator's certificate for a throwaway key. A worker cannot sign, and
+/// cannot get the signature from a manager either, because managers refuse that request from it.
 async fn proven(
     spawner: &Spawner,
     address: &str,
     trust: &Arc<TlsTrust>,
     managers: &KnownManagers,
 ) -> Option<DiscoClient<Channel>> {
+    // This proof is weaker than a manager's certificate, because the client talks to the server
+    // before it knows its role. A folder gives it up for good once its cluster has been upgraded.
     if trust.refuses_unproven() {
         return None;
     }
@@ -71,8 +67,10 @@ async fn proven(
         .await
         .ok()?
         .into_inner();
-    let (known, _) = trust.certificates()?;
-    let signed = TlsTrust::new();
-    signed.install_all(&[reply.certificate], &key, known).ok()?;
-    matches!(signed.identity()?.subject, Subject::Admin(_)).then(|| channel.admin_client())
+
+    // Verify the certificate by loading it into a scratch trust store with the cluster's CAs.
+    let (authorities, _) = trust.certificates()?;
+    let scratch = TlsTrust::new();
+    scratch.install_all(&[reply.certificate], &key, authorities).ok()?;
+    matches!(scratch.identity()?.subject, Subject::Admin(_)).then(|| channel.admin_client())
 }

@@ -1,5 +1,5 @@
-//! Reads the servers and their SSH logins from the folder's hosts.js, which may be more recent than
-//! the addresses in `.disco/`.
+//! Reads the list of a cluster's servers and their SSH logins from the project folder. The client
+//! uses the list to open SSH tunnels, and to find managers whose stored addresses are out of date.
 
 use crate::{
     folder::context::Context,
@@ -46,7 +46,7 @@ pub(super) async fn servers(context: &Context) -> Vec<ListedServer> {
     let (hosts, key) = match context.json::<Value>(INVENTORY) {
         Ok(Some(stored)) => (stored["hosts"].clone(), stored["key"].as_str().map(PathBuf::from)),
         _ => {
-            // client.js reads the same variable.
+            // `SSH_KEY` is the path of the private key, as for `disco bootstrap`.
             let key = std::env::var("SSH_KEY").ok().filter(|path| !path.is_empty());
             (listed(context).await, key.and_then(|path| context.private_key(&path).ok()))
         }
@@ -55,8 +55,10 @@ pub(super) async fn servers(context: &Context) -> Vec<ListedServer> {
     let server = |host: &Value| {
         let port = host["port"].as_u64().and_then(|port| u16::try_from(port).ok());
         let config = HostConfig::of(host["address"].as_str()?, host["user"].as_str(), port).ok()?;
+        // `address` is what the user passes to ssh. Prefer the real host name, if it is recorded.
+        let host_name = host["host_name"].as_str().unwrap_or(&config.host);
         Some(ListedServer {
-            node_address: node_address(host["host_name"].as_str().unwrap_or(&config.host)),
+            node_address: node_address(host_name),
             login: config.target(key.clone(), host["host_key"].as_str().map(str::to_owned)),
         })
     };

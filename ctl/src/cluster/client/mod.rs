@@ -1,16 +1,8 @@
 //! Sends requests to the cluster's managers. The client tries their addresses in turn until a
 //! manager answers or a time limit expires.
 //!
-//! The managers' ids and addresses are stored in the user's project folder. TLS accepts only those
-//! managers, and the stored managers, addresses and certificate authorities are updated only from
-//! their answers. The one exception is the seeds: fallback addresses that the user configures, for
-//! the case that no stored manager answers (`seeds.rs`).
-//!
-//! Each write has a client id and a sequence number, so the cluster applies it only once, even if
-//! it is repeated.
-//!
-//! The client can therefore repeat a write after every temporary failure: no connection, a lost
-//! answer, a busy node, no leader. It does not repeat a request that was refused.
+//! The managers' ids and addresses are stored in the user's project folder, and TLS accepts only
+//! those managers. Only if none of them answers does the client look for others (`seeds.rs`).
 
 mod batch;
 mod compat;
@@ -57,7 +49,7 @@ use tonic::{Code, Response, Status};
 
 /// Time limit for one attempt at one address. Without this limit, a node that hangs would use up
 /// the time for all other addresses.
-const ATTEMPT_MAX: Duration = Duration::from_secs(4);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 /// Maximum pause between two attempts. It is kept short, because the client is usually waiting for
 /// an election, and a request is cheap.
@@ -360,7 +352,7 @@ struct Endpoint {
     grpc: DiscoClient<Channel>,
     channel: Channel,
     /// The time for one attempt, once the node has proved slow.
-    patience: Option<Duration>,
+    raised_timeout: Option<Duration>,
 }
 
 impl Endpoint {
@@ -369,7 +361,7 @@ impl Endpoint {
             address: channel.address().to_owned(),
             grpc: channel.admin_client(),
             channel,
-            patience: None,
+            raised_timeout: None,
         }
     }
 }
@@ -382,6 +374,12 @@ enum Key {
     Certificate(Arc<TlsTrust>, KnownManagers),
 }
 
+/// A connection to a cluster. The stored managers, addresses and certificate authorities are
+/// updated only from the answers of managers.
+///
+/// Each write has a client id and a sequence number, so the cluster applies it only once. The
+/// client can therefore repeat a write after every temporary failure: no connection, a lost answer,
+/// a busy node, no leader. It does not repeat a request that was refused.
 pub struct Client {
     spawner: Spawner,
     key: Key,
@@ -567,8 +565,8 @@ impl Client {
         CallError::Unanswered { tried, remedy: remedy.max(least) }
     }
 
-    /// The hint for the last request, if it has failed although a node runs. Callers show it instead
-    /// of advising a recovery or a restore, which would harm a healthy cluster.
+    /// The hint for the last request, if it has failed although a node runs. Callers show it
+    /// instead of advising a recovery or a restore, which would harm a healthy cluster.
     pub fn hint_if_running(&self) -> Option<&'static str> {
         self.last_failure_hint
             .filter(|remedy| *remedy >= ConnectionHint::Busy)
@@ -602,7 +600,7 @@ impl Client {
     }
 
     /// Replaces the list of addresses. If an address is in both the old and the new list, its
-    /// connection is kept.
+    /// connection is kept. Does nothing for a client that uses a node's Unix socket.
     pub fn set_addresses(&mut self, addresses: &[String]) {
         let Key::Certificate(trust, managers) = &self.key else { return };
         let last_good =
@@ -615,13 +613,9 @@ impl Client {
                 .map(|i| old.swap_remove(i));
             let new_endpoint = || {
                 let tls = trust.client_tls(ExpectedServer::SavedManager(managers.clone()));
-                let channel = tunnels::channel(
-                    &self.spawner,
-                    address.clone(),
-                    tls,
-                    slow_nodes::port_limits(),
-                );
-                Endpoint::new(channel)
+                // The channel connects directly, or through an SSH tunnel if one has been opened.
+                let timeouts = slow_nodes::port_limits();
+                Endpoint::new(tunnels::channel(&self.spawner, address.clone(), tls, timeouts))
             };
             self.endpoints.push(reused.unwrap_or_else(new_endpoint));
         }
@@ -665,18 +659,18 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_for(ATTEMPT_MAX, worth_another_try, attempt).await
+        self.call_with_timeout(ATTEMPT_TIMEOUT, worth_another_try, attempt).await
     }
 
     /// Sends a request by calling `attempt` for each address, until a node answers. `may_retry`
     /// decides whether an error allows another attempt.
     ///
-    /// `attempt_max` is the timeout of one attempt. Slow requests pass more than the default,
-    /// `ATTEMPT_MAX`. Those are not repeated after a timeout, because the node may have carried
+    /// `attempt_timeout` is the timeout of one attempt. Slow requests pass more than the default,
+    /// `ATTEMPT_TIMEOUT`. Those are not repeated after a timeout, because the node may have carried
     /// them out.
-    async fn call_for<T, F>(
+    async fn call_with_timeout<T, F>(
         &mut self,
-        attempt_max: Duration,
+        attempt_timeout: Duration,
         may_retry: fn(&Status) -> bool,
         attempt: impl Fn(DiscoClient<Channel>) -> F,
     ) -> Result<T, CallError>
@@ -687,21 +681,16 @@ impl Client {
         // that only read restore the cache afterwards.
         self.end_read_group();
 
-        // Otherwise this large future is part of each caller's, and a debug build runs out of stack.
-        Box::pin(self.try_each_node(attempt_max, may_retry, attempt)).await
+        // Box this large future. Inlined into every caller, it overflows a debug build's stack.
+        Box::pin(self.try_each_node(attempt_timeout, may_retry, attempt)).await
     }
 
-    /// Runs `attempt` at each known address in rounds, starting with the one that worked last,
-    /// until a node answers or the client's time limit expires. Before giving up, it also tries an
-    /// SSH tunnel, the seeds (addresses at which to look for unknown managers), and more time for
-    /// slow nodes.
-    ///
-    /// An error for which `may_retry` is false ends the call as `Refused`. If `attempt_max` is
-    /// longer than `ATTEMPT_MAX`, a timeout ends it too, because the node may have carried out the
-    /// request.
+    /// Runs `attempt` at each known address in rounds, until a node answers or the client's time
+    /// limit expires. Before giving up, it also tries an SSH tunnel, the seeds (addresses at which
+    /// to look for unknown managers), and more time for slow nodes.
     async fn try_each_node<T, F>(
         &mut self,
-        attempt_max: Duration,
+        attempt_timeout: Duration,
         may_retry: fn(&Status) -> bool,
         attempt: impl Fn(DiscoClient<Channel>) -> F,
     ) -> Result<T, CallError>
@@ -711,26 +700,19 @@ impl Client {
         if self.ssh.as_ref().is_some_and(|ssh| ssh.expects_tunnel) {
             self.turn_to_ssh(Instant::now()).await;
         }
-
-        let mut started = Instant::now();
+        let mut state = RetryState::new();
         let mut pause = PAUSE_FIRST;
-        let mut has_asked_seeds = false;
-        let mut timed_out = BTreeSet::new();
-        let mut has_quick_reply = false;
         self.last_failure_hint = None;
         loop {
             let round_began = Instant::now();
             let count = self.endpoints.len();
-            let mut tried = Vec::with_capacity(count);
-            let mut reached = false;
-            let mut remedy = ConnectionHint::Start;
+            let mut round = Round::new(count);
             for offset in 0..count {
                 let index = (self.preferred_endpoint + offset) % count;
-                let limit = self.attempt_limit(index, attempt_max, started);
+                let limit = self.attempt_limit(index, attempt_timeout, state.started);
                 let began = Instant::now();
                 let mut answer =
                     with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
-
                 // The certificate of an older manager does not state its role; see `compat.rs`.
                 if let Some(Err(status)) = &answer
                     && is_not_a_manager(status)
@@ -741,122 +723,116 @@ impl Client {
                     self.endpoints[index].grpc = grpc;
                 }
                 if began.elapsed() >= slow_nodes::TIMED_OUT_AFTER {
-                    timed_out.insert(index);
-                }
-                let endpoint = &self.endpoints[index];
-                if matches!(answer, Some(Ok(_))) {
-                    tunnels::note_answer(&endpoint.address);
+                    state.timed_out.insert(index);
                 }
 
+                let address = &self.endpoints[index].address;
                 match answer {
                     Some(Ok(response)) => {
+                        tunnels::note_answer(address);
                         self.preferred_endpoint = index;
                         return Ok(response.into_inner());
                     }
                     Some(Err(status)) if !may_retry(&status) => {
                         self.preferred_endpoint = index;
-                        return Err(CallError::Refused {
-                            code: status.code(),
-                            why: status.message().to_owned(),
-                            coded: ErrorCode::of(&status),
-                        });
+                        return Err(refused(&status));
                     }
                     Some(Err(status)) => {
-                        let unsent = TransportError::of(&status).filter(|error| error.is_unsent);
-                        // If the only address is a worker's socket, do not wait long: the worker is
-                        // unlikely to become a manager soon. If there are several addresses,
-                        // another one may belong to a manager.
-                        let is_worker =
-                            matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
-                        let hint = match ConnectionHint::of(&status) {
-                            ConnectionHint::Certificate if self.has_expired() => {
-                                ConnectionHint::Expired
-                            }
-                            hint => hint,
-                        };
-                        reached |=
-                            unsent.is_none() && !is_worker && hint != ConnectionHint::Expired;
-                        has_quick_reply |= TransportError::of(&status).is_none()
+                        state.has_quick_reply |= TransportError::of(&status).is_none()
                             && began.elapsed() < slow_nodes::TIMED_OUT_AFTER;
-                        remedy = remedy.max(hint);
-                        let reason =
-                            unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
-                        tried.push((
-                            endpoint.address.clone(),
-                            if is_not_a_manager(&status) {
-                                self.with_way_out(reason)
-                            } else {
-                                reason
-                            },
-                        ));
+                        self.record_failure(&mut round, address, &status);
                     }
-                    None if attempt_max > ATTEMPT_MAX => {
-                        let reason = format!(
-                            "no answer within {} s; it is unknown whether the request was carried \
-                             out",
-                            limit.as_secs()
-                        );
-                        return Err(CallError::Unanswered {
-                            tried: vec![(endpoint.address.clone(), reason)],
-                            // It has answered the pings all that time.
-                            remedy: ConnectionHint::Overloaded,
-                        });
+                    // Do not repeat a slow request, because the node may have carried it out.
+                    None if attempt_timeout > ATTEMPT_TIMEOUT => {
+                        return Err(outcome_unknown(address, limit));
                     }
                     None => {
-                        reached = true;
-                        tried.push((endpoint.address.clone(), "no answer in time".to_owned()));
+                        round.has_reached_node = true;
+                        round.failures.push((address.clone(), "no answer in time".to_owned()));
                     }
                 }
             }
 
             // Try SSH only if no node has replied quickly. A node that replies, for example during
             // an election, only needs time.
-            if !has_quick_reply && self.turn_to_ssh(round_began).await {
-                started = Instant::now();
-                timed_out.clear();
-                continue;
-            }
-
-            let time_limits = if reached {
-                self.time_limits.if_reachable
+            if !state.has_quick_reply && self.turn_to_ssh(round_began).await {
+                state.started = Instant::now();
+                state.timed_out.clear();
+            } else if count == 0 || state.started.elapsed() + pause > self.time_limit_after(&round)
+            {
+                self.try_last_resorts(&mut state, round).await?;
+                state.started = Instant::now();
             } else {
-                self.time_limits.if_unreachable
-            };
-            if count == 0 || started.elapsed() + pause > time_limits {
-                // Before giving up, try the seeds once, and give slow nodes more time.
-                let suspects = std::mem::take(&mut timed_out);
-                let slow = if has_quick_reply {
-                    Vec::new()
-                } else {
-                    Box::pin(self.slow_among(&suspects)).await
-                };
-                if !std::mem::replace(&mut has_asked_seeds, true)
-                    && self.turn_to_seeds(remedy).await
-                {
-                    started = Instant::now();
-                    continue;
-                }
-                if self.give_more_time(&slow) {
-                    started = Instant::now();
-                    continue;
-                }
-
-                if !slow.is_empty() {
-                    remedy = ConnectionHint::Overloaded;
-                }
-                for (address, reason) in &mut tried {
-                    if let Some((failure, ssh_remedy)) = tunnels::failure(address) {
-                        *reason = format!("{reason}; through SSH: {failure}");
-                        remedy = remedy.max(ssh_remedy.unwrap_or(remedy));
-                    }
-                }
-                self.last_failure_hint = Some(remedy);
-                return Err(self.unanswered(tried, remedy));
+                async_io::Timer::after(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
             }
-
-            async_io::Timer::after(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
         }
+    }
+
+    /// Returns how long a request may keep retrying, given how its last `round` went.
+    fn time_limit_after(&self, round: &Round) -> Duration {
+        if round.has_reached_node {
+            self.time_limits.if_reachable
+        } else {
+            self.time_limits.if_unreachable
+        }
+    }
+
+    /// Records in `round` that the attempt at `address` has failed with a temporary error.
+    fn record_failure(&self, round: &mut Round, address: &str, status: &Status) {
+        let unsent = TransportError::of(status).filter(|error| error.is_unsent);
+        // If the only address is a worker's socket, do not wait long: the worker is unlikely to
+        // become a manager soon. If there are several addresses, another may belong to a manager.
+        let is_worker = matches!(self.key, Key::Socket) && code_of(status) == "not_a_manager";
+        let hint = match ConnectionHint::of(status) {
+            ConnectionHint::Certificate if self.has_expired() => ConnectionHint::Expired,
+            hint => hint,
+        };
+        round.has_reached_node |= unsent.is_none() && !is_worker && hint != ConnectionHint::Expired;
+        round.remedy = round.remedy.max(hint);
+
+        let mut reason = unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
+        if is_not_a_manager(status) {
+            reason = self.with_way_out(reason);
+        }
+        round.failures.push((address.to_owned(), reason));
+    }
+
+    /// Looks for a reason to keep trying after a request's time limit has expired: seed addresses,
+    /// or slow nodes that deserve more time. If there is none, returns the request's final error.
+    async fn try_last_resorts(
+        &mut self,
+        state: &mut RetryState,
+        round: Round,
+    ) -> Result<(), CallError> {
+        let Round { mut failures, mut remedy, .. } = round;
+        let suspects = std::mem::take(&mut state.timed_out);
+        let slow = if state.has_quick_reply {
+            Vec::new()
+        } else {
+            Box::pin(self.slow_among(&suspects)).await
+        };
+        if !state.has_asked_seeds {
+            state.has_asked_seeds = true;
+            if self.turn_to_seeds(remedy).await {
+                return Ok(());
+            }
+        }
+        if self.give_more_time(&slow) {
+            return Ok(());
+        }
+
+        if !slow.is_empty() {
+            remedy = ConnectionHint::Overloaded;
+        }
+        for (address, reason) in &mut failures {
+            if let Some((failure, ssh_remedy)) = tunnels::failure(address) {
+                *reason = format!("{reason}; through SSH: {failure}");
+                remedy = remedy.max(ssh_remedy.unwrap_or(remedy));
+            }
+        }
+        self.last_failure_hint = Some(remedy);
+        Err(self.unanswered(failures, remedy))
     }
 
     /// Looks for another route to a node. If there is one, the next attempt takes it.
@@ -869,22 +845,76 @@ impl Client {
     }
 
     /// Returns the timeout for one attempt at endpoint `index`, in a request that began at
-    /// `started`. Usually this is `attempt_max`, cut to the time that the request has left. A node
-    /// that has proved slow gets more.
-    fn attempt_limit(&self, index: usize, attempt_max: Duration, started: Instant) -> Duration {
-        if let Some(slow_timeout) = self.endpoints[index].patience {
-            return attempt_max.max(slow_timeout);
+    /// `started`. Usually this is `attempt_timeout`, cut to the time that the request has left. A
+    /// node that has proved slow gets more.
+    fn attempt_limit(&self, index: usize, attempt_timeout: Duration, started: Instant) -> Duration {
+        if let Some(slow_timeout) = self.endpoints[index].raised_timeout {
+            return attempt_timeout.max(slow_timeout);
         }
 
         // Do not cut the timeout of a long request, nor if a slow node may have used up the time.
-        if attempt_max > ATTEMPT_MAX
-            || self.endpoints.iter().any(|endpoint| endpoint.patience.is_some())
+        if attempt_timeout > ATTEMPT_TIMEOUT
+            || self.endpoints.iter().any(|endpoint| endpoint.raised_timeout.is_some())
         {
-            return attempt_max;
+            return attempt_timeout;
         }
-        attempt_max
+        attempt_timeout
             .min(self.time_limits.if_reachable.saturating_sub(started.elapsed()).max(PAUSE_FIRST))
     }
+}
+
+/// What a request has found out in all its rounds of attempts so far.
+struct RetryState {
+    /// When the request's time limit began. It begins anew when the client finds another route.
+    started: Instant,
+    /// The indexes of the endpoints whose attempts took suspiciously long.
+    timed_out: BTreeSet<usize>,
+    /// Whether a node has promptly replied with a temporary error, such as "no leader".
+    has_quick_reply: bool,
+    has_asked_seeds: bool,
+}
+
+impl RetryState {
+    fn new() -> RetryState {
+        RetryState {
+            started: Instant::now(),
+            timed_out: BTreeSet::new(),
+            has_quick_reply: false,
+            has_asked_seeds: false,
+        }
+    }
+}
+
+/// The failures of one round, in which each address gets one attempt.
+struct Round {
+    /// Each address with the reason for its failure.
+    failures: Vec<(String, String)>,
+    /// Whether a node seems to be there, so that waiting may help.
+    has_reached_node: bool,
+    remedy: ConnectionHint,
+}
+
+impl Round {
+    fn new(address_count: usize) -> Round {
+        let failures = Vec::with_capacity(address_count);
+        Round { failures, has_reached_node: false, remedy: ConnectionHint::Start }
+    }
+}
+
+fn refused(status: &Status) -> CallError {
+    let why = status.message().to_owned();
+    CallError::Refused { code: status.code(), why, coded: ErrorCode::of(status) }
+}
+
+/// Returns the error for a slow request that the node at `address` has not answered in time.
+fn outcome_unknown(address: &str, timeout: Duration) -> CallError {
+    let reason = format!(
+        "no answer within {} s; it is unknown whether the request was carried out",
+        timeout.as_secs()
+    );
+    // The node has answered pings all that time, so it is running but overloaded.
+    let remedy = ConnectionHint::Overloaded;
+    CallError::Unanswered { tried: vec![(address.to_owned(), reason)], remedy }
 }
 
 fn is_not_a_manager(status: &Status) -> bool {

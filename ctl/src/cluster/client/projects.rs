@@ -81,22 +81,17 @@ pub fn query(project: &ProjectName, asked: Query) -> read_request::Query {
 /// a node does not know the protobuf field that holds the request, so it reports the request as
 /// missing. Other errors are returned unchanged.
 pub(super) fn explained(error: CallError) -> CallError {
-    let is_missing = |reason| matches!(RefusalReason::read(reason), Some(RefusalReason::BadField { value, .. }) if value == "missing");
-    match &error {
-        // A refusal has a gRPC `code`, a message (`why`), and machine-readable details (`coded`).
-        // Use the reason in the details if there is one, and otherwise recognize the message.
-        CallError::Refused { code, why, coded }
-            if coded
-                .reason
-                .as_ref()
-                .map_or_else(|| proto::compat::is_unknown_request(why), is_missing) =>
-        {
-            CallError::Refused {
-                code: *code,
-                why: TOO_OLD.into(),
-                coded: ErrorCode::own("too_old"),
-            }
-        }
-        _ => error,
+    let CallError::Refused { code, why: message, coded: details } = &error else { return error };
+    // Prefer the machine-readable reason. Without one, recognize the text of the message.
+    let is_request_missing = match &details.reason {
+        Some(reason) => match RefusalReason::read(reason) {
+            Some(RefusalReason::BadField { value, .. }) => value == "missing",
+            _ => false,
+        },
+        None => proto::compat::is_unknown_request(message),
+    };
+    if !is_request_missing {
+        return error;
     }
+    CallError::Refused { code: *code, why: TOO_OLD.into(), coded: ErrorCode::own("too_old") }
 }

@@ -1,16 +1,7 @@
-//! Sends several reads in one round trip, for a command that is about to need all of them.
+//! Saves round trips by sending several reads at once.
 //!
-//! The steps of a deploy read the same few things, and each read costs a round trip to a server
-//! that may be far away. So a command names these reads beforehand as a group. The first of them
-//! fetches the whole group, and the later ones get the saved replies.
-//!
-//! A saved reply must not hide a change. The client therefore discards the replies:
-//! - if they do not all describe the same state of the cluster;
-//! - before any request that may change the cluster, which is every request but a read or a plan.
-//!   Requests of other clients, including forks of this one, do not count;
-//! - when the command calls [`Client::end_read_group`], as it must before it waits for a person or
-//!   checks for changes;
-//! - after [`REPLY_AGE_MAX`].
+//! A command announces the reads that it will need as a group. The first of these reads fetches the
+//! whole group, and the later ones get the saved replies.
 
 use super::{CallError, Client, join_all};
 use futures_lite::future::zip;
@@ -20,6 +11,13 @@ use std::time::{Duration, Instant};
 /// Limits how long replies are used if a step between two reads is slow, such as a build.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(10);
 
+/// A saved reply must not hide a change. The client therefore discards the replies:
+/// - if they do not all describe the same state of the cluster;
+/// - before any request that may change the cluster, which is every request but a read or a plan.
+///   Requests of other clients, including forks of this one, do not count;
+/// - when the command calls [`Client::end_read_group`], as it must before it waits for a person or
+///   checks for changes;
+/// - after [`REPLY_AGE_MAX`].
 #[derive(Default)]
 pub(super) enum ReadGroup {
     /// Each read goes to the cluster by itself.
@@ -61,8 +59,8 @@ impl Client {
         self.read_group = ReadGroup::None;
     }
 
-    /// Returns the reply to `query`, which is a saved one if the current group has it. With `stale`,
-    /// a node may answer from its own copy of the state.
+    /// Returns the reply to `query`, which is a saved one if the current group has it. With
+    /// `stale`, a node may answer from its own copy of the state.
     pub(super) async fn reply_to(
         &mut self,
         stale: bool,
@@ -73,6 +71,7 @@ impl Client {
             return Ok(reply.clone());
         }
 
+        // Sending any request clears `self.read_group`, so take the group out first.
         match std::mem::take(&mut self.read_group) {
             ReadGroup::Planned(mut others) if !stale && others.contains(&query) => {
                 others.retain(|other| *other != query);
@@ -82,16 +81,18 @@ impl Client {
                 let request = &v1::ReadRequest { stale, query: Some(query) };
                 let reply = self.call(|mut grpc| async move { grpc.read(request.clone()).await });
                 let reply = reply.await?;
+                // A read changes nothing, so the group is still valid.
                 self.read_group = unrelated_group;
                 Ok(reply)
             }
         }
     }
 
-    /// Sends `query` and the `others` at once, saves the replies, and returns that to `query`.
+    /// Sends `query` and the `others` at once, and saves all replies. Returns the reply for
+    /// `query`.
     ///
-    /// If one of the others fails, it is left out. A later read then sends it again, and reports the
-    /// error in its own context.
+    /// If one of the others fails, it is left out. A later read then sends it again, and reports
+    /// the error in its own context.
     async fn fetch_group(
         &mut self,
         query: Query,
@@ -141,7 +142,8 @@ mod tests {
         vec![Query::Status(v1::StatusQuery {}), Query::Admins(v1::AdminList {})]
     }
 
-    /// Gives the node a status with this Raft term, and returns the term that the client then reads.
+    /// Gives the node a status with this Raft term, and returns the term that the client then
+    /// reads.
     async fn read_after_change(client: &mut Client, node: &FalseNode, term: u64) -> u64 {
         *node.status.lock().unwrap() = Some(v1::Status { term, ..Default::default() });
         client.status(false).await.unwrap().term

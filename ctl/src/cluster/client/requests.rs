@@ -2,7 +2,9 @@
 //!
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
-use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, TimeLimits, mismatched, worth_another_try};
+use super::{
+    ATTEMPT_TIMEOUT, CallError, Client, ErrorCode, TimeLimits, mismatched, worth_another_try,
+};
 use disco_model::{base::limits::BACKUP_PIECE_BYTES, cluster::admin::AdminScope};
 use flate2::{Compression, write::DeflateEncoder};
 use futures_lite::{StreamExt as _, stream};
@@ -17,11 +19,11 @@ use tonic::{Code, Status, Streaming};
 /// Limit for one attempt at a request that runs a script: a little more than the node's own limit.
 const PLAN_MAX: Duration = Duration::from_secs(130);
 /// Limit for a request that sends a program to a node.
-const PROGRAM_MAX: Duration = Duration::from_secs(300);
+const PROGRAM_UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
 const NEIGHBOURS_MAX: Duration = Duration::from_secs(10);
-const EVAL_MAX: Duration = Duration::from_secs(310);
+const EVAL_TIMEOUT: Duration = Duration::from_secs(310);
 /// A write that is smaller than this gets no extra time.
 const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
 
@@ -40,15 +42,16 @@ impl Client {
         // connection.
         let extra_seconds = (request.encoded_len() / WRITE_BYTES_PER_SECOND) as u64;
         let limit = if extra_seconds == 0 {
-            ATTEMPT_MAX
+            ATTEMPT_TIMEOUT
         } else {
+            // Give one attempt the time that all retries of a small request have together.
             TimeLimits::default().if_reachable + Duration::from_secs(extra_seconds)
         };
-        self.call_for(limit, worth_another_try, |mut grpc| {
+        self.call_with_timeout(limit, worth_another_try, |mut grpc| {
             let request = if extra_seconds == 0 {
                 tonic::Request::new(request.clone())
             } else {
-                slow(request.clone(), limit)
+                request_with_timeout(request.clone(), limit)
             };
             async move { grpc.write(request).await }
         })
@@ -116,9 +119,9 @@ impl Client {
             .chunks(BACKUP_PIECE_BYTES)
             .map(|data| v1::BackupPiece { data: data.to_vec(), nodes })
             .collect();
-        self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
+        self.call_with_timeout(PROGRAM_UPLOAD_TIMEOUT, worth_another_try, |mut grpc| {
             let pieces = stream::iter(pieces.clone());
-            async move { grpc.restore(slow(pieces, PROGRAM_MAX)).await }
+            async move { grpc.restore(request_with_timeout(pieces, PROGRAM_UPLOAD_TIMEOUT)).await }
         })
         .await
         .map(drop)
@@ -143,8 +146,8 @@ impl Client {
     pub async fn plan(&mut self, arguments: v1::PlanRequest) -> Result<v1::PlanReply, CallError> {
         // A plan does not outdate the saved replies of reads, so keep them.
         let read_group = std::mem::take(&mut self.read_group);
-        let reply = self.call_for(PLAN_MAX, worth_another_try, |mut grpc| {
-            let request = slow(arguments.clone(), PLAN_MAX);
+        let reply = self.call_with_timeout(PLAN_MAX, worth_another_try, |mut grpc| {
+            let request = request_with_timeout(arguments.clone(), PLAN_MAX);
             async move { grpc.plan(request).await }
         });
         let reply = reply.await?;
@@ -155,8 +158,8 @@ impl Client {
     /// Evaluates an expression on the leader. The expression may change something, so the client
     /// does not repeat the request if the leader may have evaluated it.
     pub async fn eval(&mut self, arguments: v1::EvalRequest) -> Result<v1::EvalReply, CallError> {
-        self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
-            let request = slow(arguments.clone(), EVAL_MAX);
+        self.call_with_timeout(EVAL_TIMEOUT, was_not_taken, |mut grpc| {
+            let request = request_with_timeout(arguments.clone(), EVAL_TIMEOUT);
             async move { grpc.eval(request).await }
         })
         .await
@@ -216,7 +219,7 @@ impl Client {
     ) -> Result<v1::MachineReply, CallError> {
         let request =
             &v1::MachineRequest { node: node.to_owned(), neighbours: query, ..Default::default() };
-        self.call_for(NEIGHBOURS_MAX, worth_another_try, |mut grpc| async move {
+        self.call_with_timeout(NEIGHBOURS_MAX, worth_another_try, |mut grpc| async move {
             grpc.machine(request.clone()).await
         })
         .await
@@ -226,7 +229,7 @@ impl Client {
     pub async fn disk_use(&mut self, node: &str) -> Result<v1::MachineReply, CallError> {
         let request =
             &v1::MachineRequest { node: node.to_owned(), disk_use: true, ..Default::default() };
-        self.call_for(COUNT_MAX, super::worth_another_try, |mut grpc| async move {
+        self.call_with_timeout(COUNT_MAX, super::worth_another_try, |mut grpc| async move {
             grpc.machine(request.clone()).await
         })
         .await
@@ -244,7 +247,7 @@ impl Client {
             ..Default::default()
         };
         // Reading a large folder is slow, so `COUNT_MAX` is a timeout of about ten minutes.
-        self.call_for(COUNT_MAX, worth_another_try, |mut grpc| async move {
+        self.call_with_timeout(COUNT_MAX, worth_another_try, |mut grpc| async move {
             grpc.machine(request.clone()).await
         })
         .await
@@ -258,8 +261,9 @@ impl Client {
     /// Asks a node to resolve the service's image name in the registry, to find the newest image
     /// with that name.
     pub async fn newest_image(&mut self, service: &str) -> Result<v1::NewestImageReply, CallError> {
-        self.call_for(REGISTRY_MAX, worth_another_try, |mut grpc| {
-            let request = slow(v1::ServiceName { name: service.to_owned() }, REGISTRY_MAX);
+        self.call_with_timeout(REGISTRY_MAX, worth_another_try, |mut grpc| {
+            let request =
+                request_with_timeout(v1::ServiceName { name: service.to_owned() }, REGISTRY_MAX);
             async move { grpc.newest_image(request).await }
         })
         .await
@@ -272,7 +276,7 @@ impl Client {
         start: v1::exec_input::Input,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
-        self.exec_tolerating(start, inputs, None).await
+        self.start_exec(start, inputs, None).await
     }
 
     /// Like `exec`, for a user's program, which the node must not kill during a network outage.
@@ -281,12 +285,12 @@ impl Client {
         start: v1::exec_input::Input,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
-        self.exec_tolerating(start, inputs, Some(proto::SILENCE_MAX)).await
+        self.start_exec(start, inputs, Some(proto::SILENCE_MAX)).await
     }
 
     /// Runs a program in a task: sends `start` and then `inputs`, and returns the stream of output.
     /// `silence` is how long the connection may be silent before it counts as broken.
-    async fn exec_tolerating(
+    async fn start_exec(
         &mut self,
         start: v1::exec_input::Input,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
@@ -294,7 +298,7 @@ impl Client {
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
         // The program may already be running when the connection breaks. So repeat the request only
         // if it is certain that the node has not started the program.
-        self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
+        self.call_with_timeout(EVAL_TIMEOUT, was_not_taken, |mut grpc| {
             let first = stream::once(start.clone());
             let all = first.chain(inputs.clone()).map(|input| v1::ExecInput { input: Some(input) });
             async move { grpc.exec(tolerating_silence(all, silence)).await }
@@ -369,10 +373,10 @@ impl Client {
         });
         let pieces: Arc<Vec<v1::ProgramPiece>> =
             Arc::new(std::iter::once(first).chain(rest).collect());
-        self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
+        self.call_with_timeout(PROGRAM_UPLOAD_TIMEOUT, worth_another_try, |mut grpc| {
             let (pieces, count) = (pieces.clone(), pieces.len());
             let pieces = stream::iter((0..count).map(move |index| pieces[index].clone()));
-            async move { grpc.keep_program(slow(pieces, PROGRAM_MAX)).await }
+            async move { grpc.keep_program(request_with_timeout(pieces, PROGRAM_UPLOAD_TIMEOUT)).await }
         })
         .await
         .map(drop)
@@ -385,28 +389,30 @@ impl Client {
     ) -> Result<v1::ProgramReply, CallError> {
         // The step `look` only reads, so it is quick. Before any other step, a manager may have to
         // send a program to the node.
-        let limit = if arguments.step == "look" { ATTEMPT_MAX } else { PROGRAM_MAX };
-        self.call_for(limit, worth_another_try, |mut grpc| {
-            let request = slow(arguments.clone(), limit);
+        let limit = if arguments.step == "look" { ATTEMPT_TIMEOUT } else { PROGRAM_UPLOAD_TIMEOUT };
+        self.call_with_timeout(limit, worth_another_try, |mut grpc| {
+            let request = request_with_timeout(arguments.clone(), limit);
             async move { grpc.program(request).await }
         })
         .await
     }
 
-    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of
-    /// a new administrator.
+    /// Gets a certificate for the key in the certificate signing request `csr`. `name` is the name
+    /// of a new administrator. `scope` says whether the certificate allows everything, only
+    /// reading, or deploying one project.
     pub async fn issue_admin(
         &mut self,
         csr: Vec<u8>,
         name: &str,
         scope: &AdminScope,
     ) -> Result<v1::IssueAdminReply, CallError> {
+        // The client id and the sequence number let the cluster recognize a repeated request.
         self.sequence += 1;
-        let (deploy, allow) = match scope {
+        let (deploy_project, permissions) = match scope {
             AdminScope::Deploy(project, permissions) => {
                 (Some(project.name().to_owned()), permissions.to_string())
             }
-            AdminScope::Admin | AdminScope::Read => Default::default(),
+            AdminScope::Admin | AdminScope::Read => (None, String::new()),
         };
         let name = name.to_owned();
         let read = *scope == AdminScope::Read;
@@ -415,8 +421,8 @@ impl Client {
             name,
             client: self.client,
             sequence: self.sequence,
-            deploy,
-            allow,
+            deploy: deploy_project,
+            allow: permissions,
             read,
         };
         self.call(|mut grpc| {
@@ -434,7 +440,7 @@ fn was_not_taken(status: &Status) -> bool {
 }
 
 /// A request with its own time limit, for requests that take longer than others.
-fn slow<T>(message: T, limit: Duration) -> tonic::Request<T> {
+fn request_with_timeout<T>(message: T, limit: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(limit);
     request

@@ -1,15 +1,14 @@
 //! Finds the cluster's managers when none of those that are stored in the project folder answers.
-//! The fallback addresses, called seeds, come from the cluster's option `seeds` and from hosts.js.
-//!
-//! Normally, TLS accepts only the stored managers. A server at a seed address may be any manager,
-//! but must prove that it has the key of the cluster's certificate authority.
+//! The fallback addresses are called seeds. They come from the cluster's option `seeds`, and from
+//! the user's list of servers, hosts.js.
 
 use super::{Client, ConnectionHint, Endpoint, Key, listed_hosts, tunnels};
 use disco_pki::ExpectedServer;
 
 impl Client {
     /// Puts the seeds' addresses before all others, so that the next request tries them first.
-    /// Returns whether there are any. `failure` says how the stored addresses have failed.
+    /// `failure` says how the stored addresses have failed. Returns false if there are no seeds, or
+    /// if the client uses a node's Unix socket instead of TLS.
     pub(super) async fn turn_to_seeds(&mut self, failure: ConnectionHint) -> bool {
         let Key::Certificate(trust, _) = &self.key else { return false };
         let mut addresses = disco_provider::seeds::resolve(&self.seeds).await;
@@ -29,14 +28,12 @@ impl Client {
         }
         self.endpoints.retain(|known| !addresses.contains(&known.address));
         let endpoint = |address: String| {
+            // Normally, TLS accepts only the stored managers. At a seed address, it accepts any
+            // manager whose certificate comes from the cluster's CA.
             let any_manager = ExpectedServer::Manager(None);
             let tls = trust.client_tls(any_manager);
-            Endpoint::new(tunnels::channel(
-                &self.spawner,
-                address,
-                tls,
-                super::slow_nodes::port_limits(),
-            ))
+            let timeouts = super::slow_nodes::port_limits();
+            Endpoint::new(tunnels::channel(&self.spawner, address, tls, timeouts))
         };
         self.endpoints.splice(..0, addresses.into_iter().map(endpoint));
         self.preferred_endpoint = 0;

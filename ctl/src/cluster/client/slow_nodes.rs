@@ -1,7 +1,7 @@
 //! Distinguishes a slow server from an unreachable server, and gives the slow server more time.
 //!
-//! The first attempts are short, so that a manager that hangs does not keep a request from the
-//! others. Only if none has answered does the client wait for those that accept connections.
+//! The first attempts are short, so that the client soon moves on from a manager that hangs. Only
+//! if no manager has answered does the client wait longer for those that accept connections.
 
 use super::{Client, ConnectionHint, Endpoint, TimeLimits};
 use crate::terminal::out::Out;
@@ -57,12 +57,13 @@ impl Client {
     }
 
     /// Raises the timeouts of the endpoints with the indexes in `slow` for all further requests,
-    /// and tells the user. Returns false if they have had that time already, or if the caller wants
-    /// a quick answer.
+    /// and tells the user. Returns false if all these timeouts were raised before, or if the caller
+    /// has shortened the client's time limit to get a quick answer.
     pub(super) fn give_more_time(&mut self, slow: &[usize]) -> bool {
         let default_timeout = TimeLimits::default().if_reachable;
         let wants_quick_answer = self.time_limits.if_reachable < default_timeout;
-        if wants_quick_answer || slow.iter().all(|index| self.endpoints[*index].patience.is_some())
+        if wants_quick_answer
+            || slow.iter().all(|index| self.endpoints[*index].raised_timeout.is_some())
         {
             return false;
         }
@@ -76,7 +77,7 @@ impl Client {
             Out::new(as_json)
                 .say(format!("{} is slow; waiting up to {seconds} s", endpoint.address));
             *endpoint = Endpoint::new(endpoint.channel.with_patience(timeout));
-            endpoint.patience = Some(timeout);
+            endpoint.raised_timeout = Some(timeout);
         }
         self.preferred_endpoint = slow[0];
         true

@@ -3,7 +3,8 @@
 //!
 //! The client turns to SSH only after no node has answered, and only for servers that the folder
 //! lists. The folder then remembers that, so that the next command need not wait for a timeout.
-//! If sshd stops answering on a connection, as after a change of networks, the client logs in again.
+//! If sshd stops answering on a connection, as after a change of networks, the client logs in
+//! again.
 
 use super::{
     ConnectionHint,
@@ -161,15 +162,16 @@ impl SshAccess {
     /// `failed_since`. Opens an SSH tunnel if a node's port is closed. Returns the index of the
     /// channel that is worth another attempt, or `None` if no route has changed.
     ///
-    /// This is also called before the first request if the previous command needed a tunnel. Then
-    /// any working route counts.
+    /// If the previous command needed a tunnel, this is called before the first request. Nothing
+    /// has failed then, so a direct route is worth an attempt too.
     pub(super) async fn find_route(
         &mut self,
         channels: &[Channel],
         failed_since: Instant,
     ) -> Option<usize> {
         let has_timed_out = failed_since.elapsed() >= TIMED_OUT_AFTER;
-        // Only one client searches at a time, so that the user is asked for a password only once.
+        // A command may have several clients, which share their routes. Only one searches at a
+        // time, so that the user is asked for a password only once.
         let _lock = ROUTE_SEARCH_LOCK.lock().await;
         // `expects_tunnel` is set only in a new client whose previous command needed a tunnel.
         let is_before_first_request = std::mem::take(&mut self.expects_tunnel);
@@ -194,8 +196,8 @@ impl SshAccess {
                 continue;
             };
             let is_tunnel = matches!(route, Route::Tunnel { .. });
-            let has_port_reopened =
-                (is_before_first_request || had_tunnel) && matches!(route, Route::Direct);
+            let was_port_closed = is_before_first_request || had_tunnel;
+            let has_port_reopened = was_port_closed && matches!(route, Route::Direct);
             routes().insert(channel.address().to_owned(), route);
             // Another attempt is worthwhile with a new tunnel, or if a formerly closed port is open
             // again. Any other direct route is the one over which the requests have just failed.

@@ -9,7 +9,7 @@ pub mod scope;
 
 pub use deadline::Deadline;
 
-use self::report::{Reported, RolloutProgress, TOLD_MAX, show_bar};
+use self::report::{LISTED_MAX, Reported, RolloutProgress, show_bar};
 use crate::{
     cluster::{
         client::{CallError, Client},
@@ -88,11 +88,14 @@ pub async fn until_loaded(
 
         let script = script_of(status, project);
 
-        // The version was loaded, and has already been rolled back. The wait for the services
-        // reports that.
-        if script.failed.as_ref().is_some_and(|failed| failed.version == version) {
+        // If the version's rollout has failed, its script did run. The caller notices the rollback
+        // in its next step, when it waits for the services.
+        let is_rolled_back = script.failed.as_ref().is_some_and(|failed| failed.version == version);
+        if is_rolled_back {
             return Ok(status.clone());
         }
+        // `script.version` is the version that the leader should run, and `script.applied` the
+        // last one that it has run successfully.
         if script.version != version {
             return Err(Failure::negative(summary)
                 .because(
@@ -326,7 +329,7 @@ async fn follow(
 
         if let Some(failure) = progress.failure {
             let show_logs = async {
-                for (service, task) in progress.crashed.iter().take(TOLD_MAX) {
+                for (service, task) in progress.crashed.iter().take(LISTED_MAX) {
                     last_lines(client, service, task)
                         .await
                         .iter()

@@ -26,7 +26,7 @@ const REASON_AFTER: Duration = Duration::from_secs(2);
 /// On a compact screen, the bar is reason enough for this long, and during a download.
 const COMPACT_REASON_AFTER: Duration = Duration::from_secs(15);
 /// An error names at most this many services, one per line.
-pub(super) const TOLD_MAX: usize = 10;
+pub(super) const LISTED_MAX: usize = 10;
 
 /// The progress that was reported so far.
 #[derive(Default)]
@@ -140,21 +140,30 @@ impl Reported {
         }
 
         if !is_any_progressing {
-            progress.settled = failed.is_empty();
-            let names = failed.iter().map(|(service, _)| &service.name);
-            progress.crashed = names
-                .filter_map(|name| Some((name.clone(), self.services[name].crashed.clone()?)))
-                .collect();
-            progress.failure = result(&failed, wait);
-
-            // In compact output, do not print a line that the error is about to repeat.
-            if compact::is_on()
-                && let Some(failure) = &progress.failure
-            {
-                progress.lines.retain(|line| line != failure.what());
-            }
+            self.conclude(&mut progress, &failed, wait);
         }
         progress
+    }
+
+    /// Writes the outcome of the wait into `progress`, once no service is progressing any more.
+    fn conclude(
+        &self,
+        progress: &mut RolloutProgress,
+        failed: &[(&v1::Service, Failure)],
+        wait: &Wait,
+    ) {
+        progress.settled = failed.is_empty();
+        let names = failed.iter().map(|(service, _)| &service.name);
+        progress.crashed = names
+            .filter_map(|name| Some((name.clone(), self.services[name].crashed.clone()?)))
+            .collect();
+        progress.failure = result(failed, wait);
+        // In compact output, do not print a line that the error is about to repeat.
+        if compact::is_on()
+            && let Some(failure) = &progress.failure
+        {
+            progress.lines.retain(|line| line != failure.what());
+        }
     }
 
     /// Returns the failed services to restart now, among those that the command has not changed.
@@ -214,7 +223,8 @@ impl Awaited {
     }
 
     /// Reports each new message about the backups that precede the service's update. Also remembers
-    /// a crashed task or failed migration, so that its log can be shown if the rollout fails.
+    /// which task has crashed, so that its log can be shown if the rollout fails. That may be a
+    /// task of the service, or of its migration, the job that runs before the update.
     fn record_backups_and_crashes(
         &mut self,
         progress: &mut RolloutProgress,
@@ -282,19 +292,22 @@ impl Awaited {
 /// Combines the failures of the awaited services into one error, or returns `None` if there are
 /// none. A service that only waits for a failed dependency is listed under that dependency's error.
 fn result(failed: &[(&v1::Service, Failure)], wait: &Wait) -> Option<Failure> {
-    let waits_for = |service: &v1::Service, other_service: &v1::Service| {
-        service.name != other_service.name
-            && service.condition().cause().is_some_and(|cause| cause.service == other_service.name)
+    let waits_for = |dependent: &v1::Service, dependency: &v1::Service| {
+        dependent.name != dependency.name
+            && dependent.condition().cause().is_some_and(|cause| cause.service == dependency.name)
     };
+    let failed_services = || failed.iter().map(|(service, _)| *service);
     let mut root_failures = Vec::new();
-    for (root, failure) in failed {
-        if !failed.iter().any(|(other_service, _)| waits_for(root, other_service)) {
-            let waiting = failed.iter().filter(|(other_service, _)| waits_for(other_service, root));
-            let lines = waiting.map(|(other_service, _)| {
-                format!("{} waits for {}", other_service.name, root.name)
-            });
-            root_failures.push(lines.take(TOLD_MAX).fold(failure.clone(), Failure::because));
+    for (service, failure) in failed {
+        let has_failed_dependency =
+            failed_services().any(|dependency| waits_for(service, dependency));
+        if has_failed_dependency {
+            continue;
         }
+        let dependents = failed_services().filter(|dependent| waits_for(dependent, service));
+        let lines =
+            dependents.map(|dependent| format!("{} waits for {}", dependent.name, service.name));
+        root_failures.push(lines.take(LISTED_MAX).fold(failure.clone(), Failure::because));
     }
     let failure = combined(root_failures)?;
 
@@ -302,7 +315,8 @@ fn result(failed: &[(&v1::Service, Failure)], wait: &Wait) -> Option<Failure> {
     // has worked.
     let has_changed_service_failed =
         failed.iter().any(|(service, _)| wait.changed.contains(&service.name));
-    if wait.version.is_none() || has_changed_service_failed {
+    let has_applied_a_version = wait.version.is_some();
+    if !has_applied_a_version || has_changed_service_failed {
         return Some(failure);
     }
     Some(
@@ -328,18 +342,18 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
     }
     let mut error =
         Failure::negative(format!("{} services do not run as they should", failed.len()));
-    for failure in failed.iter().take(TOLD_MAX) {
+    for failure in failed.iter().take(LISTED_MAX) {
         error = error.because(failure.in_one_line());
     }
-    if failed.len() > TOLD_MAX {
-        error = error.because(format!("and {} more", failed.len() - TOLD_MAX));
+    if failed.len() > LISTED_MAX {
+        error = error.because(format!("and {} more", failed.len() - LISTED_MAX));
     }
     Some(error.hint("`disco service inspect` and `disco logs` show the details of each"))
 }
 
 /// Returns the name to give `disco logs` to see why `service` has failed: that of its migration job
 /// if the migration failed, or else its own.
-fn logged(service: &v1::Service) -> String {
+fn log_source(service: &v1::Service) -> String {
     if service.failed_migration.is_empty() {
         service.name.clone()
     } else {
@@ -361,7 +375,7 @@ fn replaced(service: &v1::Service) -> Failure {
     }
     Failure::negative(format!("the update of service `{name}` has failed"))
         .because(format!("the service was rolled back: {}", service.roll_problem))
-        .hint(format!("`disco logs {}` shows the output of its tasks", logged(service)))
+        .hint(format!("`disco logs {}` shows the output of its tasks", log_source(service)))
 }
 
 /// Returns the error for a service that is blocked, has failed or has timed out, with a hint on
@@ -369,7 +383,8 @@ fn replaced(service: &v1::Service) -> Failure {
 fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Failure {
     let culprit = find(status, &cause.service).unwrap_or(service);
     let name = &culprit.name;
-    let logged = logged(culprit);
+    // If the service's migration job has failed, the useful log is that of the job.
+    let log_source = log_source(culprit);
     if cause.reason == Reason::UpdateStopped && culprit.name == service.name {
         let has_old_tasks = Progress::of(service, &status.nodes).old > 0 && service.running > 0;
         let old_tasks_note =
@@ -377,7 +392,7 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
         return Failure::negative(format!("the update of service `{name}` stopped"))
             .because(&cause.message)
             .hint(format!(
-                "{old_tasks_note}`disco logs {logged}` shows the output of the new task, `disco \
+                "{old_tasks_note}`disco logs {log_source}` shows the output of the new task, `disco \
                  service restart {name}` tries again, `disco apply --rollback` undoes the last apply"
             ));
     }
@@ -389,7 +404,7 @@ fn not_running(service: &v1::Service, cause: &Cause, status: &v1::Status) -> Fai
     }
     if is_worth_a_retry(culprit) {
         failure.hint(format!(
-            "`disco logs {logged}` shows its output, `disco service restart {name}` tries again"
+            "`disco logs {log_source}` shows its output, `disco service restart {name}` tries again"
         ))
     } else if cause.reason == Reason::DependencyIdle {
         failure.hint("`disco up` starts a service together with those that it needs")

@@ -37,8 +37,8 @@ pub(super) fn last_line(
     let stopped = declared(status, project).filter(|service| service.stopped);
     let stopped: Vec<&str> = stopped.map(|service| service.name.as_str()).collect();
     Some(if has_waiting_rollback && unrestored.is_empty() {
-        // Nodes of earlier releases do not report that service as an exception. Avoid claiming that
-        // the whole version is back.
+        // A service still waits for its rollback, yet the status lists no exception. That happens
+        // with nodes of earlier releases. Do not claim that the whole version is back.
         format!("everything else is rolled back to version {number}")
     } else if !stopped.is_empty() {
         format!(
