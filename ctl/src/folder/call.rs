@@ -1,11 +1,8 @@
-//! Resolves a command's target: the project folder, its cluster, the files to read, and the
-//! project.
+//! Works out what a command applies to: the project folder, its cluster, and its Compose files.
 //!
 //! A folder either has a cluster of its own, or runs on the shared node: a single node on this
-//! machine that runs all of the user's other folders, much as the Docker daemon does.
-//!
-//! A folder may have a script, cluster.js, that declares its project and imports its Compose files.
-//! Compose's flags, like `-f` and `-p`, override that script for one command, and never edit it.
+//! machine that runs all of the user's other folders, much as the Docker daemon does. The folder's
+//! script, cluster.js, normally imports the Compose files. Flags like `-f` and `-p` override it.
 
 use super::{
     context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},
@@ -66,15 +63,14 @@ impl Context {
             node: None,
             is_local_run: false,
         };
-        // In a local run (`--local`), a folder that is written for another cluster runs on the
-        // shared node instead.
+        // `--local` tries a project on the shared node, although it is meant for a server.
         context.is_local_run = context.runs_locally(global.local);
         // Work out which Compose files and project the flags select.
         context.call =
             ComposeInvocation::new(&context, &global.compose, context.has_own_cluster())?;
-        // Check whether the shared node already runs this folder.
+
         if !context.has_own_cluster() {
-            context.find_on_machine();
+            context.attach_to_shared_node();
         }
         Ok(context)
     }
@@ -115,25 +111,16 @@ impl Context {
 
     /// Checks whether this folder runs its project on the shared node. If so, sets `self.node` to
     /// that node's folder. May also set `self.project`, if the folder's files name no project.
-    fn find_on_machine(&mut self) {
-        // `Machine` represents the user's shared node.
-        let Ok(machine) = Machine::of_user() else { return };
-        let projects = self.projects_on_shared_node(&machine);
-
-        // Normally the folder's files name a project, and that very project must be on the node.
-        // But `--project` may name an unrelated one, or the files may name none, which yields the
-        // unnamed default project (`is_first`). Then any project of this folder is enough.
-        let has_project_flag = self.project.is_some();
-        let is_found = match modules::project(self) {
-            Ok(project) if !has_project_flag && !project.is_first() => {
-                projects.iter().any(|name| name == project.name())
-            }
-            _ => !projects.is_empty(),
+    fn attach_to_shared_node(&mut self) {
+        let Ok(shared_node) = Machine::of_user() else { return };
+        let projects = self.projects_on_shared_node(&shared_node);
+        let is_found = match self.project_named_by_files() {
+            Some(project) => projects.iter().any(|name| name == project.name()),
+            None => !projects.is_empty(),
         };
 
-        // Suppose that the user ran `disco -f other.yaml up`, and now runs `disco logs`. This
-        // command finds neither a Compose file (whose directory would be in `call.directory`) nor a
-        // cluster.js. If the folder has just one project on the node, it means that one.
+        // After `disco -f other.yaml up`, a plain `disco logs` finds no file that names a project.
+        // If the folder has just one project on the node, use that one.
         let has_compose_file = self.call.directory.is_some();
         let has_script = modules::Modules::are_there(self);
         if !has_compose_file
@@ -142,7 +129,16 @@ impl Context {
         {
             self.project.get_or_insert(only.clone());
         }
-        self.node = is_found.then_some(machine.folder);
+        self.node = is_found.then_some(shared_node.folder);
+    }
+
+    /// Returns the project that the folder's cluster.js or Compose file names. Returns `None` if
+    /// they name none, or if `--project` overrides them.
+    fn project_named_by_files(&self) -> Option<ProjectName> {
+        let project = modules::project(self).ok()?;
+        let has_project_flag = self.project.is_some();
+        let is_unnamed = project.is_first();
+        if has_project_flag || is_unnamed { None } else { Some(project) }
     }
 
     /// Returns the names of this folder's projects on the shared node. For each project, the node
@@ -152,11 +148,11 @@ impl Context {
         let uses_default_files = !self.call.flags.has_file_or_name_flags();
         let compose_directory = self.call.directory.as_ref();
         let mut projects = Vec::new();
-        for (project, owner) in machine.owners() {
-            // The folder alone identifies the project only if no flag selects other files.
-            let has_same_compose_directory = compose_directory == Some(&owner.directory);
+        for (project, record) in machine.owners() {
+            let has_same_compose_directory = compose_directory == Some(&record.directory);
+            // The project folder alone identifies the project only if no flag selects other files.
             if has_same_compose_directory
-                || (uses_default_files && owner.is_same_folder(&self.folder))
+                || (uses_default_files && record.is_same_folder(&self.folder))
             {
                 projects.push(project);
             }
@@ -219,20 +215,22 @@ pub fn files_of_env_file(folder: &Path) -> Option<ComposeFiles> {
     let absolute = |name: &str| plain_path(&folder.join(name)).display().to_string();
     let mut paths: Vec<String> = listed.split(&separator).map(absolute).collect();
 
-    // Keep the default file if the folder has deployed it before, so that the deployment does not
-    // silently switch files. Also keep it if the list contains it; the Compose loader then merges
-    // the other listed files by itself.
-    if let Some(default_path) = usual_file(folder)
-        && (has_deployed_default_file(folder) || paths.contains(&default_path))
-    {
-        return None;
+    if let Some(default_path) = usual_file(folder) {
+        // An existing deployment must not silently switch to other files.
+        if has_deployed_default_file(folder) {
+            return None;
+        }
+        // The list adds to the default file, and does not replace it.
+        if paths.contains(&default_path) {
+            return None;
+        }
     }
     let mut files =
         ComposeFiles { first: paths.remove(0), is_of_env_file: true, ..Default::default() };
 
-    // The Compose loader finds the remaining files by itself, by reading `COMPOSE_FILE` from the
-    // `.env` beside the first file. If that file is in another folder, the loader would miss our
-    // `.env`, so pass the remaining files and the `.env` explicitly.
+    // The first file is normally enough, because the Compose loader reads the `.env` beside it and
+    // finds the list there. For a first file like `deploy/app.yaml`, it would look in the wrong
+    // folder, so pass the remaining files and the `.env` explicitly.
     if Path::new(&files.first).parent() != Some(folder) {
         files.merge = Some(paths);
         files.env_files = vec![absolute(".env")];
@@ -287,9 +285,8 @@ impl ComposeInvocation {
             return Ok(ComposeInvocation { directory: compose_directory, ..without_file });
         }
 
-        // Without a Compose file, a lone Dockerfile would be the default, and become a new project.
-        // But the user may have started one from this folder already, as with `disco -f other.yaml
-        // up`. Choose no file then. The caller finds that project in the shared node's records.
+        // After `disco -f other.yaml up`, a command without flags should find that project again.
+        // Choose no file here, or the folder's Dockerfile would become a second project.
         if is_run_by_flags(&context.folder) {
             return Ok(without_file);
         }
@@ -300,44 +297,34 @@ impl ComposeInvocation {
         Ok(with_default_file.unwrap_or(without_file))
     }
 
-    /// Resolves Compose's flags to a Compose file, the options for reading it, and its project.
-    /// `script` is the text of cluster.js, if there is one.
-    ///
-    /// If cluster.js already imports that stack, the result replaces only that import for this
-    /// command. Otherwise the stack becomes a separate project, with a generated script.
-    fn select_compose_file(
-        self,
+    /// Returns the first Compose file to read: that of `-f`, or the only one among the `imports` of
+    /// cluster.js, or the folder's default file.
+    fn first_file(
+        &self,
         context: &Context,
-        script: Option<&str>,
-        has_cluster: bool,
-    ) -> Result<ComposeInvocation, Failure> {
-        let flags = &self.flags;
-        let imports = script.map(modules::stacks_of).unwrap_or_default();
-        let file = match (flags.files.first(), &imports[..]) {
-            (Some(file), _) => inside(context, file)?,
-            (None, [(only, _)]) => only.clone(),
-            (None, []) => inside(
-                context,
-                &default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?,
-            )?,
-            (None, _) => {
-                return Err(Failure::negative("cluster.js imports several Compose files")
-                    .hint("name one with -f"));
+        imports: &[(String, ReadOptions)],
+    ) -> Result<String, Failure> {
+        match (self.flags.files.first(), imports) {
+            (Some(file), _) => inside(context, file),
+            (None, [(only, _)]) => Ok(only.clone()),
+            (None, []) => {
+                let file = default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?;
+                inside(context, &file)
             }
-        };
+            (None, _) => Err(Failure::negative("cluster.js imports several Compose files")
+                .hint("name one with -f")),
+        }
+    }
 
-        // Start with the options of the matching import, then apply `.env` and the flags.
-        let file_directory = directory(context, &file);
-        let sibling_import = imports.first().filter(|(imported, _)| {
-            imports.len() == 1 && directory(context, imported) == file_directory
-        });
-        let base = imports.iter().find(|(import, _)| *import == file).or(sibling_import);
-        let defaults = ReadOptions {
-            traefik: true,
-            binds_ports_to_localhost: !has_cluster,
-            ..ReadOptions::default()
-        };
-        let mut options = base.map_or(defaults, |(_, options)| options.clone());
+    /// Sets the override files and the env files in `options`. They come from the flags, or from
+    /// `COMPOSE_FILE` in `.env` if neither `-f` nor the `imports` of cluster.js name a file.
+    fn add_further_files(
+        &self,
+        context: &Context,
+        imports: &[(String, ReadOptions)],
+        options: &mut ReadOptions,
+    ) -> Result<(), Failure> {
+        let flags = &self.flags;
         let paths = |paths: &[String]| {
             paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
         };
@@ -354,6 +341,37 @@ impl ComposeInvocation {
         if !flags.env_files.is_empty() {
             options.env_files = paths(&flags.env_files)?;
         }
+        Ok(())
+    }
+
+    /// Resolves Compose's flags to a Compose file, the options for reading it, and its project.
+    /// `script` is the text of cluster.js, if there is one.
+    ///
+    /// If cluster.js already imports that stack, the result replaces only that import for this
+    /// command. Otherwise the stack becomes a separate project, with a generated script.
+    fn select_compose_file(
+        self,
+        context: &Context,
+        script: Option<&str>,
+        has_cluster: bool,
+    ) -> Result<ComposeInvocation, Failure> {
+        let flags = &self.flags;
+        let imports = script.map(modules::stacks_of).unwrap_or_default();
+        let file = self.first_file(context, &imports)?;
+
+        // Start with the options of the matching import, then apply `.env` and the flags.
+        let file_directory = directory(context, &file);
+        let sibling_import = imports.first().filter(|(imported, _)| {
+            imports.len() == 1 && directory(context, imported) == file_directory
+        });
+        let base = imports.iter().find(|(import, _)| *import == file).or(sibling_import);
+        let defaults = ReadOptions {
+            traefik: true,
+            binds_ports_to_localhost: !has_cluster,
+            ..ReadOptions::default()
+        };
+        let mut options = base.map_or(defaults, |(_, options)| options.clone());
+        self.add_further_files(context, &imports, &mut options)?;
 
         // If cluster.js already imports this stack, replace only that import.
         let name = match &flags.name {
@@ -450,14 +468,15 @@ pub fn from_project(context: &Context, file: &str) -> Result<String, Failure> {
     let folder =
         fs::canonicalize(path.parent().unwrap_or(&path)).map_err(|e| failure().caused_by(&e))?;
     let path = folder.join(path.file_name().unwrap_or_default());
-    let relative_from = |(levels_up, folder): (usize, &Path)| {
-        Some("../".repeat(levels_up) + path.strip_prefix(folder).ok()?.to_str()?)
+    let relative_from = |(levels_up, ancestor): (usize, &Path)| {
+        Some("../".repeat(levels_up) + path.strip_prefix(ancestor).ok()?.to_str()?)
     };
     let result = if file.starts_with('/') && !path.starts_with(&context.folder) {
         Some(file.to_owned())
     } else {
         context.folder.ancestors().enumerate().find_map(relative_from)
     };
+    // `SEPARATOR` separates the entries in a list of files, as in `COMPOSE_FILE=a.yaml:b.yaml`.
     result
         .filter(|path| !path.contains(SEPARATOR))
         .ok_or_else(|| failure().because(format!("its path must be UTF-8, without `{SEPARATOR}`")))

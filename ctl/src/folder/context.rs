@@ -5,33 +5,6 @@
 //! addresses, the keys to log in, and what this folder has deployed. A folder without a cluster of
 //! its own can run on the shared node, which is a single node on the user's machine that runs all
 //! such folders. The keys are then in that node's state folder instead.
-//!
-//! # Files
-//!
-//! - `cluster.json`: the cluster's id, name and provider
-//! - `managers`: the ids of the nodes that `disco` connects to, one per line
-//! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers that
-//!   run the old release with the commit id 69c97c8 (`commands/compat.rs`)
-//! - `addresses`: the addresses of these nodes (`host:port`), one per line
-//! - `seeds`: the names or lists that lead to the managers if none of those answers, one per line
-//! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own
-//!   certificate with its key
-//! - `stopped`: the ids of the instances that an administrator has stopped on purpose
-//! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
-//! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
-//! - `variables.PROJECT`: digests of the variables that this folder has applied
-//! - `build-args.PROJECT`: the arguments of the last `disco build`
-//! - `uploads.PROJECT`: the mounted files that this folder has applied (`upload_history.rs`)
-//! - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
-//! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
-//!   has all the others
-//! - `drill`, `drill-passed`: exist if the cluster is a drill, and once that has passed
-//! - `restoring`: exists from the beginning of a restore until the cluster has the backup
-//! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
-//! - `instances/` for the provider `local`; for other providers, a file named after the provider:
-//!   `hosts.json`, `aws.json`
-//!
-//! All files except the lock and the journal are replaced as a whole, never changed in place.
 
 use crate::{
     args::ComposeFlags,
@@ -77,6 +50,32 @@ pub const RESTORING: &str = "restoring";
 const MANAGERS: &str = "managers";
 const UPGRADED: &str = "upgraded";
 
+/// # Files in `.disco/`
+///
+/// - `cluster.json`: the cluster's id, name and provider
+/// - `managers`: the ids of the nodes that `disco` connects to, one per line
+/// - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers that
+///   run the old release with the commit id 69c97c8 (`commands/compat.rs`)
+/// - `addresses`: the addresses of these nodes (`host:port`), one per line
+/// - `seeds`: the names or lists that lead to the managers if none of those answers, one per line
+/// - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own
+///   certificate with its key
+/// - `stopped`: the ids of the instances that an administrator has stopped on purpose
+/// - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
+/// - `pushed`: the digest of the modules that this folder most recently sent to the cluster
+/// - `variables.PROJECT`: digests of the variables that this folder has applied
+/// - `build-args.PROJECT`: the arguments of the last `disco build`
+/// - `uploads.PROJECT`: the mounted files that this folder has applied (`upload_history.rs`)
+/// - `seen.PROJECT`: the newest version that this folder knows of (`cluster/version.rs`)
+/// - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/`
+///   has all the others
+/// - `drill`, `drill-passed`: exist if the cluster is a drill, and once that has passed
+/// - `restoring`: exists from the beginning of a restore until the cluster has the backup
+/// - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
+/// - `instances/` for the provider `local`; for other providers, a file named after the provider:
+///   `hosts.json`, `aws.json`
+///
+/// All files except the lock and the journal are replaced as a whole, never changed in place.
 #[derive(Clone, Debug)]
 pub struct Context {
     /// The absolute path of the project folder.
@@ -197,7 +196,8 @@ impl Context {
     pub fn disco(&self) -> PathBuf {
         match &self.node {
             Some(node) => node.join(".disco"),
-            // Until its first `up`, a local run has no cluster. It must never see the server's keys.
+            // Until its first `up`, a local run has no cluster. It must never see the server's
+            // keys.
             None if self.is_local_run => self.folder.join(".disco/local"),
             None => self.folder.join(".disco"),
         }
@@ -520,9 +520,9 @@ impl Context {
         self.write_managers(managers)?;
         self.write_addresses(addresses)?;
 
-        // Seeds, such as DNS names, are a fallback for finding the managers after their addresses
-        // change. The cluster reports none until it has loaded its script, cluster.js. That must
-        // not erase the seeds of a folder that was set up in advance with `disco init --image`.
+        // Seeds, such as DNS names, are a fallback for finding the managers. The cluster reports
+        // none until it has loaded cluster.js. Until then, keep the seeds that the folder already
+        // has, for example from `disco init --image`.
         let has_loaded_script = status.script_applied != 0;
         if has_loaded_script {
             self.write_seeds(status.seeds.as_slice())?;

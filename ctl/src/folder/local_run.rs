@@ -2,12 +2,8 @@
 //! that only the user's files are sent to a server.
 //!
 //! In a local run, containers mount the project's folders directly, so a database may fill `./data`
-//! with test data. The file system does not record whether a container or the user wrote a file.
-//! So each writable path (a "root") has a saved copy in `.disco/local-run/`, which gets only the
-//! user's changes. A record lists the entries that the run has changed.
-//!
-//! While the run is active, changes are attributed to it, except for those that look like a
-//! person's edit (`Comparison::is_edit`).
+//! with test data. Each writable mount therefore has a saved copy in `.disco/local-run/`, which
+//! receives only the user's changes.
 
 use super::{
     files::replace_file,
@@ -37,7 +33,7 @@ const TRACKING_FOLDER: &str = "local-run";
 const RECORD: &str = "record.json";
 const COPIES: &str = "files";
 /// The endings of programs and settings, which people edit and services rarely write.
-const EDITED: &str = "bash c cfg cnf conf cpp cs css erb ex go h hcl htm html ini java js jsx lua \
+const EDITED_EXTENSIONS: &str = "bash c cfg cnf conf cpp cs css erb ex go h hcl htm html ini java js jsx lua \
                       md mjs php pl properties py rb rs scss sh sql svelte template tmpl toml tpl \
                       ts tsx twig vcl vue yaml yml";
 
@@ -121,7 +117,8 @@ pub fn adopt(folder: &Path, paths: &[String]) -> Result<(), Failure> {
     let Some(mut run) = LocalRun::open(folder)? else { return Ok(()) };
     for root in run.record.roots.clone() {
         for path in paths {
-            // Find the overlap of the two paths: whichever lies inside the other, if any.
+            // `root` is a writable mount, and `contains(a, b)` means that `b` is inside `a`.
+            // Take whichever of the two paths lies inside the other, and skip unrelated paths.
             let overlap = if contains(path, &root) { &root } else { path };
             if contains(&root, overlap) {
                 // Forget that the run wrote these files, and add them to the saved copy.
@@ -185,13 +182,13 @@ impl LocalRun {
     pub fn written_in(&self, path: &str) -> Option<String> {
         let mut names = Vec::from_iter(self.record.written.keys().filter(|name| is_in(path, name)));
 
-        // Drop the folders that can be read, because their files have entries of their own.
-        // `read_dir` fails for all that should stay: files and unreadable folders.
-        names.retain(|name| fs::read_dir(self.folder.join(path_of(name))).is_err());
+        // Leave out readable folders, because the files in them are listed one by one.
+        let is_readable_folder =
+            |name: &String| fs::read_dir(self.folder.join(path_of(name))).is_ok();
+        names.retain(|name| !is_readable_folder(name));
         let shown = |name: &&String| format!("./{}", path_of(name).display());
         let first_names = names.iter().take(WithheldFiles::NAMES_MAX).map(shown).collect();
-        // `WithheldFiles` describes files that are not uploaded. It is built here only for its
-        // `list` method, which formats the names, so `restart_limit` does not matter.
+        // Use the same format as other messages about files that are not uploaded.
         let files = WithheldFiles {
             path: path.into(),
             count: names.len() as u64,
@@ -226,8 +223,8 @@ impl LocalRun {
     fn update_saved_copy(&mut self, path: &str, mut author: Author) -> io::Result<bool> {
         let base = under(&self.folder, path);
 
-        // If the path is gone, the user must have deleted it, because a container cannot delete its
-        // own mount. Discard the saved copy and the record in that case, and for an empty folder.
+        // Start afresh if the path is gone or empty. A container cannot delete its own mount, so a
+        // missing path is the user's doing.
         if !base.exists() || fs::read_dir(&base).is_ok_and(|mut entries| entries.next().is_none()) {
             self.forget(path)?;
             author = Author::User;
@@ -244,7 +241,8 @@ impl LocalRun {
             edited: Vec::new(),
             total_user_bytes: 0,
         };
-        comparison.visit(&under(Path::new(""), path), fs::metadata(&base).ok());
+        let relative_path = under(Path::new(""), path);
+        comparison.visit(&relative_path, fs::metadata(&base).ok());
         let Comparison { written, edited, total_user_bytes: user_bytes, .. } = comparison;
         if user_bytes > LOCAL_FILES_BYTES_MAX {
             return Ok(false);
@@ -255,16 +253,14 @@ impl LocalRun {
         self.record.written.extend(written);
         for (name, metadata) in edited {
             let [from, to] = [&self.folder, &copies].map(|base| join(base, &name));
-            match copy(&from, &to, metadata.as_ref()) {
-                // An unreadable file belongs to a container's user, or has just been deleted. Count
-                // it as the run's.
-                Err(error)
-                    if File::open(&from).is_err() && error.kind() != ErrorKind::StorageFull =>
-                {
-                    self.record.written.insert(key(&name), metadata_hash(&from, metadata.as_ref()));
-                }
-                copied => copied?,
+            let Err(error) = copy(&from, &to, metadata.as_ref()) else { continue };
+            let is_readable = File::open(&from).is_ok();
+            if is_readable || error.kind() == ErrorKind::StorageFull {
+                return Err(error);
             }
+            // An unreadable file belongs to a container's user, or has just been deleted. Count it
+            // as the run's.
+            self.record.written.insert(key(&name), metadata_hash(&from, metadata.as_ref()));
         }
         Ok(true)
     }
@@ -368,9 +364,10 @@ impl Comparison<'_> {
         }
 
         let has_changes_by_run = self.written.len() != written_before;
-        let has_edits_by_user = self.edited.len() > edited_before;
+        let has_edits_by_user = self.edited.len() != edited_before;
         if is_deleted && has_edits_by_user && !has_changes_by_run {
-            // Move the folder to the user's changes. `None`, in place of metadata, means deleted.
+            // `visit` may have attributed the folder's deletion to the run, so correct that.
+            // `None`, in place of metadata, means deleted.
             self.written.remove(&key(name));
             self.edited.push((name.to_owned(), None));
         }
@@ -393,7 +390,8 @@ impl Comparison<'_> {
         let is_owned_by_user =
             metadata.is_none_or(|metadata| metadata.uid() == rustix::process::geteuid().as_raw());
         let extension = name.extension().and_then(OsStr::to_str).unwrap_or_default();
-        match self.git.get_or_init(|| tracked(self.folder)).get(name) {
+        let is_modified_in_git = self.git.get_or_init(|| tracked(self.folder)).get(name);
+        match is_modified_in_git {
             // The file matches git's index, as after a checkout or a pull.
             Some(false) => true,
             // Git tracks the file, and it is modified. Services mostly write binary files.
@@ -402,7 +400,7 @@ impl Comparison<'_> {
             None => {
                 is_owned_by_user
                     && existed
-                    && EDITED.split_whitespace().any(|listed| listed == extension)
+                    && EDITED_EXTENSIONS.split_whitespace().any(|listed| listed == extension)
             }
         }
     }

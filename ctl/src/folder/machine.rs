@@ -120,8 +120,8 @@ impl Machine {
         })
     }
 
-    /// Removes a project's ownership record. `folder` is the owner's current location; its marker
-    /// files are removed if it owns no other project.
+    /// Removes a project's ownership record. `folder` is the owner's current location. If it owns
+    /// no other project, also removes the files that `disco up` has left in its `.disco`.
     pub fn release(&self, project: &str, folder: &Path) -> Result<(), Failure> {
         let path = self.folder.join(PROJECT_RECORDS_FOLDER).join(project);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -130,8 +130,8 @@ impl Machine {
             let _ = fs::remove_file(disco_folder.join(FOLLOWS_ENV_FILE));
             let _ = fs::remove_file(disco_folder.join(SHARED_NODE_MARKER));
 
-            // Remove `.disco` only if nothing else is left. It may also hold the keys of a server,
-            // which git must keep ignoring.
+            // Remove `.disco` and its `.gitignore` only if nothing else is left. The `.gitignore`
+            // may still be needed to keep a server's keys out of git.
             let is_unused = fs::read_dir(&disco_folder)
                 .is_ok_and(|entries| entries.flatten().all(|entry| entry.file_name() == GITIGNORE));
             if is_unused {

@@ -1,9 +1,7 @@
 //! Finds the local nodes of all users of this machine.
 //!
-//! Each user has one node in their home folder, which all of that user's project folders share. So
-//! a folder that the current user's node does not know may be running on another user's node. A
-//! node records which folder owns each of its projects. `disco up` also leaves a marker file in the
-//! project folder, which contains that folder's path.
+//! Each user has one node in their home folder, which that user's project folders share. So a
+//! folder that the current user's node does not know may be running on another user's node.
 
 use super::{
     guard::STATE_FOLDER,
@@ -28,10 +26,12 @@ pub struct LocalCluster {
 /// Returns the local clusters that have a running process. Nodes in containers are omitted, because
 /// they cannot be reached.
 pub fn running() -> BTreeSet<LocalCluster> {
+    // Two processes are in the same network namespace if their `net/dev` has the same inode.
     let network_of = |process: &Path| Some(fs::metadata(process.join("net/dev")).ok()?.ino());
     let local_network = network_of(Path::new("/proc/self"));
 
-    // A node's command line names a path inside its project folder's `.disco/instances/`.
+    // A node's command line has a path like `FOLDER/.disco/instances/…`. `FOLDER` identifies its
+    // cluster. It is a project folder, or the folder of a user's shared node.
     let cluster_of = |process: PathBuf| {
         let command_line = fs::read_to_string(process.join("cmdline")).ok()?;
         let mut words =
@@ -55,7 +55,8 @@ pub fn of_other_users() -> BTreeSet<LocalCluster> {
 /// be another user's, or one that was started with another `HOME`. If `project` is given, other
 /// projects are ignored.
 ///
-/// If that node's records cannot be read, the result is a guess from the folder's marker file.
+/// Each node records the folders of its projects. If these records cannot be read, the result is a
+/// guess from the marker file that `disco up` leaves in `folder`.
 pub fn find_other_node_of_folder(folder: &Path, project: Option<&str>) -> Option<LocalCluster> {
     let marker_file = folder.join(STATE_FOLDER).join(SHARED_NODE_MARKER);
     let marker_owner = fs::metadata(&marker_file).ok().map(|metadata| metadata.uid());
@@ -97,9 +98,10 @@ pub fn find_other_node_of_folder(folder: &Path, project: Option<&str>) -> Option
         return None;
     }
 
-    // Prefer the node of the marker's owner, whose key `false` sorts first. Accept another too,
-    // because `chown -R` may have changed the owner.
-    unreadable.into_iter().min_by_key(|node| Some(node.uid) != marker_owner)
+    // Prefer the node of the marker's owner. Otherwise take the first, because `chown -R` may have
+    // changed the owner.
+    let owners_index = unreadable.iter().position(|node| Some(node.uid) == marker_owner);
+    unreadable.into_iter().nth(owners_index.unwrap_or(0))
 }
 
 /// Returns whether the marker file of `folder` was copied from another project folder: the path in
@@ -148,11 +150,12 @@ impl LocalCluster {
         if self.uid != effective_uid() {
             prefix = format!("sudo -H -u {} ", user_name(self.uid));
         }
-        // `sudo -H` sets `HOME` to the user's usual home. Set it explicitly if there is no `sudo`,
-        // because the current `HOME` may lead to another node, or if the node is elsewhere.
-        if prefix.is_empty()
-            || account(self.uid).is_none_or(|(_, account_home)| account_home != home)
-        {
+        // `sudo -H` sets `HOME` to the account's home folder. In all other cases, set it
+        // explicitly.
+        let uses_sudo = !prefix.is_empty();
+        let sudo_sets_right_home =
+            uses_sudo && account(self.uid).is_some_and(|(_, account_home)| account_home == home);
+        if !sudo_sets_right_home {
             prefix += &format!("env HOME={} ", home.display());
         }
         prefix + "disco"

@@ -39,6 +39,7 @@ pub fn reaches_image(
             "FROM" => operands.first().map(String::as_str),
             _ => flags.iter().find_map(|flag| flag.strip_prefix("--from=")),
         };
+        // A `COPY` without `--from` reads the main context, so there both values are `None`.
         let source = if from == context {
             Some(&in_context)
         } else {
@@ -48,7 +49,9 @@ pub fn reaches_image(
 
         match (verb.as_str(), stages.last_mut()) {
             ("FROM", _) => {
-                stages.push(Stage { name: operands.get(2).cloned().unwrap_or_default(), ..source });
+                // The operands are `IMAGE AS NAME`.
+                let name = operands.get(2).cloned().unwrap_or_default();
+                stages.push(Stage { name, ..source });
             }
             ("WORKDIR", Some(stage)) => {
                 stage.workdir = resolve(&stage.workdir, &operands.join(" "))
@@ -63,13 +66,14 @@ pub fn reaches_image(
 }
 
 impl Stage {
-    /// Simulates a `COPY` or `ADD` from `source` into this stage: records each path at which the
-    /// tracked file arrives. `flags` and `operands` are the words of the instruction.
+    /// Simulates a `COPY` or `ADD` from `source` into this stage, for one file with secrets. That
+    /// file is at the paths `source.copies`, and its new paths are added to `self.copies`. `flags`
+    /// and `operands` are the words of the instruction.
     fn copy(&mut self, source: &Stage, flags: &[String], operands: &[String]) {
         // The operands are either a JSON list or plain words. The last one is the destination.
         let joined = operands.join(" ");
         let paths: Vec<&str> =
-            match joined.strip_prefix('[').and_then(|subpath| subpath.strip_suffix(']')) {
+            match joined.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 Some(list) => list.split(',').map(str::trim).collect(),
                 None => operands.iter().map(String::as_str).collect(),
             };
@@ -85,8 +89,7 @@ impl Stage {
             for mut subpath in
                 patterns.iter().filter_map(|pattern| components_after_match(pattern, file))
             {
-                // If the pattern matches the file itself, it keeps its name inside a
-                // folder.
+                // `COPY .env /app/` keeps the file's name, and gives `/app/.env`.
                 let matches_file_itself = subpath.is_empty();
                 let is_destination_folder = destination.ends_with(['/', '.']);
                 if matches_file_itself && is_destination_folder {

@@ -19,13 +19,13 @@ use std::{
 };
 
 /// These files are removed after all others, in this order.
-const LAST: [&str; 4] = [CLUSTER, JOURNAL, GITIGNORE, LOCK];
+const REMOVED_LAST: [&str; 4] = [CLUSTER, JOURNAL, GITIGNORE, LOCK];
 
 impl Context {
-    /// Whether `.disco/` contains at most `cluster.json`, the journal, `.gitignore` and the lock. An
-    /// interrupted removal can leave the folder in this state, because these files are
-    /// removed last. The cluster is gone in that case, because a removal starts only after the
-    /// cluster has ended.
+    /// Whether `.disco/` contains at most `cluster.json`, the journal, `.gitignore` and the lock.
+    /// An interrupted removal can leave the folder in this state, because these files are removed
+    /// last. The cluster is gone in that case, because a removal starts only after the cluster has
+    /// ended.
     ///
     /// # Errors
     /// The folder cannot be read.
@@ -34,7 +34,7 @@ impl Context {
         let entries =
             fs::read_dir(&folder).with_context(|| format!("cannot read {}", folder.display()))?;
         let names: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.file_name())).collect();
-        Ok(names.iter().all(|name| LAST.iter().any(|last| name == last)))
+        Ok(names.iter().all(|name| REMOVED_LAST.iter().any(|last| name == last)))
     }
 
     /// Removes the files that an interrupted removal has left behind, except for the lock file.
@@ -56,15 +56,17 @@ impl Context {
             .collect();
         // Apart from `cluster.json`, only the provider's file has the extension `.json`, for
         // example `aws.json`.
-        let is_providers =
+        let is_provider_file =
             |path: &Path| path.extension().is_some_and(|extension| extension == "json");
 
-        // Remove ordinary files first, then the provider's file, then those of `LAST` in order.
-        let removal_rank = |path: &PathBuf| {
-            LAST.iter()
-                .position(|n| path.ends_with(n))
-                .map_or(usize::from(is_providers(path)), |i| i + 2)
-        };
+        // Remove ordinary files first, then the provider's file, then those of `REMOVED_LAST` in
+        // order.
+        let removal_rank =
+            |path: &PathBuf| match REMOVED_LAST.iter().position(|name| path.ends_with(name)) {
+                None if !is_provider_file(path) => 0,
+                None => 1,
+                Some(index) => 2 + index,
+            };
         paths.sort_by_key(removal_rank);
         for path in paths {
             let removed = if path.is_dir() && !path.is_symlink() {

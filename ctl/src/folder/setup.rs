@@ -1,5 +1,6 @@
-//! The option `setup` of client.js: a script for new machines. `.disco/` keeps a copy, because
-//! `disco scale` does not run client.js.
+//! Handles the option `setup`, which names a shell script that prepares each new machine. The user
+//! sets it in client.js, the script that creates the cluster. `.disco/` keeps a copy of the shell
+//! script, because `disco scale` does not run client.js.
 
 use super::context::Context;
 use crate::terminal::message::Failure;
@@ -36,9 +37,10 @@ pub fn read(context: &Context, path: &str) -> Result<String, Failure> {
             .hint("save it as text with Unix line endings"));
     }
 
-    // Earlier releases would silently ignore this launch parameter. Pad it beyond their length
-    // limit, so that they refuse it instead.
-    Ok(format!("{script:\n<0$}", LAUNCH_PARAMETER_BYTES_MAX + 1))
+    // The cluster gets the script as one of its parameters for launching machines. Earlier releases
+    // would silently ignore it. Pad it with newlines beyond their limit, so that they refuse it.
+    let padded_length = LAUNCH_PARAMETER_BYTES_MAX + 1;
+    Ok(format!("{script:\n<padded_length$}"))
 }
 
 /// Saves the setup script in `.disco`, because `disco scale` does not run client.js. `None` clears

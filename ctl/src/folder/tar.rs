@@ -13,7 +13,7 @@ use std::{
 
 const BLOCK: usize = 512;
 /// The longest name that fits into a header.
-const NAME: usize = 100;
+const NAME_BYTES_MAX: usize = 100;
 
 /// The metadata of a file, folder or link in an archive.
 #[derive(Clone, Copy, Debug)]
@@ -41,38 +41,21 @@ impl Header<'_> {
     /// # Errors
     /// As write(2).
     pub fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        let (type_flag, bytes, target) = match self.kind {
+        let (type_flag, size, link_target) = match self.kind {
             Kind::File { bytes } => (b'0', bytes, &b""[..]),
             Kind::Folder => (b'5', 0, &b""[..]),
             Kind::Link { target } => (b'2', 0, target),
         };
-        // GNU tar stores a long name as the content of an extra entry that comes before the real
-        // entry.
-        for (type_flag, text) in [(b'L', self.name), (b'K', target)] {
-            if text.len() > NAME {
-                to.write_all(&block(
-                    b"././@LongLink",
-                    b"",
-                    type_flag,
-                    text.len() as u64 + 1,
-                    0,
-                    (0, 0),
-                    0,
-                ))?;
-                to.write_all(text)?;
-                to.write_all(&[0])?;
-                to.write_all(padding(text.len() as u64 + 1))?;
-            }
+        if self.name.len() > NAME_BYTES_MAX {
+            write_long_name(to, b'L', self.name)?;
         }
-        to.write_all(&block(
-            self.name,
-            target,
-            type_flag,
-            bytes,
-            self.mode,
-            self.owner,
-            self.modified,
-        ))
+        if link_target.len() > NAME_BYTES_MAX {
+            write_long_name(to, b'K', link_target)?;
+        }
+        let Header { name, mode, owner, modified, .. } = *self;
+        to.write_all(
+            &RawHeader { name, link_target, type_flag, size, mode, owner, modified }.encode(),
+        )
     }
 }
 
@@ -134,33 +117,52 @@ pub fn write_files(folder: &Path, names: &[PathBuf], to: &mut impl Write) -> io:
     to.write_all(&END)
 }
 
-/// Encodes one header block in GNU tar's format. `bytes` is the size of the content, and `target`
-/// that of a link. Longer names are truncated, so the caller must first write them as extra
-/// entries.
-fn block(
-    name: &[u8],
-    target: &[u8],
+/// Writes a `name` that does not fit into a header. GNU tar stores it as the content of an extra
+/// entry before the real one. `type_flag` is `L` for a file's name, and `K` for a link's target.
+fn write_long_name(to: &mut impl Write, type_flag: u8, name: &[u8]) -> io::Result<()> {
+    // The content is the name and a NUL.
+    let size = name.len() as u64 + 1;
+    let header = RawHeader { name: b"././@LongLink", type_flag, size, ..RawHeader::default() };
+    to.write_all(&header.encode())?;
+    to.write_all(name)?;
+    to.write_all(&[0])?;
+    to.write_all(padding(size))
+}
+
+/// The fields of one header block.
+#[derive(Default)]
+struct RawHeader<'a> {
+    name: &'a [u8],
+    link_target: &'a [u8],
     type_flag: u8,
-    bytes: u64,
+    size: u64,
     mode: u32,
-    (uid, gid): (u32, u32),
+    owner: (u32, u32),
     modified: u64,
-) -> [u8; BLOCK] {
-    let mut block = [0; BLOCK];
-    let mut put =
-        |offset: usize, text: &[u8]| block[offset..offset + text.len()].copy_from_slice(text);
-    put(0, &name[..name.len().min(NAME)]);
-    put(100, format!("{mode:07o}").as_bytes());
-    put(108, format!("{uid:07o}").as_bytes());
-    put(116, format!("{gid:07o}").as_bytes());
-    put(124, format!("{bytes:011o}").as_bytes());
-    put(136, format!("{modified:011o}").as_bytes());
-    // The checksum is computed with its own field filled with spaces.
-    put(148, b"        ");
-    put(156, &[type_flag]);
-    put(157, &target[..target.len().min(NAME)]);
-    put(257, b"ustar  ");
-    let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
-    block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-    block
+}
+
+impl RawHeader<'_> {
+    /// Encodes the header in GNU tar's format. The name and the link target are truncated to 100
+    /// bytes, so the caller must first write longer ones with [`write_long_name`].
+    fn encode(self) -> [u8; BLOCK] {
+        let RawHeader { name, link_target, type_flag, size, mode, owner: (uid, gid), modified } =
+            self;
+        let mut block = [0; BLOCK];
+        let mut put =
+            |offset: usize, text: &[u8]| block[offset..offset + text.len()].copy_from_slice(text);
+        put(0, &name[..name.len().min(NAME_BYTES_MAX)]);
+        put(100, format!("{mode:07o}").as_bytes());
+        put(108, format!("{uid:07o}").as_bytes());
+        put(116, format!("{gid:07o}").as_bytes());
+        put(124, format!("{size:011o}").as_bytes());
+        put(136, format!("{modified:011o}").as_bytes());
+        // The checksum is computed with its own field filled with spaces.
+        put(148, b"        ");
+        put(156, &[type_flag]);
+        put(157, &link_target[..link_target.len().min(NAME_BYTES_MAX)]);
+        put(257, b"ustar  ");
+        let sum: u32 = block.iter().map(|byte| u32::from(*byte)).sum();
+        block[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+        block
+    }
 }

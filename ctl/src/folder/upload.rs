@@ -2,8 +2,7 @@
 //! containers that mount it (`volumes: ["./site:/site:ro"]`).
 //!
 //! The result is a container image with one layer, because nodes already know how to distribute
-//! images. The files keep their modes, owners and times. The fingerprint leaves out what differs
-//! between two checkouts of the same files, so that these restart no service.
+//! images. The files keep their modes, owners and times.
 
 use crate::{
     folder::{
@@ -104,8 +103,8 @@ impl PackedFiles {
     /// Packs the file or folder `path` of the project `folder`. Returns `None` if it does not
     /// exist.
     ///
-    /// Each pair in `copies` names a path and a saved copy to read instead. That leaves out what
-    /// containers wrote into the project's folders while the user tried it on their own machine.
+    /// Each pair in `copies` names a path and a saved copy to read instead. The copy lacks the
+    /// files that containers have written to that path during `disco --local up`.
     pub fn with_copies(
         folder: &Path,
         path: &str,
@@ -115,7 +114,7 @@ impl PackedFiles {
         // because it may be a link to a folder with another name.
         let key_folder = fs::metadata(folder.join(STATE_FOLDER)).ok();
         let key_folder_inode = key_folder.map(|metadata| (metadata.dev(), metadata.ino()));
-        let mut scan = Found { key_folder_inode, copies: copies.to_vec(), ..Found::default() };
+        let mut scan = Scan { key_folder_inode, copies: copies.to_vec(), ..Scan::default() };
         let original = resolve_in_project(folder, path)?;
         let source = scan.copy_of(&original).unwrap_or_else(|| original.clone());
 
@@ -161,7 +160,7 @@ impl PackedFiles {
             modified: 0,
             what: EntryKind::Folder,
         };
-        PackedFiles::pack(path, Found { entries: vec![folder], ..Found::default() }, true, None)
+        PackedFiles::pack(path, Scan { entries: vec![folder], ..Scan::default() }, true, None)
     }
 
     /// Turns the result of a `scan` into an image with one layer, and computes its digests by
@@ -171,47 +170,42 @@ impl PackedFiles {
     /// leads out of the project folder.
     fn pack(
         path: &str,
-        scan: Found,
+        scan: Scan,
         is_folder: bool,
         outside: Option<PathBuf>,
     ) -> Result<PackedFiles, Failure> {
         // Besides the entries to pack, the scan has listed what cannot be sent, like sockets
         // (`left_out`), and files that often hold passwords, like `.env` (`private`).
-        let Found { entries, left_out, private, .. } = scan;
+        let Scan { entries, left_out, private, .. } = scan;
         // The folder itself is always an entry.
         let is_empty = entries.len() == 1;
         // Writing the layer needs a `PackedFiles`. So build one with dummy values for the digests,
         // the size and the image's JSON `documents`, and fill those in below.
-        let documents = Default::default();
-        let placeholder =
-            PackedContent { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
-        let digests = placeholder;
-        let fingerprint = placeholder.layer;
-        let layer_bytes = 0;
+        let dummy = Digest::new([0; 32]);
         let mut packed = PackedFiles {
-            digests,
-            fingerprint,
+            digests: PackedContent { image: dummy, layer: dummy },
+            fingerprint: dummy,
             outside,
             is_folder,
             is_empty,
             left_out,
             private,
             entries,
-            layer_bytes,
-            documents,
+            layer_bytes: 0,
+            documents: Default::default(),
         };
 
-        // Hash the layer twice: exactly as it is sent, and without the times and the user's id. The
-        // second digest is the fingerprint, which is the same for two checkouts of the same files.
-        let hash = |is_exact| {
+        // Hash the layer twice. The second digest, the fingerprint, ignores what differs between
+        // two checkouts of the same files. So a deploy from another checkout restarts no service.
+        let hash = |attributes| {
             let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
-            let written = packed.write_layer(&mut layer, is_exact);
+            let written = packed.write_layer(&mut layer, attributes);
             written
                 .map(|()| layer)
                 .map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))
         };
-        let layer = hash(true)?;
-        let fingerprint = hash(false)?.digest();
+        let layer = hash(Attributes::Exact)?;
+        let fingerprint = hash(Attributes::Normalized)?.digest();
         packed.fingerprint = fingerprint;
         packed.layer_bytes = layer.bytes;
         // Generate the image's configuration, manifest and index, and set `packed.digests`.
@@ -228,6 +222,7 @@ impl PackedFiles {
     pub fn listing(&self) -> io::Result<String> {
         let mut lines = Vec::new();
         for Entry { path, name, mode, what: kind, .. } in &self.entries {
+            // In the layer, every name begins with the folder `CONTENT`. Replace that with `.`.
             let name = [b".", &name[CONTENT.len()..]].concat();
             match kind {
                 EntryKind::Folder => {}
@@ -269,7 +264,7 @@ impl PackedFiles {
             }
             Ok(())
         });
-        derived.and_then(|()| self.write_layer(&mut layer, true)).is_ok()
+        derived.and_then(|()| self.write_layer(&mut layer, Attributes::Exact)).is_ok()
             && mount.packed.is_some_and(|deployed| deployed.layer == layer.digest())
     }
 
@@ -308,7 +303,7 @@ impl PackedFiles {
 
         // The files are read again here, so check that they still have the announced digest.
         let mut layer = Hashing { to: &mut to, hash: Hash::new(&SHA256), bytes: 0 };
-        self.write_layer(&mut layer, true)?;
+        self.write_layer(&mut layer, Attributes::Exact)?;
         if layer.digest() != self.digests.layer {
             return Err(changed());
         }
@@ -322,10 +317,8 @@ impl PackedFiles {
         to.flush()
     }
 
-    /// Writes the files as the tar archive that is the image's layer. Unless `is_exact` is set,
-    /// times are zero and the current user's files belong to root, so that every checkout gives the
-    /// same bytes.
-    fn write_layer(&self, to: &mut impl Write, is_exact: bool) -> io::Result<()> {
+    /// Writes the files as the tar archive that is the image's layer.
+    fn write_layer(&self, to: &mut impl Write, attributes: Attributes) -> io::Result<()> {
         let user_id = rustix::process::geteuid().as_raw();
         for Entry { path, name, mode, owner, modified, what: entry_kind } in &self.entries {
             let kind = match entry_kind {
@@ -333,7 +326,7 @@ impl PackedFiles {
                 EntryKind::Folder => Kind::Folder,
                 EntryKind::Link { target } => Kind::Link { target },
             };
-            let (owner, modified) = if is_exact {
+            let (owner, modified) = if attributes == Attributes::Exact {
                 (*owner, *modified)
             } else {
                 (if owner.0 == user_id { (0, 0) } else { *owner }, 0)
@@ -364,9 +357,18 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::negative(format!("cannot read {}", path.display())).caused_by(error)
 }
 
+/// Which owners and modification times the files in a layer get.
+#[derive(Clone, Copy, PartialEq)]
+enum Attributes {
+    Exact,
+    /// Times are zero, and the current user's files belong to root, so that every checkout gives
+    /// the same bytes.
+    Normalized,
+}
+
 /// The result of scanning a file or folder recursively.
 #[derive(Default)]
-struct Found {
+struct Scan {
     /// The device and inode of `.disco`, which may be a link to a folder with another name.
     key_folder_inode: Option<(u64, u64)>,
     /// See [`PackedFiles::with_copies`].
@@ -377,7 +379,7 @@ struct Found {
     bytes: u64,
 }
 
-impl Found {
+impl Scan {
     /// Returns the path to read instead of `path`, if `path` lies under one of the originals in
     /// `self.copies`.
     fn copy_of(&self, path: &Path) -> Option<PathBuf> {
@@ -388,6 +390,31 @@ impl Found {
         self.copies.iter().find_map(|(original, copy)| {
             Some(copy.join(path.strip_prefix(original).ok()?).components().collect())
         })
+    }
+
+    /// Adds the `children` of the folder that has the name `parent` in the layer.
+    fn add_children(
+        &mut self,
+        mut children: Vec<fs::DirEntry>,
+        parent: &[u8],
+        depth: usize,
+    ) -> Result<(), Failure> {
+        // Skip `.disco/` at every level: a subfolder may also be a project folder with its own
+        // keys.
+        children.retain(|entry| !has_keys(&entry.path()));
+        for entry in children {
+            let copy = if entry.path().is_symlink() { None } else { self.copy_of(&entry.path()) };
+            // A path that its copy lacks was created by a local run, and is not sent.
+            if copy.as_ref().is_some_and(|copy| !copy.exists()) {
+                continue;
+            }
+            let path = copy.unwrap_or_else(|| entry.path());
+            let metadata =
+                fs::symlink_metadata(&path).map_err(|error| unreadable(&path, &error))?;
+            let name = [parent, b"/", entry.file_name().as_bytes()].concat();
+            self.add(path, name, &metadata, depth)?;
+        }
+        Ok(())
     }
 
     /// Adds the file, link or folder at `path` to the scan, recursively and in sorted order. `name`
@@ -436,27 +463,7 @@ impl Found {
                 modified,
                 what: EntryKind::Folder,
             });
-            // Skip `.disco/` at every level: a subfolder may also be a project folder with its own
-            // keys.
-            children.retain(|entry| !has_keys(&entry.path()));
-            for entry in children {
-                let copy =
-                    if entry.path().is_symlink() { None } else { self.copy_of(&entry.path()) };
-
-                // A path that its copy lacks was created by a local run, and is not sent.
-                if copy.as_ref().is_some_and(|copy| !copy.exists()) {
-                    continue;
-                }
-                let path = copy.unwrap_or_else(|| entry.path());
-                let metadata =
-                    fs::symlink_metadata(&path).map_err(|error| unreadable(&path, &error))?;
-                self.add(
-                    path,
-                    [&name, &b"/"[..], entry.file_name().as_bytes()].concat(),
-                    &metadata,
-                    depth + 1,
-                )?;
-            }
+            self.add_children(children, &name, depth + 1)?;
         } else if kind.is_symlink() {
             let target = fs::read_link(&path).map_err(failed)?.into_os_string().into_vec();
             self.entries.push(Entry {

@@ -142,8 +142,8 @@ impl Draft {
     }
 
     /// Returns the options in the Compose files that the cluster would ignore because its upgrade
-    /// is unfinished. `kinds_allowed` is the cluster's feature level; each newer option needs a
-    /// minimum level, its `kind`.
+    /// is unfinished. A "kind" is a feature level, which rises with new releases. `kinds_allowed`
+    /// is the cluster's level, and `option.kind` is the level that an option needs.
     pub fn ignored_options(&self, kinds_allowed: u32) -> Vec<&'static str> {
         let services = || self.modules.stacks.iter().flat_map(|stack| &stack.services);
         let newer = ADDED_OPTIONS.iter().filter(|option| option.kind > kinds_allowed);
@@ -152,6 +152,7 @@ impl Draft {
             .filter(|name| services().any(|(_, options)| options.contains_key(*name)))
             .collect();
 
+        // `registry_images` has the services whose `pull_policy` replaces their build with a pull.
         let has_pull_policy =
             self.images_of_selected_services().any(|image| image.policy.is_some())
                 || !self.scope.registry_images.is_empty();

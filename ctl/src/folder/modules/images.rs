@@ -33,17 +33,13 @@ impl Modules {
         for image in self.images() {
             let Some(name) = &image.name else { continue };
 
-            // Find the service whose `build` section produces this image. That is this service, or
-            // another one with the same image name.
-            let entry_with_build =
-                if image.build.is_some() { Some(image) } else { self.builder_of(name) };
-            // `needs` has an entry for each service that will be started. `builds` is set if its
-            // image comes from a `build` section, its own or the other service's. Such a service
-            // pulls nothing, unless `pull_policy` prefers the registry's image.
+            // An image that is built is not pulled, unless `pull_policy` prefers the registry.
             let is_built = self.needs.get(&image.service).is_some_and(|service| service.builds);
             if is_built {
-                let prefers_registry =
-                    entry_with_build.is_some_and(|entry| entry.prefers_registry_image);
+                // The `build` section may belong to another service with the same image name.
+                let producer =
+                    if image.build.is_some() { Some(image) } else { self.builder_of(name) };
+                let prefers_registry = producer.is_some_and(|it| it.prefers_registry_image);
                 if !prefers_registry {
                     continue;
                 }

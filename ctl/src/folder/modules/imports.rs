@@ -107,17 +107,21 @@ impl<'ast> Visitor<'ast> for Search<'_> {
         ControlFlow::Continue(())
     }
 
+    /// Records `export … from "module"` as an import of that module.
     fn visit_export_declaration(
         &mut self,
         export: &'ast ExportDeclaration,
     ) -> ControlFlow<Infallible> {
         if let ExportDeclaration::ReExport { kind, specifier, attributes } = export {
             let names = match kind {
+                // In `export { a as b }`, the "private" name is `a`, the one that is imported.
                 ReExportKind::Named { names } => {
                     Some(names.iter().map(|name| name.private_name()).collect())
                 }
+                // `export *` takes everything, so there is no list of names.
                 ReExportKind::Namespaced { .. } => None,
             };
+            // The syntax tree has no line number for the last argument, so `add` searches for it.
             self.add(specifier.sym(), names, attributes, None);
         }
         export.visit_with(self)

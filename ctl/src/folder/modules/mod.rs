@@ -29,7 +29,7 @@ use crate::{
 };
 use disco_compose::{
     Stack, is_compose,
-    read_options::ReadOptions,
+    read_options::{CommandOverrides, ReadOptions},
     stored::{Findings, Known, Obstacle},
 };
 use disco_model::{
@@ -57,7 +57,8 @@ pub const ENTRY: &str = "cluster.js";
 /// would get into images.
 pub const ENTRY_VARIABLE: &str = "DISCO_DEPLOY_SCRIPT";
 pub const ENV_FILE_VARIABLE: &str = "DISCO_DEPLOY_ENV_FILE";
-/// Names the variables that are also secrets of a preview, for which nobody runs `disco secret set`.
+/// Names the variables that are also secrets of a preview, for which nobody runs `disco secret
+/// set`.
 pub const SECRETS_VARIABLE: &str = "DISCO_DEPLOY_SECRETS";
 /// The way out if a service asks for a protection that Disco cannot give.
 pub const DO_WITHOUT: &str =
@@ -163,18 +164,7 @@ impl Modules {
             .script(&project(context).unwrap_or_default())
             .map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
 
-        // Gather what this command changes in every Compose file.
-        let mut adjustments = context.call.flags.adjustments.clone();
-        *adjustments.known = known.clone();
-        adjustments.has_typed_env_files = !context.call.flags.env_files.is_empty();
-        (adjustments.has_traefik, adjustments.is_on_machine) =
-            (has_traefik, context.uses_shared_node());
-        adjustments.build_args = staging::build_args();
-        adjustments.overrides.extend(
-            context.build_arguments(&project(context).unwrap_or_default())?.into_iter().map(
-                |(name, arguments)| (name, serde_json::json!({ "build": { "args": arguments } })),
-            ),
-        );
+        let adjustments = command_overrides(context, known, has_traefik)?;
 
         if given_script.is_err() && !Modules::are_there(context) {
             return Err(Failure::negative(format!(
@@ -191,19 +181,7 @@ impl Modules {
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let mut collected = Modules { known: known.clone(), ..Modules::default() };
 
-        // Collect the secrets that are passed through the environment.
-        for name in env::var(SECRETS_VARIABLE).unwrap_or_default().split_whitespace() {
-            if let Some(value) = env::var(name).ok().filter(|value| !value.is_empty()) {
-                let used = VariableUse {
-                    name: name.into(),
-                    bytes: 0..value.len(),
-                    ..VariableUse::default()
-                };
-                collected.uses.insert(name.into(), vec![used]);
-                collected.secrets.insert(name.into(), value.into());
-                collected.secret_owners.insert(name.into(), "preview".into());
-            }
-        }
+        collected.add_secrets_from_environment();
 
         // Follow the imports breadth-first. Each Compose file becomes a generated module.
         let mut volumes = BTreeMap::new();
@@ -264,39 +242,19 @@ impl Modules {
                         None => {}
                     }
 
-                    // Compose's flags may replace the imported file and its options.
-                    let replacement = context
-                        .call
-                        .replacement
-                        .as_ref()
-                        .filter(|replacement| replacement.import == name);
-                    let (file, mut options) = replacement
-                        .map_or((&name, options), |chosen| (&chosen.file, chosen.reading.clone()));
-                    if context.is_local_run {
-                        options.binds_ports_to_localhost = true;
-                        options.skips_override = false;
-                    }
+                    let (file, options) = file_to_read(context, &name, options);
                     if !context.folder.join(file).exists() {
                         return Err(refuse(format!("cannot read {file}: there is no such file")));
                     }
 
-                    // A deploy from git may have to publish one of the services. Which one is known
-                    // only after a first read.
-                    let mut adjusted =
+                    let adjusted =
                         ReadOptions { adjustments: adjustments.clone(), ..options.clone() };
-                    let mut stack = stack(context, file, &adjusted)?;
-                    if let Some(site) = staging::site_override(&stack)? {
-                        adjusted.adjustments.overrides.push(site);
-                        stack = self::stack(context, file, &adjusted)?;
-                    }
+                    let stack = stack_with_site(context, file, adjusted)?;
                     stacks::claim(&mut volumes, &stack)?;
                     collected.sources.add(context, &stack, &options);
                     modules.insert(name, collected.add_stack(stack));
                 } else if !modules.contains_key(&name) {
-                    if Path::new(&name)
-                        .components()
-                        .any(|part| part.as_os_str().to_string_lossy().starts_with('.'))
-                    {
+                    if is_hidden(&name) {
                         return Err(refuse(format!(
                             "{name} is hidden, and hidden files are not sent"
                         )));
@@ -320,6 +278,21 @@ impl Modules {
         Ok(Modules { texts: modules, ..collected })
     }
 
+    /// Adds the secrets that are passed as environment variables. `SECRETS_VARIABLE` lists their
+    /// names.
+    fn add_secrets_from_environment(&mut self) {
+        for name in env::var(SECRETS_VARIABLE).unwrap_or_default().split_whitespace() {
+            let Some(value) = env::var(name).ok().filter(|value| !value.is_empty()) else {
+                continue;
+            };
+            let used =
+                VariableUse { name: name.into(), bytes: 0..value.len(), ..VariableUse::default() };
+            self.uses.insert(name.into(), vec![used]);
+            self.secrets.insert(name.into(), value.into());
+            self.secret_owners.insert(name.into(), "preview".into());
+        }
+    }
+
     /// Adds a Compose stack's services, secrets, variables and warnings to this collection. Returns
     /// the text of the JavaScript module that stands for the stack.
     fn add_stack(&mut self, mut stack: Stack) -> String {
@@ -334,20 +307,20 @@ impl Modules {
                 choice::ServiceDependencies::of(options, disco_compose::secrets_of(options)),
             )
         }));
-        // `file_scope` holds the settings that are sent along with the deployment.
-        self.file_scope.networks.extend(stack.shared_networks);
-        self.file_scope.volumes.extend(stack.shared_volumes);
-        self.file_scope.descriptions.extend(stack.descriptions);
+        let deploy_settings = &mut self.file_scope;
+        deploy_settings.networks.extend(stack.shared_networks);
+        deploy_settings.volumes.extend(stack.shared_volumes);
+        deploy_settings.descriptions.extend(stack.descriptions);
         // Whether any service has a `restart` policy with which Docker would start it at boot.
         self.restarts |= stack.restarts;
-        // Map each service to its stack: here those of inactive Compose profiles, and below the
-        // rest.
-        self.stack_services
-            .extend(stack.inactive.into_iter().map(|service| (service, stack.name.clone())));
+        // Map each service to its stack, including the services of inactive Compose profiles.
+        let active = stack.services.into_iter().map(|(service, _)| service);
+        let services = stack.inactive.into_iter().chain(active);
+        self.stack_services.extend(services.map(|service| (service, stack.name.clone())));
         self.secret_owners
             .extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
         self.secrets.extend(stack.secrets);
-        // Where variables occur inside those secrets.
+        // For each secret, which parts of its value came from which variables.
         self.uses.extend(stack.uses);
         self.variables.add(stack.variables);
         self.build_values.extend(stack.build_values);
@@ -358,8 +331,7 @@ impl Modules {
         // The security options that services ask for and Disco cannot provide.
         self.unprotected.extend(stack.unprotected);
         self.has_stacks = true;
-        self.stack_services
-            .extend(stack.services.into_iter().map(|(service, _)| (service, stack.name.clone())));
+
         self.private_volumes.extend(stack.private_volumes);
         text
     }
@@ -440,6 +412,62 @@ pub(super) fn variable_in(
     Ok(found?.0)
 }
 
+/// Gathers what this command changes in every Compose file that it reads.
+fn command_overrides(
+    context: &Context,
+    known: &Known,
+    has_traefik: bool,
+) -> Result<CommandOverrides, Failure> {
+    let mut adjustments = context.call.flags.adjustments.clone();
+    *adjustments.known = known.clone();
+    adjustments.has_typed_env_files = !context.call.flags.env_files.is_empty();
+    adjustments.has_traefik = has_traefik;
+    adjustments.is_on_machine = context.uses_shared_node();
+    adjustments.build_args = staging::build_args();
+    for (service, arguments) in context.build_arguments(&project(context).unwrap_or_default())? {
+        adjustments
+            .overrides
+            .push((service, serde_json::json!({ "build": { "args": arguments } })));
+    }
+    Ok(adjustments)
+}
+
+/// Returns the Compose file to read for the import `name`, and the options for reading it.
+/// Compose's flags, like `-f`, may replace both.
+fn file_to_read<'a>(
+    context: &'a Context,
+    name: &'a str,
+    imported_options: ReadOptions,
+) -> (&'a str, ReadOptions) {
+    let (file, mut options) = match &context.call.replacement {
+        Some(chosen) if chosen.import == name => (chosen.file.as_str(), chosen.reading.clone()),
+        _ => (name, imported_options),
+    };
+    if context.is_local_run {
+        options.binds_ports_to_localhost = true;
+        options.skips_override = false;
+    }
+    (file, options)
+}
+
+/// Reads the Compose `file`. A deploy from git may have to publish one of its services under a
+/// domain. Which one is known only after reading the file, so it is then read a second time.
+fn stack_with_site(
+    context: &Context,
+    file: &str,
+    mut options: ReadOptions,
+) -> Result<Stack, Failure> {
+    let as_written = stack(context, file, &options)?;
+    let Some(site) = staging::site_override(&as_written)? else { return Ok(as_written) };
+    options.adjustments.overrides.push(site);
+    stack(context, file, &options)
+}
+
+/// Whether the file `name`, or a folder on its path, begins with a dot.
+fn is_hidden(name: &str) -> bool {
+    Path::new(name).components().any(|part| part.as_os_str().to_string_lossy().starts_with('.'))
+}
+
 /// Calls `work`, which parses the Compose file or Dockerfile `name`, with the process's environment
 /// and a function for reading files. That function refuses a cluster's keys and oversized files.
 /// Returns the result of `work`, and the files that it has read from outside the project's
@@ -462,8 +490,8 @@ fn with_files<T>(
         }
         let (mut bytes, outside) = guard::read(folder, path, COMPOSE_BYTES_MAX)?;
 
-        // A bare Dockerfile has no `environment` through which the deploy's variables could reach
-        // the service, so append them to an existing `.env`.
+        // If the project is only a Dockerfile, `.env` is the only way to give its service
+        // variables. So add the passed ones even if the checkout has that file.
         if let Some(text) = deploy_env
             && disco_compose::is_dockerfile(name)
         {

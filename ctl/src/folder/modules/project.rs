@@ -42,18 +42,20 @@ pub enum ProjectScanError {
 pub fn project(context: &Context) -> Result<ProjectName, Failure> {
     let naming_rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the \
                 cluster's first project";
-    // `context.project` is the flag `--project`.
+    // The flag `--project` takes precedence.
     if let Some(given) = &context.project {
         return ProjectName::parse(given).ok_or_else(|| {
             Failure::error(format!("`{}` is not a valid project name", plain(given)))
                 .hint(naming_rule)
         });
     }
-    // `call.project` is set if the command deploys a Compose file as a project of its own, as with
-    // Compose's flag `-p`. cluster.js has no say then. `Modules::are_there` tests whether the
-    // folder has a cluster.js at all.
-    if context.call.project.is_some() || !Modules::are_there(context) {
-        return Ok(context.call.project.clone().unwrap_or(ProjectName::FIRST));
+    // Compose's flags, like `-p`, can deploy a file as a project of its own, without cluster.js.
+    if let Some(compose_project) = &context.call.project {
+        return Ok(compose_project.clone());
+    }
+    let has_cluster_js = Modules::are_there(context);
+    if !has_cluster_js {
+        return Ok(ProjectName::FIRST);
     }
 
     let unreadable = |reason| {
@@ -74,8 +76,7 @@ pub fn project(context: &Context) -> Result<ProjectName, Failure> {
         // folders share, so derive a name from the Compose stack or the folder.
         Ok(None) if context.is_local_run => Ok(local_project(context, &text)),
         Ok(None) => Ok(ProjectName::FIRST),
-        // `parse` also accepts `/`, which a script may not export. So require that parsing leaves
-        // the name unchanged.
+        // The filter rejects `/`, which is valid only on the command line.
         Ok(Some(name)) => {
             ProjectName::parse(&name).filter(|project| project.name() == name).ok_or_else(|| {
                 unclear(format!(
@@ -122,19 +123,14 @@ pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
             .any(|token| token == word)
     };
 
-    // Avoid parsing a script that never contains the word `project` (`NAME`). Otherwise, note a
-    // line number for error messages. `line_of` ignores lines that begin like a comment, so use
-    // line 1 if the word occurs only in those.
-    let Some(first_mention) =
-        line_of(source, |line| line.contains(NAME)).or_else(|| source.contains(NAME).then_some(1))
-    else {
+    // Avoid parsing a script that never contains the word `project`.
+    if !source.contains(NAME) {
         return Ok(None);
-    };
-    // The line that looks like the export, if there is one.
-    let line = line_of(source, |line| has_word(line, "export") && has_word(line, NAME));
-    // Parse the script, and let `find` search its syntax tree for the export. The outer `Option` of
-    // `found` says whether the export exists, and the inner one whether it is a string literal.
-    let found = match (parse(source, find), line) {
+    }
+    let export_line = line_of(source, |line| has_word(line, "export") && has_word(line, NAME));
+
+    // Parse the script, and let `find` search its syntax tree for the export.
+    let export = match (parse(source, find), export_line) {
         (Ok(found), _) => found,
         // Parse only up to the export, because commands like `disco logs` must work while a later
         // part of the file is unfinished.
@@ -147,9 +143,12 @@ pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
         // The script has a syntax error, but nothing that looks like the export.
         (Err(_), None) => None,
     };
-    found
-        .map(|name| name.ok_or(ProjectScanError::NotPlain(line.unwrap_or(first_mention))))
-        .transpose()
+    let Some(string_literal) = export else { return Ok(None) };
+    let Some(name) = string_literal else {
+        let line = export_line.or_else(|| line_of(source, |line| line.contains(NAME)));
+        return Err(ProjectScanError::NotPlain(line.unwrap_or(1)));
+    };
+    Ok(Some(name))
 }
 
 /// Whether the words `export`, `const` or the like, and `project` follow each other, in whatever

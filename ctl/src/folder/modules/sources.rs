@@ -53,9 +53,9 @@ impl Sources {
             self.folder = Some(stack.name.clone());
         }
 
-        // A command like `disco -f prod.yaml -p blog up` deploys a project (`call.project`) that no
-        // cluster.js declares. The restored folder must work without those flags. So write a
-        // cluster.js for it, whose import says the same: `"./prod.yaml" with { name: "blog" }`.
+        // `disco -f prod.yaml -p blog up` needs no cluster.js. The restored folder must work
+        // without those flags, so store a generated cluster.js (`ENTRY`) that has the same effect.
+        // It imports `"./prod.yaml" with { name: "blog" }`.
         let uses_generated_script = context.call.project.is_some();
         if uses_generated_script {
             let file = serde_json::Value::from(format!("./{}", stack.file));

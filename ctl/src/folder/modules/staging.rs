@@ -25,10 +25,9 @@ impl Modules {
     /// Warns if a staging project gets only the Compose file, and misses what cluster.js adds to
     /// it.
     pub(super) fn add_environment(&mut self, context: &Context) {
-        // `file_scope` holds the settings that are sent along with the deployment.
         let settings = &mut self.file_scope;
 
-        // `--share` names what this environment may have in common with the others.
+        // Pass on the values of the flag `--share`.
         settings.shared.extend(context.call.flags.shared.iter().cloned());
 
         // Disco offers a preview its host name and URL as two shell variables. `shell_variables`
@@ -41,17 +40,18 @@ impl Modules {
         // A staging or preview environment records the name of its production project. For
         // production itself, this is `None`.
         settings.production = production(context, &script).map(|project| project.to_string());
-        let is_staging_or_preview = settings.production.is_some();
+        if settings.production.is_some() {
+            self.warn_if_script_is_skipped(context, &script);
+        }
+    }
 
-        // Suppose that cluster.js imports the Compose file and adds a password to it
-        // (`adds_to_stack`). `disco -p shop-staging up` deploys that file as a separate project
-        // (`call.project`) without running cluster.js, so staging would lack the password. Advise
-        // the user to move such settings to `x-disco`, Disco's extension key in Compose files.
-        let project_without_script = &context.call.project;
-        if let Some(project) = project_without_script
-            && is_staging_or_preview
-            && adds_to_stack(&script)
-        {
+    /// Warns if this environment misses settings that cluster.js (`script`) adds to the Compose
+    /// file, such as a password. That happens with `disco -p shop-staging up`, which deploys the
+    /// Compose file alone. `x-disco` is Disco's extension key in Compose files.
+    fn warn_if_script_is_skipped(&mut self, context: &Context, script: &str) {
+        // This is set only if Compose's flags select a project of its own.
+        let Some(project) = &context.call.project else { return };
+        if adds_to_stack(script) {
             self.warnings.push(format!(
                 "`{project}` gets only the Compose file, and nothing that {ENTRY} adds, such as \
                  public names, passwords or secrets; if it needs any of those, put them in \
@@ -74,15 +74,14 @@ fn production(context: &Context, script: &str) -> Option<ProjectName> {
     let script_project = ProjectName::parse(&project::exported(script).ok()?.unwrap_or_default())?;
     let mut production_names = vec![script_project.name().to_owned()];
 
-    // Suppose that the command is `disco -p shop-staging up`, which bypasses the script.
-    // `call.project` is then the name from the flag, and `call.replacement` the Compose file that
-    // the command reads.
-    let is_separate_project = context.call.project.is_some();
-    if is_separate_project && let Some(selected) = &context.call.replacement {
+    // `disco -p shop-staging up` deploys a Compose file directly. Look up which name the same file
+    // has in production, where the script imports it.
+    let deploys_file_directly = context.call.project.is_some();
+    if deploys_file_directly && let Some(selected) = &context.call.replacement {
         // If the script does not import that file, this is an unrelated app.
         let (file, options) =
             stacks_of(script).into_iter().find(|(file, _)| *file == selected.file)?;
-        // Otherwise, the name of the file's stack in production counts too.
+
         let stack_name = match &options.name {
             // The script names the stack, as in `with { name: "shop" }`.
             Naming::FromImport(name_in_script) => Some(name_in_script.clone()),
@@ -123,6 +122,7 @@ pub(super) fn site_override(stack: &Stack) -> Result<Option<(String, Value)>, Fa
     if has_public_names || is_dockerfile(&stack.file) {
         return Ok(None);
     }
+    // The error suggests `public: "${…}"` with the variable that gives Compose files the domain.
     let service = site_of(&stack.document["services"]).ok_or_else(|| {
         Failure::negative(format!(
             "{} does not say which service is the site: give that service `x-disco: {{ public: \
@@ -134,8 +134,10 @@ pub(super) fn site_override(stack: &Stack) -> Result<Option<(String, Value)>, Fa
 }
 
 /// Chooses the service to publish: `web`, the only service, or the only built service with a port.
-/// A proxy in front of that service takes precedence. Returns `None` if the choice is ambiguous,
-/// because a wrong guess could publish a tool like Adminer.
+/// If that app publishes no port and has one HTTP proxy in front of it, chooses the proxy.
+///
+/// Returns `None` if the choice is ambiguous, because a wrong guess could publish a tool like
+/// Adminer.
 fn site_of(services: &Value) -> Option<&str> {
     let services = services.as_object()?;
     let matching = |fits: &dyn Fn(&Value) -> bool| -> Vec<&str> {
@@ -143,10 +145,14 @@ fn site_of(services: &Value) -> Option<&str> {
     };
     let has_port = |fields: &Value| fields.get("ports").or(fields.get("expose")).is_some();
     let built = matching(&|fields| fields.get("build").is_some() && has_port(fields));
-    let app = match (&matching(&|_| true)[..], &built[..]) {
-        _ if services.contains_key(SITE_SERVICE) => SITE_SERVICE,
-        ([only], _) | (_, [only]) => only,
-        _ => return None,
+    let app = if services.contains_key(SITE_SERVICE) {
+        SITE_SERVICE
+    } else if services.len() == 1 {
+        services.keys().next()?.as_str()
+    } else if let [only_built] = built[..] {
+        only_built
+    } else {
+        return None;
     };
 
     // A service that publishes ports and depends on the app may be its proxy.

@@ -1,5 +1,6 @@
 //! A listing of the files in a build context. Listings are cached in `.disco`, so that a later
-//! command reads and sends only the files that have changed.
+//! command reads and sends only the files that have changed. That cache, `.disco/sources`, is safe
+//! to delete.
 
 use super::{Sources, named, pack, secrets::is_private, walk};
 use crate::folder::files::replace_file;
@@ -16,8 +17,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// A larger file counts by its size and its ctime, so that a plan stays fast. Its mtime would not do:
-/// reproducible builds give each file the same.
+/// A larger file counts by its size and its ctime, so that a plan stays fast. Its mtime would not
+/// do: reproducible builds give each file the same.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
 /// A file that is younger than a tick of its file system's clock could change again and keep its
 /// times. These bound that tick, with and without fractions of a second.
@@ -196,14 +197,15 @@ impl Listing {
         };
 
         let mut last_visited = folder.clone();
-        // Skip what `.dockerignore` excludes, and what the build does not read (`unread`). The walk
-        // returns the folders with cluster credentials (`keys`) that are not excluded.
+        // Skip what `.dockerignore` excludes, and what the build does not read. As a by-product,
+        // `walk` returns any folders that it has found to contain a cluster's private keys.
         let keys = walk(&folder, &[sources.ignored()?, sources.unread()], &mut |path, metadata| {
-            // The walk skips an ignored folder even if a `!` exception includes something inside
-            // it. Add such parent folders, so that they are sent with their modes.
-            let ignored =
+            // With the patterns `logs` and `!logs/keep`, the walk reports `logs/keep` but not
+            // `logs`. Add such parent folders too, so that they are sent with their modes. The
+            // parents of the previous path have been added already.
+            let missing_parents =
                 path.ancestors().skip(1).take_while(|ancestor| !last_visited.starts_with(ancestor));
-            for ancestor in Vec::from_iter(ignored).into_iter().rev() {
+            for ancestor in Vec::from_iter(missing_parents).into_iter().rev() {
                 add(ancestor, &fs::symlink_metadata(ancestor)?);
             }
             add(path, metadata);
@@ -244,19 +246,18 @@ impl Listing {
         private.map(|entry| entry.path.display().to_string())
     }
 
-    /// Returns the paths that were changed or deleted since `earlier`. `None` stands for an empty
-    /// folder.
+    /// Returns the paths that were changed or deleted since `earlier`. Without an earlier listing,
+    /// every path counts as changed.
     pub fn since(&self, earlier: Option<&Listing>) -> Difference {
         let earlier = earlier.map_or(&[][..], |listing| &listing.entries);
         let (old, new) = (by_path(earlier), by_path(&self.entries));
+        // A stamp is a hash of a file's metadata. It is 0 if the file was too recent to trust that.
         let is_same =
             |first: &Entry, second: &Entry| first.stamp != 0 && first.stamp == second.stamp;
         let mut deleted = BTreeSet::<PathBuf>::new();
         let is_under_deleted = |deleted: &BTreeSet<PathBuf>, entry: &Entry| {
             !deleted.is_empty()
-                && Path::new(&entry.path)
-                    .ancestors()
-                    .any(|earlier_entry| deleted.contains(earlier_entry))
+                && Path::new(&entry.path).ancestors().any(|ancestor| deleted.contains(ancestor))
         };
         for entry in earlier {
             // `tar` can overwrite only a file with a file, and a folder with a folder. Any other

@@ -95,7 +95,8 @@ impl Sources {
         for ignore_path in
             self.ignore_files.iter().filter(|path| path.exists() || *path == dockerignore)
         {
-            // A walk returns the folders with keys that its ignore file fails to exclude.
+            // Find the folders with keys that this ignore file does not exclude. The cached listing
+            // knows them for the ignore file that Disco uses. Any other file needs a new walk.
             let exposed_key_folders = if ignore_path == self.ignore_file() {
                 listings.of(self)?.keys.clone()
             } else {
@@ -107,9 +108,8 @@ impl Sources {
             let Some(first) = missing.first() else { continue };
 
             // Never write through a symlink, or outside the build context. Ask the user to do it.
-            let is_unsafe_to_edit = ignore_path.is_symlink()
-                || matches!(outside(&self.folder, ignore_path), Ok(Some(_)));
-            if is_unsafe_to_edit {
+            let is_outside_context = || matches!(outside(&self.folder, ignore_path), Ok(Some(_)));
+            if ignore_path.is_symlink() || is_outside_context() {
                 let message = format!("{} must have the line {first}", ignore_path.display());
                 return Err(io::Error::other(message));
             }

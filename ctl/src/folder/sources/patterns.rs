@@ -140,7 +140,8 @@ fn cleaned(pattern: &str) -> String {
 }
 
 /// Rewrites `pattern` as a list of patterns that have `**` only as a whole path component, which is
-/// easier to match. Together they match the same paths, with one exception that is noted below.
+/// easier to match. A trailing or escaped `**` is left as it is. So is each further `**` once the
+/// list has `FORMS_MAX` patterns; it then matches like `*`.
 ///
 /// To Docker, `**` is nothing or any text that ends with a slash: `a**b` matches `ab` and `ax/y/b`,
 /// but not `axb`.
@@ -155,9 +156,8 @@ fn with_whole_stars(pattern: &str) -> Vec<String> {
         for form in std::mem::take(&mut forms) {
             let start = form + before;
             if start.is_empty() || start.ends_with('/') {
-                // `**` begins a component. The exception: `**.key` becomes `**/*.key`, and so
-                // matches `a.key`. Docker reads only some such patterns that way. Matching more is
-                // safer, because such lines are meant to keep secrets out of images.
+                // `**` begins a component: `**.key` becomes `**/*.key`, which matches `a.key`. That
+                // may match more than Docker does, which is the safer side for excluding secrets.
                 forms.push(start + if after.starts_with('/') { "**/" } else { "**/*" });
             } else {
                 // `**` is inside a component: `a**b` becomes the two patterns `a*/**/b` and `ab`.
