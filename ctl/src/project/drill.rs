@@ -23,7 +23,8 @@ impl Project {
             ))
             .hint("add `--drill` to continue the drill, or run `disco destroy` to delete it"));
         }
-        if is_drill && !self.context.is_drill() && self.settled.is_some() {
+        let has_real_cluster = !self.context.is_drill() && self.settled.is_some();
+        if is_drill && has_real_cluster {
             return Err(Failure::negative(format!("{folder} has a cluster that is not a drill"))
                 .hint(
                     "run the drill in a new folder with a client.js, as `disco init` writes it",

@@ -79,6 +79,7 @@ impl MachineFacts {
             match key {
                 "kernel" => facts.kernel = value.into(),
                 "controllers" => facts.controllers = Some(value.into()),
+                // The machine's clock, as Unix time.
                 "seconds" => {
                     facts.ahead_ms =
                         scaled_by(1000).map_or(0, |wall_ms| ahead_ms(wall_ms, probe_window_ms))
@@ -87,10 +88,12 @@ impl MachineFacts {
                 "memory_kib" => facts.memory_free = scaled_by(1024),
                 "total_kib" => facts.memory = scaled_by(1024),
                 "swap_kib" => facts.swap = scaled_by(1024),
+                // There is one line for each range of user ids that the machine may use.
                 "user_ids" => {
-                    facts.user_ids =
-                        scaled_by(1).map(|count| count.saturating_add(facts.user_ids.unwrap_or(0)))
+                    let total = facts.user_ids.unwrap_or(0);
+                    facts.user_ids = value.parse().ok().map(|count| total.saturating_add(count));
                 }
+                // Something that a node needs and the machine lacks, such as a program.
                 "missing" => facts.missing.push(value.into()),
                 _ => {}
             }
@@ -131,7 +134,22 @@ impl MachineFacts {
         let mut warn = |code, message: String, remedy: &str| {
             findings.push(Finding::warning(code, Failure::negative(plain(&message)).hint(remedy)))
         };
+        self.check_kernel(name, &mut warn);
+        self.check_resources_and_clock(name, &mut warn);
+        if !self.missing.is_empty() {
+            let failure =
+                Failure::negative(plain(&format!("{name} lacks {}", self.missing.join(", "))));
+            findings.push(Finding::stop(
+                "host_lacks",
+                failure.hint("a node needs a running systemd, util-linux, coreutils and useradd"),
+            ));
+        }
+        findings
+    }
 
+    /// Checks the kernel's version and its cgroups. Calls `warn` with a code, a message and a
+    /// remedy for each problem.
+    fn check_kernel(&self, name: &str, mut warn: impl FnMut(&'static str, String, &str)) {
         let mut version_parts = self
             .kernel
             .split(|c: char| !c.is_ascii_digit())
@@ -182,7 +200,15 @@ impl MachineFacts {
                 remedy,
             );
         }
+    }
 
+    /// Checks the user ids, the free disk space and memory, and the clock. Calls `warn` with a
+    /// code, a message and a remedy for each problem.
+    fn check_resources_and_clock(
+        &self,
+        name: &str,
+        mut warn: impl FnMut(&'static str, String, &str),
+    ) {
         if let Some(count) = self.user_ids.filter(|count| *count <= u64::from(USER_INGRESS)) {
             warn(
                 "few_user_ids",
@@ -219,16 +245,6 @@ impl MachineFacts {
                 remedy,
             );
         }
-
-        if !self.missing.is_empty() {
-            let failure =
-                Failure::negative(plain(&format!("{name} lacks {}", self.missing.join(", "))));
-            findings.push(Finding::stop(
-                "host_lacks",
-                failure.hint("a node needs a running systemd, util-linux, coreutils and useradd"),
-            ));
-        }
-        findings
     }
 }
 

@@ -1,7 +1,5 @@
 //! The project folder that a command operates on: its lock, its provider and the connection to its
-//! cluster. The folder holds the user's setup script, client.js, and the client certificate with
-//! which `disco` logs in. Once a cluster has been chosen for the folder, `Project::settled` holds
-//! that cluster's identity, its provider and its journal.
+//! cluster. The folder holds client.js, the user's script that creates the cluster.
 //!
 //! `disco` may be killed at any moment. So each step is recorded in the journal, a file in the
 //! folder, before the step begins, and is safe to repeat.
@@ -83,14 +81,14 @@ pub struct Project {
     pub restored: Option<restore::RestoreSource>,
     /// Set by `disco restore --drill`.
     pub drill: Option<drill::Drill>,
-    /// A step of client.js that has failed after the cluster got its backup. The restore goes on with
-    /// the nodes that it has.
+    /// A step of client.js that has failed after the cluster got its backup. The restore goes on
+    /// with the nodes that it has.
     pub failed_step: Option<Failure>,
     /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if
     /// [`ProviderBackend::checks_intent`].
     pub intent: PlannedSteps,
-    /// The address ranges through which this machine reaches the nodes, and which the user has agreed
-    /// to close. They stay open until the bootstrap no longer needs the cluster.
+    /// The address ranges through which this machine reaches the nodes, and which the user has
+    /// agreed to close. They stay open until the bootstrap no longer needs the cluster.
     pub ranges_to_close_at_end: Vec<String>,
     /// How often client.js has called `cluster.scale()` in this run.
     scale_calls: u32,
@@ -208,7 +206,8 @@ pub trait ProviderBackend: Sync {
         Ok(AccessChanges::default())
     }
 
-    /// Closes the nodes' port to `ranges`, which were taken from [`Project::ranges_to_close_at_end`].
+    /// Closes the nodes' port to `ranges`, which were taken from
+    /// [`Project::ranges_to_close_at_end`].
     fn close_access(&self, _: &mut Project, _ranges: &[String]) -> Result<(), Failure> {
         Ok(())
     }
@@ -454,9 +453,8 @@ impl Project {
 
         let path = project.context.file(JOURNAL);
         if path.exists() {
-            // An interrupted `disco destroy` has left only a few files. Remove them, and start
-            // without a cluster.
-            if project.must_be_forgotten()? {
+            if project.is_half_destroyed()? {
+                // Finish what `disco destroy` has begun, and start without a cluster.
                 project.context.finish_removal()?;
                 return Ok(project);
             }
@@ -488,7 +486,7 @@ impl Project {
     /// Whether an interrupted `disco destroy` has already removed the provider's file (such as
     /// `aws.json`), which `disco` needs to find the machines. If so, the cluster is gone, because
     /// `disco destroy` removes this file only when no machine is left.
-    fn must_be_forgotten(&self) -> Result<bool, Failure> {
+    fn is_half_destroyed(&self) -> Result<bool, Failure> {
         // `cluster.json`, which names the provider, may be gone already. In that case, the
         // remaining files show how far the removal got.
         match self.context.cluster()? {
@@ -610,7 +608,7 @@ impl Project {
         self.choose_cluster_id(&options.name, &options.provider)?;
         // Save a copy of the setup script in the folder.
         setup::keep(&self.context, setup_script.as_deref())?;
-        // The machines listed in client.js may have changed.
+        // Open the provider again, so that it sees the options that were just stored.
         self.open_provider()
     }
 

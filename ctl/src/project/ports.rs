@@ -19,6 +19,7 @@ pub fn change(
     report: impl FnMut(String),
 ) {
     let describe = |change: v1::PlannedChange| {
+        // A change has the form of a line in a plan, whose sign says what happens to the port.
         let state = if change.sign == OPENS { "open to everybody" } else { "closed" };
         format!("{} is now {state}", change.subject)
     };

@@ -1,10 +1,7 @@
 //! Keeps a repeated `disco bootstrap` from silently undoing a `disco scale`.
 //!
 //! For example, the setup script client.js calls `cluster.scale(3)`, and somebody later runs
-//! `disco scale 5`. The next bootstrap should ask before it removes two nodes. It need not ask if
-//! the user has just edited the number. To tell these cases apart, the journal, the folder's log of
-//! bootstrap steps, records every number that the script has passed, since a run may skip some
-//! calls.
+//! `disco scale 5`. The next bootstrap should ask before it removes two nodes.
 
 use crate::{
     folder::journal::JournalEntryKind,
@@ -18,7 +15,8 @@ fn call_step(position: u32) -> String {
 }
 
 impl Project {
-    /// Returns the numbers that client.js has passed to `cluster.scale()`, in the order of its calls.
+    /// Returns the numbers that client.js has passed to `cluster.scale()`, in the order of its
+    /// calls.
     fn recorded_scales(&mut self) -> Result<Vec<u32>, Failure> {
         let journal = &self.settled()?.journal;
         let number = |position| journal.result_of(&call_step(position))?.parse::<u32>().ok();
@@ -36,6 +34,8 @@ impl Project {
         current: u32,
         yes: bool,
     ) -> Result<u32, Failure> {
+        // The folder's journal lists the numbers that client.js has requested in earlier runs. If
+        // `requested` is not among them, the user has edited the script.
         let mut recorded = self.recorded_scales()?;
         // Earlier releases kept no such list. They stored one number, as the result of the
         // journal's entry `step`.

@@ -57,8 +57,10 @@ impl Project {
         &self,
         Options { name, provider, .. }: &Options,
     ) -> Result<(), Failure> {
-        if let Some(bucket) =
-            self.backup.iter().flat_map(ClusterBackup::own_buckets).find(|_| provider != "aws")
+        let Some(backup) = &self.backup else { return Ok(()) };
+        // The cluster's "own" buckets are those of the backups with `to: "s3"`.
+        if provider != "aws"
+            && let Some(bucket) = backup.own_buckets().next()
         {
             return Err(Failure::negative(format!(
                 "the backups are in bucket {}, which only nodes on AWS can use",
@@ -70,14 +72,10 @@ impl Project {
             // A drill runs no cluster.js, so the name does not matter.
             return Ok(());
         }
-        let Some(backup_name) = self
-            .backup
-            .as_ref()
-            .filter(|backup| backup.state.name != *name)
-            .map(|backup| plain(&backup.state.name))
-        else {
+        if backup.state.name == *name {
             return Ok(());
-        };
+        }
+        let backup_name = plain(&backup.state.name);
         Err(Failure::negative(format!(
             "the backup is of cluster `{backup_name}`, but client.js says `{name}`"
         ))
@@ -139,9 +137,9 @@ impl Project {
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
         let Some(mut backup) = self.backup.clone() else { return Ok(()) };
 
-        // The first node must be installed before it can take the backup. The installation gives
-        // the user a client certificate, so without one it is still to be done.
-        if !self.has_certificate()? {
+        // Installing the first node gives this folder its client certificate.
+        let is_first_node_installed = self.has_certificate()?;
+        if !is_first_node_installed {
             self.backend()?.ssh_install(self).await?;
         }
         // Let the new nodes read the backup storage, which also holds container images.
@@ -159,8 +157,8 @@ impl Project {
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
         self.record_restore_result(sent.context("the cluster does not accept the backup"))?;
 
-        // If a backup bucket no longer accepts its old access key, a replacement was obtained
-        // earlier. Write it over the old key, which the restored cluster has as a secret.
+        // The restored secrets have the buckets' old access keys. If the restore needed a new key
+        // to open a bucket, store that key in the secret.
         for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
             let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
             let written = self.cluster_client()?.change(&project, set).await;
@@ -180,8 +178,8 @@ impl Project {
         &mut self,
         backup: &mut ClusterBackup,
     ) -> Result<Option<StoredImages>, Failure> {
-        // `clusters` gives the ids of the clusters whose backups are needed.
-        self.grant_access_to_backup_folders(&backup.clusters());
+        let source_cluster_ids = backup.clusters();
+        self.grant_access_to_backup_folders(&source_cluster_ids);
 
         // On AWS, `adopt_buckets` lets the new nodes read the old S3 buckets, and returns the AWS
         // client that it used. It may also point `backup` to a new bucket, so note the old one
@@ -283,10 +281,9 @@ impl Project {
             local_files.matches(mount).then_some(digests)
         });
 
-        // `adopt_files` has also updated `state.images`, which maps names to images. Suppose that
-        // two versions of a service mount `./site`, so that their images have the same name. If the
-        // older version got this folder's files, the name may now point to those. So put back each
-        // original entry whose image is in the storage.
+        // `state.images` has one entry for `./site`, even if two versions of a service mount it.
+        // `adopt_files` may have overwritten that entry for the sake of the older version. So put
+        // back each original entry whose image is in the storage.
         for (name, image) in original_images.into_iter().flatten() {
             if completeness.get(&image.digest) == Some(&true) {
                 backup.state.images.get_or_insert_default().insert(name, image);

@@ -101,8 +101,10 @@ pub async fn check_folders(
         machines.contains(&node.id.as_str()) && volumes::on(&status, &node.id).next().is_none()
     });
 
-    // Nodes that are not ready are terminated first. If there are enough, the others are safe.
-    if candidates.iter().filter(|node| !node.is(NodeState::Ready)).count() >= surplus {
+    // The leader first terminates nodes that are not ready. If these alone make up the surplus, no
+    // ready node is at risk.
+    let unready_count = candidates.iter().filter(|node| !node.is(NodeState::Ready)).count();
+    if unready_count >= surplus {
         candidates.retain(|node| !node.is(NodeState::Ready));
     }
     for node in candidates {
@@ -123,8 +125,8 @@ fn recoverable_volumes_on<'a>(
     all.map(|volume| format!("the former data {}", volumes::numbered(volume)))
 }
 
-/// Asks the user to confirm that scaling down may delete the backups and the recoverable volumes on
-/// the `leaving` nodes. `yes` is the flag `--yes`.
+/// Asks the user to confirm that scaling down may delete data on the `leaving` nodes: backups, and
+/// removed volumes that could still be recovered. `yes` is the flag `--yes`.
 ///
 /// # Errors
 /// There is something to lose, and the user does not agree.
@@ -140,21 +142,24 @@ pub async fn confirm(
             .map(|backups| format!("{backups} on {}", node.name))
     });
     let at_risk: Vec<String> = at_risk.collect();
+    if at_risk.is_empty() {
+        return Ok(());
+    }
     let is_leaving =
         |backups: &v1::VolumeCopies| leaving.iter().any(|node| node.id == backups.node);
+    // `left_copies` lists the volumes of which only backups are left.
     let loses_last_backup = status.volumes.iter().chain(&status.left_copies).any(|volume| {
+        // `at_ms` is the time of the last backup on a node, or 0 if none has completed.
         let mut completed = volume.copies.iter().filter(|backups| backups.at_ms > 0).peekable();
         completed.peek().is_some() && completed.all(is_leaving)
     });
     // A script cannot answer. It needs `--yes` only if a volume would be left without any backup.
-    if !at_risk.is_empty() && !loses_last_backup && !stdin().is_terminal() {
+    if !loses_last_backup && !stdin().is_terminal() {
         out.say(format!("warning: scaling down may delete {}", at_risk.join(", ")));
         return Ok(());
     }
-    if at_risk.is_empty()
-        || ask(out, yes, &format!("Scaling down may delete {}. Continue?", at_risk.join(", ")))
-            .await?
-    {
+    let question = format!("Scaling down may delete {}. Continue?", at_risk.join(", "));
+    if ask(out, yes, &question).await? {
         return Ok(());
     }
     Err(Failure::negative("the number of nodes was not changed")

@@ -49,14 +49,11 @@ pub async fn scale(
             nodes = project.confirm_rescale(SCALE, requested, status.desired_nodes, yes).await?;
         }
         scale_down::check_folders(project.cluster_client()?, &status, nodes).await?;
-        scale_down::confirm(
-            project.out,
-            yes,
-            &status,
-            &project.backend()?.endangered(&project.context, &status, nodes)?,
-        )
-        .await?;
+        let leaving_with_backups =
+            project.backend()?.endangered(&project.context, &status, nodes)?;
+        scale_down::confirm(project.out, yes, &status, &leaving_with_backups).await?;
     }
+    // Record the script's number, so that the next run can tell whether the user has edited it.
     project.record_scale(requested)?;
     // The name of this step does not contain the number of nodes. If it did, an interrupted step
     // "scale to 3" would stay unfinished in the journal, even after a later step "scale to 2" had
@@ -125,9 +122,8 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     if let Err(error) =
         project.cluster_client()?.write(write_request::Op::Configure(configure)).await
     {
-        // If the cluster has no script yet, its release may not support one. Then clear the
-        // folder's saved script, because `disco upgrade` would send it too, and fail in the same
-        // way.
+        // If the cluster has no script yet, it may be too old for one, and needs `disco upgrade`.
+        // That command sends the saved script too, and would fail likewise. So delete the script.
         if !status.launch.contains_key(SETUP) {
             setup::keep(&project.context, None)?;
         }

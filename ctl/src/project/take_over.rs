@@ -72,14 +72,15 @@ fn decide(consent: &ConsentFlags, id: ClusterId, has_terminal: bool) -> Decision
 /// an invalid placeholder, so that pasting them cannot replace an existing project.
 fn way_to_add_site(context: &Context, free_name: Option<&str>) -> String {
     let name = free_name.unwrap_or("<new-name>");
-    let choice = match free_name {
+    let how_to_choose_name = match free_name {
         Some(_) => "",
         None => {
             ", with a <new-name> that `disco project ls` in the first site's folder does not list"
         }
     };
 
-    // Without `-f`, the override file that is meant for development would reach the server.
+    // A file like `compose.override.yaml` usually has settings for development, and is merged by
+    // default. Naming the main file with `-f` keeps it off the server.
     let has_override = OVERRIDES.iter().any(|file| context.folder.join(file).exists());
     let file_flag = match default_file(&context.folder) {
         Some(file) if has_override => format!(" -f {file}"),
@@ -91,7 +92,7 @@ fn way_to_add_site(context: &Context, free_name: Option<&str>) -> String {
     format!(
         "to add this folder to that cluster as another site, move client.js and cluster.js away, \
          and copy any `public` name to `x-disco` in the Compose file. Then run these \
-         commands{choice}:\n  \
+         commands{how_to_choose_name}:\n  \
          disco --dir FOLDER_OF_FIRST_SITE ca issue - --name {name} | disco connect -\n  \
          disco{file_flag} up -d --project {name}"
     )
