@@ -76,11 +76,7 @@ pub async fn make(
     let pause = volume
         .and_then(volumes::pause)
         .map(|pause| format!("; the last backup paused its services for {pause}"));
-    let node = to
-        .map(|to| node_named(&status, to))
-        .transpose()?
-        .map(|node| node.id.clone())
-        .unwrap_or_default();
+    let node = node_id_or_empty(&status, to)?;
 
     // Accept the loss both before the backup, which may fail, and after it, because this backup may
     // be the first to detect the loss.
@@ -130,12 +126,7 @@ pub async fn make(
             None => {}
         }
 
-        let caveat = caveat_of(volume, completed);
-        let message = format!(
-            "volume {full_name} is backed up to {} ({}){caveat}",
-            keeper_of(completed, status),
-            size(completed.bytes)
-        );
+        let message = backed_up_message(status, &full_name, volume, completed);
         return Ok((reply, message));
     }
 }
@@ -219,6 +210,21 @@ fn completed_backup<'a>(
     Ok(completed)
 }
 
+/// Returns the success message for the `completed` backup.
+fn backed_up_message(
+    status: &v1::Status,
+    full_name: &str,
+    volume: Option<&v1::Volume>,
+    completed: &v1::VolumeCopies,
+) -> String {
+    let caveat = caveat_of(volume, completed);
+    format!(
+        "volume {full_name} is backed up to {} ({}){caveat}",
+        keeper_of(completed, status),
+        size(completed.bytes)
+    )
+}
+
 /// Returns the end of the success message if the `completed` backup is less safe than usual, and
 /// otherwise an empty string.
 fn caveat_of(volume: Option<&v1::Volume>, completed: &v1::VolumeCopies) -> &'static str {
@@ -254,6 +260,13 @@ fn volume_named<'a>(status: &'a v1::Status, full_name: &str) -> Option<&'a v1::V
         .volumes
         .iter()
         .find(|volume| volume.name.trim_end_matches('/') == full_name.trim_end_matches('/'))
+}
+
+/// Returns the id of the named node. Without a name, returns an empty id, which lets the cluster
+/// choose.
+fn node_id_or_empty(status: &v1::Status, name: Option<&str>) -> Result<String, Failure> {
+    let Some(name) = name else { return Ok(String::new()) };
+    Ok(node_named(status, name)?.id.clone())
 }
 
 /// Chooses the backup of `volume` to restore: the one whose id begins with `snapshot`, else the
@@ -471,22 +484,13 @@ pub(super) async fn fill(
     let newest_number = backups.repository.max(volume.number);
     loop {
         let status = watch.next(&mut session.client).await.context(&error_summary)?;
-        let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
-        // While its data arrives, the new volume is listed among the removed volumes, with a
-        // deletion time after its creation time. If the transfer fails, the cluster deletes the
-        // data at once, and the condition below becomes false.
-        if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
+        if is_arriving(status, import) {
             volumes::show_progress(&meter, status, "restoring", &[name]);
             continue;
         }
 
         // The transfer has ended. Check the source repository for an error.
-        let current_volume = status
-            .volumes
-            .iter()
-            .chain(&status.left_copies)
-            .find(|current_volume| current_volume.name == volume.name)
-            .unwrap_or(volume);
+        let current_volume = latest_record(status, volume);
         let source = current_volume.copies.iter().find(|backups| backups.repository == repository);
         let problem =
             source.map(|backups| backups.problem.as_str()).filter(|problem| !problem.is_empty());
@@ -494,14 +498,12 @@ pub(super) async fn fill(
 
         // Volume numbers only increase, so the restored volume has a higher number than the volume
         // that it replaces.
-        if let Some(new_volume) = status.volumes.iter().find(|new_volume| {
-            new_volume.name == name
-                && new_volume.number > newest_number
-                && new_volume.node == node.id
-        }) {
+        let is_new =
+            |it: &&v1::Volume| it.name == name && it.number > newest_number && it.node == node.id;
+        if let Some(new_volume) = status.volumes.iter().find(is_new) {
             let restored_backup = volumes::copies(current_volume)
                 .into_iter()
-                .find(|restored_backup| restored_backup.at_ms == new_volume.restored_ms);
+                .find(|it| it.at_ms == new_volume.restored_ms);
             let restored_backup = restored_backup.as_ref().unwrap_or(&backup);
             if restored_backup.at_ms < backup.at_ms {
                 session.out.say(format!(
@@ -514,12 +516,7 @@ pub(super) async fn fill(
             {
                 return Err(partly_restored(new_volume, node, problem));
             }
-            let backup_age = age(now_ms(), restored_backup.at_ms);
-            let description = restored_backup.describe();
-            let message = format!(
-                "volume {name} is on {} now, with data that is {backup_age} old ({description})",
-                node.name
-            );
+            let message = restored_message(name, node, restored_backup);
             return Ok((reply, message));
         }
 
@@ -601,6 +598,36 @@ fn damaged_backup_hint(volume: &v1::Volume, name: &str, is_exact: bool) -> Strin
         "no older backup could be used instead"
     };
     format!("{fallback_hint}{salvage}")
+}
+
+/// Whether the data of the restore with the id `import` is still being transferred.
+///
+/// Meanwhile, the new volume is listed among the removed volumes, with a deletion time after its
+/// creation time. If the transfer fails, the cluster deletes the data at once.
+fn is_arriving(status: &v1::Status, import: u64) -> bool {
+    let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
+    arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms)
+}
+
+/// Finds the record of `volume` in a newer `status`, even if the volume has been removed. Falls
+/// back to `volume` itself.
+fn latest_record<'a>(status: &'a v1::Status, volume: &'a v1::Volume) -> &'a v1::Volume {
+    status
+        .volumes
+        .iter()
+        .chain(&status.left_copies)
+        .find(|it| it.name == volume.name)
+        .unwrap_or(volume)
+}
+
+/// Returns the success message for a restore of the volume `name` on `node`.
+fn restored_message(name: &str, node: &v1::Node, restored_backup: &ListedBackup<'_>) -> String {
+    let backup_age = age(now_ms(), restored_backup.at_ms);
+    let description = restored_backup.describe();
+    format!(
+        "volume {name} is on {} now, with data that is {backup_age} old ({description})",
+        node.name
+    )
 }
 
 pub fn is_alive(node: &v1::Node) -> bool {

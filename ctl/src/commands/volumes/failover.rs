@@ -68,47 +68,8 @@ pub(in crate::commands) async fn restore(
         return Err(Failure::negative("nothing was changed"));
     }
 
-    let mut reply = v1::WriteReply::default();
-    let mut moved_services: BTreeSet<&String> = BTreeSet::new();
-    let mut failed_services: BTreeSet<&String> = BTreeSet::new();
-    for PlannedRestore { volume, backup, is_exact, target } in restores {
-        let current_status = session.client.status(false).await.context(&error_summary)?;
-        let is_back =
-            current_status.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
-
-        // If the node is back, it has newer data, so restore no further volumes. But a service
-        // needs all its volumes on one node, so finish a service that has begun to move, and skip
-        // one for which a volume has failed.
-        let outcome = if is_back && !volume.used_by.iter().any(|user| moved_services.contains(user))
-        {
-            Err(format!("{name} is back, with newer data"))
-        } else if volume.used_by.iter().any(|user| failed_services.contains(user)) {
-            Err("another volume of its services is not restored".into())
-        } else {
-            let outcome = backup::fill(
-                &mut session,
-                status,
-                volume,
-                (backup, is_exact),
-                &volume.name,
-                target,
-                true,
-            );
-            outcome.await.map_err(|failure| failure.in_one_line())
-        };
-        match outcome {
-            Ok((write_reply, message)) => {
-                session.out.say(message);
-                reply = write_reply;
-                moved_services.extend(&volume.used_by);
-            }
-            Err(reason) => {
-                obstacles.push(format!("volume {} stays on {name}: {reason}", volume.name));
-                failed_services.extend(&volume.used_by);
-            }
-        }
-    }
-
+    let (reply, moved_services) =
+        restore_each(&mut session, status, node, restores, &mut obstacles, &error_summary).await?;
     if !obstacles.is_empty() {
         return Err(Failure::negative(format!("not all volumes of node `{name}` are restored"))
             .because(obstacles.join("; "))
@@ -176,6 +137,60 @@ async fn plan<'a>(
         }
     }
     Ok(Plan { restores, obstacles })
+}
+
+/// Performs the `restores` of the volumes of the lost `node`, and adds a message to `obstacles` for
+/// each volume that stays there. Returns the last reply, and the services whose volumes have moved.
+async fn restore_each<'a>(
+    session: &mut ClusterSession,
+    status: &v1::Status,
+    node: &v1::Node,
+    restores: Vec<PlannedRestore<'a>>,
+    obstacles: &mut Vec<String>,
+    error_summary: &str,
+) -> Result<(v1::WriteReply, BTreeSet<&'a String>), Failure> {
+    let name = &node.name;
+    let mut reply = v1::WriteReply::default();
+    let mut moved_services: BTreeSet<&String> = BTreeSet::new();
+    let mut failed_services: BTreeSet<&String> = BTreeSet::new();
+    for PlannedRestore { volume, backup, is_exact, target } in restores {
+        let current_status = session.client.status(false).await.context(error_summary)?;
+        let is_back =
+            current_status.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
+
+        // If the node is back, it has newer data, so restore no further volumes. But a service
+        // needs all its volumes on one node, so finish a service that has begun to move, and skip
+        // one for which a volume has failed.
+        let outcome = if is_back && !volume.used_by.iter().any(|user| moved_services.contains(user))
+        {
+            Err(format!("{name} is back, with newer data"))
+        } else if volume.used_by.iter().any(|user| failed_services.contains(user)) {
+            Err("another volume of its services is not restored".into())
+        } else {
+            let outcome = backup::fill(
+                session,
+                status,
+                volume,
+                (backup, is_exact),
+                &volume.name,
+                target,
+                true,
+            );
+            outcome.await.map_err(|failure| failure.in_one_line())
+        };
+        match outcome {
+            Ok((write_reply, message)) => {
+                session.out.say(message);
+                reply = write_reply;
+                moved_services.extend(&volume.used_by);
+            }
+            Err(reason) => {
+                obstacles.push(format!("volume {} stays on {name}: {reason}", volume.name));
+                failed_services.extend(&volume.used_by);
+            }
+        }
+    }
+    Ok((reply, moved_services))
 }
 
 /// Prints which backup will be restored where, with any warnings.

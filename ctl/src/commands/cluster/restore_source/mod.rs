@@ -23,7 +23,7 @@ use access::{OpenLocation, SET_KEY};
 use clusters::{BackupFile, Clusters};
 use disco_core::logic::state::{ClusterBackup, FoundRepositories, LocationReport, NewerContent};
 use disco_model::{
-    base::{codec::fingerprint, limits::BACKUP_BYTES_MAX},
+    base::{codec::fingerprint, ids::ClusterId, limits::BACKUP_BYTES_MAX},
     projects::secret::SecretName,
     volumes::backup_options::BackupDestination,
 };
@@ -69,11 +69,7 @@ pub async fn find(context: &Context, out: Out, args: &RestoreArgs) -> Result<Sou
         locations = access::open(context, out, &address, None).await?;
         passphrase = ask_passphrase(out, args).await?;
         stored_backups = clusters::read(&locations, &passphrase, new_cluster, at_ms);
-        let folders = locations.iter().flat_map(|location| &location.clusters);
-        for id in folders.filter(|id| Some(**id) != new_cluster && !stored_backups.contains_key(id))
-        {
-            out.say(format!("warning: cluster {id} has a folder there, but no cluster backup"));
-        }
+        warn_of_missing_backups(out, &locations, &stored_backups, new_cluster);
         let selector = args.cluster.clone().or(cluster_in_path.map(|id| id.to_string()));
         clusters::choose(out, &mut stored_backups, selector.as_deref(), at_ms.is_some())?
     };
@@ -181,6 +177,20 @@ fn resume_earlier_choice(
         );
     }
     earlier_choice
+}
+
+/// Warns of each cluster that has a folder in the `locations`, but is not among the
+/// `stored_backups`. `new_cluster`, which an interrupted restore has created, is exempt.
+fn warn_of_missing_backups(
+    out: Out,
+    locations: &[OpenLocation],
+    stored_backups: &Clusters,
+    new_cluster: Option<ClusterId>,
+) {
+    let folders = locations.iter().flat_map(|location| &location.clusters);
+    for id in folders.filter(|id| Some(**id) != new_cluster && !stored_backups.contains_key(id)) {
+        out.say(format!("warning: cluster {id} has a folder there, but no cluster backup"));
+    }
 }
 
 /// Returns the names of the volumes whose data would be restored from `location`.
