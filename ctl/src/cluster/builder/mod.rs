@@ -3,18 +3,19 @@
 //! A `BuildRecipe` describes the build of one image. Its `bases` are the builds of other services
 //! whose images its Dockerfile uses, as in `FROM`.
 
+mod access;
+mod buildah_cache;
 pub mod used_images;
 
 use crate::{
     folder::{
-        guard::outside,
         modules::{BuildFlags, Draft},
         private_files::reaches_image,
         sources::{Listings, Sources, copied_paths},
     },
     terminal::{message::Failure, out::Out, text::plain},
 };
-use disco_compose::{dockerfile_syntax::Dockerfile, images_of_dockerfile, steps_of_dockerfile};
+use disco_compose::{images_of_dockerfile, steps_of_dockerfile};
 use disco_os::digest::{Digest, Hasher, digest_of};
 use disco_pki::random_bytes;
 use disco_spec::{BuildSpec, BuildValue};
@@ -306,109 +307,6 @@ impl<'a> BuildRecipe<'a> {
         main.into_iter().chain(named.map(|(name, _)| Some(name.as_str())))
     }
 
-    /// Checks every path that the build reads. Returns a list, for display, of what the build uses
-    /// from outside the project folder.
-    ///
-    /// # Errors
-    /// A path leads to a cluster's keys, or the build uses an outside resource that the modules do
-    /// not name. The build options come from the leader, which must not be able to request
-    /// arbitrary local data.
-    pub fn check(&self) -> Result<Vec<String>, Failure> {
-        let outside_uses = self.outside_uses()?;
-        let uses_of_bases =
-            self.bases.iter().map(Self::check).collect::<Result<Vec<_>, _>>()?.concat();
-
-        // Only a base image has a `tag`. Its options come from this folder and not from the leader,
-        // so they can be trusted.
-        let is_base_image = self.tag.is_some();
-        for (as_written, description) in &outside_uses {
-            let mention = as_written.trim_start_matches("./");
-            let is_mentioned = self.draft.modules.texts.values().any(|text| text.contains(mention));
-            if !is_base_image && !is_mentioned {
-                return Err(self
-                    .build_failure()
-                    .because(format!(
-                        "the build would get {description}, but the modules do not name it"
-                    ))
-                    .hint(format!("write \"{as_written}\" in cluster.js as one string")));
-            }
-        }
-        let descriptions = outside_uses.into_iter().map(|(_, description)| description);
-        Ok(descriptions.chain(uses_of_bases).collect())
-    }
-
-    /// Lists what the build uses from outside the project folder. Each pair has the text by which
-    /// the build's options request the resource, and a description for the user.
-    fn outside_uses(&self) -> Result<Vec<(&str, String)>, Failure> {
-        let build = &self.build;
-        let mut outside_uses = Vec::new();
-        let mut paths = Vec::new();
-        for location in [&build.context].into_iter().chain(build.contexts.values()) {
-            match location.strip_prefix("oci-layout://") {
-                None if BuildSpec::is_address(location) => {
-                    outside_uses.push((location.as_str(), location.clone()))
-                }
-                layout => {
-                    paths.push((location.as_str(), self.folder.join(layout.unwrap_or(location))))
-                }
-            }
-        }
-
-        // A Dockerfile inside the context is covered by the check of the context, unless its own
-        // path is refused or missing.
-        let is_inside = |path: &PathBuf| {
-            self.context().is_some_and(|folder| matches!(outside(&folder, path), Ok(None)))
-        };
-        let needs_check = |path: &PathBuf| !is_inside(path) || outside(self.folder, path).is_err();
-        paths.extend(
-            self.dockerfile()
-                .filter(needs_check)
-                .map(|path| (build.dockerfile.as_deref().unwrap_or_default(), path)),
-        );
-        for value in build.args.values().chain(build.secrets.values()) {
-            match value {
-                BuildValue::File(path) => paths.push((path, self.folder.join(path))),
-                BuildValue::Variable(name)
-                    if !self.draft.modules.build_values.contains_key(name) =>
-                {
-                    outside_uses.push((name, format!("the variable {name}")));
-                }
-                _ => {}
-            }
-        }
-        for agent in &build.ssh {
-            match agent.split_once('=') {
-                Some((_, files)) => {
-                    paths.extend(files.split(',').map(|path| (path, self.folder.join(path))))
-                }
-                None => outside_uses.push(("ssh", "your SSH agent".into())),
-            }
-        }
-        outside_uses.extend(
-            build
-                .network
-                .iter()
-                .filter(|network| *network == "host")
-                .map(|_| ("network", "this machine's network".into())),
-        );
-
-        // Keep the paths that resolve to a location outside the project folder.
-        for (as_written, path) in paths {
-            match outside(self.folder, &path) {
-                Ok(resolved) => outside_uses
-                    .extend(resolved.map(|resolved| (as_written, resolved.display().to_string()))),
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => {
-                    return Err(self
-                        .build_failure()
-                        .because(format!("{}: {error}", path.display())));
-                }
-            }
-        }
-
-        Ok(outside_uses)
-    }
-
     /// Whether the build, or that of a base, pulls images, reads a remote context or ignores the
     /// cache. Unchanged local files then say nothing about the result.
     pub fn has_remote_inputs(&self) -> bool {
@@ -695,56 +593,6 @@ impl<'a> BuildRecipe<'a> {
 
     pub fn build_failure(&self) -> Failure {
         Failure::negative(format!("cannot build the image {}", self.name))
-    }
-
-    /// Whether the layer cache of Buildah and Podman could wrongly reuse a step of this Dockerfile.
-    /// That cache identifies a step by its text before variables are expanded, and misses changes
-    /// in some mounted files. Returns true if the Dockerfile cannot be read.
-    ///
-    /// Builds on a node do not need this: there, the Dockerfile is rewritten to get correct cache
-    /// keys.
-    fn misleads_buildah(&self) -> bool {
-        let Some(text) = self.dockerfile_text() else {
-            return true;
-        };
-        let steps = Dockerfile::parse(&text).instructions;
-
-        // Look for a variable in a step after an ARG. RUN is safe, because its cache key includes
-        // the values of the arguments.
-        let in_stages = steps.iter().skip_while(|step| step.verb != "FROM");
-        let expands_arguments = in_stages.skip_while(|step| step.verb != "ARG").any(|step| {
-            step.to_string().contains('$') && !matches!(step.verb.as_str(), "RUN" | "FROM")
-        });
-
-        // ONBUILD steps may expand variables too, and those of a base image are not visible here.
-        // A build argument that the Dockerfile never mentions may be meant for such a step.
-        let is_mentioned = |name: &String| steps.iter().any(|step| step.operands.contains(name));
-        let may_run_onbuild_steps = steps.iter().any(|step| step.verb == "ONBUILD")
-            || !self.build.args.keys().all(is_mentioned);
-
-        let flags = steps.iter().flat_map(|step| &step.flags);
-        let mut mounts = flags.filter_map(|flag| flag.strip_prefix("--mount="));
-        expands_arguments
-            || may_run_onbuild_steps
-            || mounts.any(|options| self.cache_may_miss_mounted_changes(options))
-    }
-
-    /// Whether Buildah's cache may fail to notice changed files behind a `--mount` with these
-    /// `options`. The cache is reliable only for a mount with an explicit type, whose source is a
-    /// plain path in the local build context.
-    fn cache_may_miss_mounted_changes(&self, options: &str) -> bool {
-        if !options.contains("type=") || options.contains("from=") {
-            return true;
-        }
-        let source = options.split(',').find_map(|option| {
-            option.strip_prefix("source=").or_else(|| option.strip_prefix("src="))
-        });
-        let Some(source) = source else { return false };
-        if source.contains('$') {
-            return true;
-        }
-        let Some(context_folder) = self.context() else { return true };
-        context_folder.join(source.trim_matches(['/', '"'])).is_symlink()
     }
 
     fn needs_buildkit(&self) -> bool {

@@ -586,7 +586,7 @@ fn a_slow_node_gets_more_time_and_no_advice_to_restore() {
     let mut client = Client::through_socket(path, &spawner);
     smol::block_on(executor.run(async {
         // Nothing serves the socket yet.
-        client.set_time_limits(TimeLimits::both(short + PAUSE_FIRST));
+        client.set_time_limits(TimeLimits::both(short + retry::PAUSE_FIRST));
         let failure = client.write(scale()).await.unwrap_err().failure("cannot scale");
         assert_eq!(failure.remedy(), Some(OVERLOADED_HINT));
         assert!(client.is_overloaded());

@@ -1,0 +1,244 @@
+//! Repeats a request at each of the cluster's addresses, until a manager answers or the time is up.
+
+use super::{
+    ATTEMPT_TIMEOUT, CallError, Client, ConnectionHint, Key, is_not_a_manager, slow_nodes, tunnels,
+};
+use crate::terminal::message::ErrorCode;
+use proto::{
+    Channel, TransportError, v1::disco_client::DiscoClient, wire::refusal::code_of, with_timeout,
+};
+use std::{
+    collections::BTreeSet,
+    future::Future,
+    time::{Duration, Instant},
+};
+use tonic::{Response, Status};
+
+pub(super) const PAUSE_FIRST: Duration = Duration::from_millis(50);
+/// Maximum pause between two attempts. It is kept short, because the client is usually waiting for
+/// an election, and a request is cheap.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+impl Client {
+    /// Runs `attempt` at each known address in rounds, until a node answers or the client's time
+    /// limit expires. Before giving up, it also tries an SSH tunnel, the seeds (addresses at which
+    /// to look for unknown managers), and more time for slow nodes.
+    pub(super) async fn try_each_node<T, F>(
+        &mut self,
+        attempt_timeout: Duration,
+        may_retry: fn(&Status) -> bool,
+        attempt: impl Fn(DiscoClient<Channel>) -> F,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        if self.ssh.as_ref().is_some_and(|ssh| ssh.expects_tunnel) {
+            self.turn_to_ssh(Instant::now()).await;
+        }
+        let mut state = RetryState::new();
+        let mut pause = PAUSE_FIRST;
+        self.last_failure_hint = None;
+        loop {
+            let round_began = Instant::now();
+            let count = self.endpoints.len();
+            let mut round = Round::new(count);
+            for offset in 0..count {
+                let index = (self.preferred_endpoint + offset) % count;
+                let limit = self.attempt_limit(index, attempt_timeout, state.started);
+                let began = Instant::now();
+                let mut answer =
+                    with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
+                // The certificate of an older manager does not state its role; see `compat.rs`.
+                if let Some(Err(status)) = &answer
+                    && is_not_a_manager(status)
+                    && let Some(grpc) =
+                        self.reach_older(&self.endpoints[index].address, limit).await
+                {
+                    answer = with_timeout(limit, attempt(grpc.clone())).await;
+                    self.endpoints[index].grpc = grpc;
+                }
+                if began.elapsed() >= slow_nodes::TIMED_OUT_AFTER {
+                    state.timed_out.insert(index);
+                }
+
+                let address = &self.endpoints[index].address;
+                match answer {
+                    Some(Ok(response)) => {
+                        tunnels::note_answer(address);
+                        self.preferred_endpoint = index;
+                        return Ok(response.into_inner());
+                    }
+                    Some(Err(status)) if !may_retry(&status) => {
+                        self.preferred_endpoint = index;
+                        return Err(refused(&status));
+                    }
+                    Some(Err(status)) => {
+                        state.has_quick_reply |= TransportError::of(&status).is_none()
+                            && began.elapsed() < slow_nodes::TIMED_OUT_AFTER;
+                        self.record_failure(&mut round, address, &status);
+                    }
+                    // Do not repeat a slow request, because the node may have carried it out.
+                    None if attempt_timeout > ATTEMPT_TIMEOUT => {
+                        return Err(outcome_unknown(address, limit));
+                    }
+                    None => {
+                        round.has_reached_node = true;
+                        round.failures.push((address.clone(), "no answer in time".to_owned()));
+                    }
+                }
+            }
+
+            // Try SSH only if no node has replied quickly. A node that replies, for example during
+            // an election, only needs time.
+            if !state.has_quick_reply && self.turn_to_ssh(round_began).await {
+                state.started = Instant::now();
+                state.timed_out.clear();
+            } else if count == 0 || state.started.elapsed() + pause > self.time_limit_after(&round)
+            {
+                self.try_last_resorts(&mut state, round).await?;
+                state.started = Instant::now();
+            } else {
+                async_io::Timer::after(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+            }
+        }
+    }
+
+    /// Returns how long a request may keep retrying, given how its last `round` went.
+    fn time_limit_after(&self, round: &Round) -> Duration {
+        if round.has_reached_node {
+            self.time_limits.if_reachable
+        } else {
+            self.time_limits.if_unreachable
+        }
+    }
+
+    /// Records in `round` that the attempt at `address` has failed with a temporary error.
+    fn record_failure(&self, round: &mut Round, address: &str, status: &Status) {
+        let unsent = TransportError::of(status).filter(|error| error.is_unsent);
+        // If the only address is a worker's socket, do not wait long: the worker is unlikely to
+        // become a manager soon. If there are several addresses, another may belong to a manager.
+        let is_worker = matches!(self.key, Key::Socket) && code_of(status) == "not_a_manager";
+        let hint = match ConnectionHint::of(status) {
+            ConnectionHint::Certificate if self.has_expired() => ConnectionHint::Expired,
+            hint => hint,
+        };
+        round.has_reached_node |= unsent.is_none() && !is_worker && hint != ConnectionHint::Expired;
+        round.remedy = round.remedy.max(hint);
+
+        let mut reason = unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
+        if is_not_a_manager(status) {
+            reason = self.with_way_out(reason);
+        }
+        round.failures.push((address.to_owned(), reason));
+    }
+
+    /// Looks for a reason to keep trying after a request's time limit has expired: seed addresses,
+    /// or slow nodes that deserve more time. If there is none, returns the request's final error.
+    async fn try_last_resorts(
+        &mut self,
+        state: &mut RetryState,
+        round: Round,
+    ) -> Result<(), CallError> {
+        let Round { mut failures, mut remedy, .. } = round;
+        let suspects = std::mem::take(&mut state.timed_out);
+        let slow = if state.has_quick_reply {
+            Vec::new()
+        } else {
+            Box::pin(self.slow_among(&suspects)).await
+        };
+        if !state.has_asked_seeds {
+            state.has_asked_seeds = true;
+            if self.turn_to_seeds(remedy).await {
+                return Ok(());
+            }
+        }
+        if self.give_more_time(&slow) {
+            return Ok(());
+        }
+
+        if !slow.is_empty() {
+            remedy = ConnectionHint::Overloaded;
+        }
+        for (address, reason) in &mut failures {
+            if let Some((failure, ssh_remedy)) = tunnels::failure(address) {
+                *reason = format!("{reason}; through SSH: {failure}");
+                remedy = remedy.max(ssh_remedy.unwrap_or(remedy));
+            }
+        }
+        self.last_failure_hint = Some(remedy);
+        Err(self.unanswered(failures, remedy))
+    }
+
+    /// Returns the timeout for one attempt at endpoint `index`, in a request that began at
+    /// `started`. Usually this is `attempt_timeout`, cut to the time that the request has left. A
+    /// node that has proved slow gets more.
+    fn attempt_limit(&self, index: usize, attempt_timeout: Duration, started: Instant) -> Duration {
+        if let Some(slow_timeout) = self.endpoints[index].raised_timeout {
+            return attempt_timeout.max(slow_timeout);
+        }
+
+        // Do not cut the timeout of a long request, nor if a slow node may have used up the time.
+        if attempt_timeout > ATTEMPT_TIMEOUT
+            || self.endpoints.iter().any(|endpoint| endpoint.raised_timeout.is_some())
+        {
+            return attempt_timeout;
+        }
+        attempt_timeout
+            .min(self.time_limits.if_reachable.saturating_sub(started.elapsed()).max(PAUSE_FIRST))
+    }
+}
+
+/// What a request has found out in all its rounds of attempts so far.
+struct RetryState {
+    /// When the request's time limit began. It begins anew when the client finds another route.
+    started: Instant,
+    /// The indexes of the endpoints whose attempts took suspiciously long.
+    timed_out: BTreeSet<usize>,
+    /// Whether a node has promptly replied with a temporary error, such as "no leader".
+    has_quick_reply: bool,
+    has_asked_seeds: bool,
+}
+
+impl RetryState {
+    fn new() -> RetryState {
+        RetryState {
+            started: Instant::now(),
+            timed_out: BTreeSet::new(),
+            has_quick_reply: false,
+            has_asked_seeds: false,
+        }
+    }
+}
+
+/// The failures of one round, in which each address gets one attempt.
+struct Round {
+    /// Each address with the reason for its failure.
+    failures: Vec<(String, String)>,
+    /// Whether a node seems to be there, so that waiting may help.
+    has_reached_node: bool,
+    remedy: ConnectionHint,
+}
+
+impl Round {
+    fn new(address_count: usize) -> Round {
+        let failures = Vec::with_capacity(address_count);
+        Round { failures, has_reached_node: false, remedy: ConnectionHint::Start }
+    }
+}
+
+fn refused(status: &Status) -> CallError {
+    let why = status.message().to_owned();
+    CallError::Refused { code: status.code(), why, coded: ErrorCode::of(status) }
+}
+
+/// Returns the error for a slow request that the node at `address` has not answered in time.
+fn outcome_unknown(address: &str, timeout: Duration) -> CallError {
+    let reason = format!(
+        "no answer within {} s; it is unknown whether the request was carried out",
+        timeout.as_secs()
+    );
+    // The node has answered pings all that time, so it is running but overloaded.
+    let remedy = ConnectionHint::Overloaded;
+    CallError::Unanswered { tried: vec![(address.to_owned(), reason)], remedy }
+}
