@@ -26,7 +26,13 @@ use disco_model::{
     volumes::local_files::{FileList, LocalPathContent, volume_name},
 };
 use proto::v1;
-use std::{fs, io::ErrorKind, net::SocketAddr, path::Path, sync::Arc};
+use std::{
+    fs,
+    io::ErrorKind,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 /// If it is set, nodes on this machine get copies too, like those of a server.
 const UPLOAD_VARIABLE: &str = "DISCO_UPLOAD";
@@ -78,9 +84,8 @@ impl LocalFiles {
         let sent = sent_paths(context);
         check_are_mounted(&sent, planned)?;
 
-        for v1::WantedFiles { path, written: is_writable, has_volume } in
-            planned.local_files.iter().cloned()
-        {
+        for requested in &planned.local_files {
+            let v1::WantedFiles { path, written: is_writable, has_volume } = requested.clone();
             let declared_in = modules.mounts.get(&path).map_or(ENTRY, String::as_str);
             let is_outside_project = path.starts_with("./..");
 
@@ -100,8 +105,6 @@ impl LocalFiles {
             }
 
             // Pack the path. Leave out what a local run wrote, unless the user asked to send it.
-            let folder = context.folder.clone();
-            let name = path.clone();
             let mut copies = Vec::new();
             if let Some(local_run) = &local_run
                 && !sent.iter().any(|sent| contains(sent, &path))
@@ -112,66 +115,21 @@ impl LocalFiles {
                 }
             }
             let is_unsent = matches!(unsent.last(), Some(PlannedChange::FilesUnsent { path: it, .. }) if *it == path);
-            let pack = move || PackedFiles::with_copies(&folder, &name, &copies);
-
-            // Handle the paths that are missing or cannot be packed.
-            let packed = match smol::unblock(pack).await {
-                Ok(None) if is_unsent && (!is_writable || is_named_like_a_file(&path)) => {
-                    let what = format!("a local run has created {path}, so it is not sent");
-                    return Err(Failure::negative(what).hint(format!("add `--send-files {path}`")));
-                }
-
-                // The folder may hold large or unreadable files from a trial on this machine. That
-                // is no error, because the service already has its data in a volume.
-                Err(failure)
-                    if is_writable
-                        && has_volume
-                        && resolve_in_project(&context.folder, &path)?.is_dir() =>
-                {
-                    out.say(format!(
-                        "warning: changes in {path} do not reach its volume: {}",
-                        failure.in_one_line()
-                    ));
-                    list.contents.insert(path, LocalPathContent::Folder(None));
-                    continue;
-                }
-                // A missing read-only folder is mounted as an empty one, as with Docker.
-                Ok(None)
-                    if !is_writable
-                        && !is_named_like_a_file(&path)
-                        && modules.mounts.contains_key(&path) =>
-                {
-                    out.say(format!(
-                        "warning: {}: {path} does not exist, so the container gets an empty folder",
-                        modules.mounts[&path]
-                    ));
-                    Some(PackedFiles::empty(&path)?)
-                }
-                packed => packed?,
+            let declared_in = modules.mounts.get(&path).map(String::as_str);
+            let Some(packed) =
+                pack_path(context, out, requested, copies, is_unsent, declared_in).await?
+            else {
+                list.contents.insert(path, LocalPathContent::Folder(None));
+                continue;
             };
+            warn_of_contents(out, &path, &packed);
 
             // Describe the path for the cluster. `Folder(None)` is a folder with nothing to upload.
-            let content = match packed {
-                None if is_writable && !is_named_like_a_file(&path) => {
-                    if !has_volume && !is_unsent {
-                        out.say(format!(
-                            "{path} does not exist, so the volume for it begins empty"
-                        ));
-                    }
-                    LocalPathContent::Folder(None)
-                }
-                None => return Err(missing(&path, is_writable, declared_in)),
-                Some(packed) => {
-                    warn_of_contents(out, &path, &packed);
-
-                    let content = content_of(&packed, is_writable && has_volume);
-                    if content != LocalPathContent::Folder(None) {
-                        list.fingerprints.insert(path.clone(), packed.fingerprint);
-                        archives.push((path.clone(), Arc::new(packed)));
-                    }
-                    content
-                }
-            };
+            let content = content_of(&packed, is_writable && has_volume);
+            if content != LocalPathContent::Folder(None) {
+                list.fingerprints.insert(path.clone(), packed.fingerprint);
+                archives.push((path.clone(), Arc::new(packed)));
+            }
             list.contents.insert(path, content);
         }
 
@@ -250,6 +208,60 @@ fn check_are_mounted(sent: &[String], planned: &v1::PlanReply) -> Result<(), Fai
 pub fn as_mounted(typed: &str) -> String {
     let parts = typed.split('/').filter(|part| !["", "."].contains(part));
     format!("./{}", Vec::from_iter(parts).join("/"))
+}
+
+/// Packs one mounted path, reading the saved `copies` in place of the paths that they stand for.
+/// Returns `None` for a writable folder that has nothing to upload.
+///
+/// `is_unsent` says that files written by a local run are left out. `declared_in` is the Compose
+/// file that declares the mount, if any.
+async fn pack_path(
+    context: &Context,
+    out: Out,
+    requested: &v1::WantedFiles,
+    copies: Vec<(PathBuf, PathBuf)>,
+    is_unsent: bool,
+    declared_in: Option<&str>,
+) -> Result<Option<PackedFiles>, Failure> {
+    let &v1::WantedFiles { ref path, written: is_writable, has_volume } = requested;
+    let (folder, name) = (context.folder.clone(), path.clone());
+    match smol::unblock(move || PackedFiles::with_copies(&folder, &name, &copies)).await {
+        Ok(Some(packed)) => return Ok(Some(packed)),
+        Ok(None) => {}
+        // The folder may hold large or unreadable files from a trial on this machine. That is no
+        // error, because the service already has its data in a volume.
+        Err(failure)
+            if is_writable && has_volume && resolve_in_project(&context.folder, path)?.is_dir() =>
+        {
+            out.say(format!(
+                "warning: changes in {path} do not reach its volume: {}",
+                failure.in_one_line()
+            ));
+            return Ok(None);
+        }
+        Err(failure) => return Err(failure),
+    }
+
+    // The path is missing. A writable folder becomes an empty volume.
+    let is_folder = !is_named_like_a_file(path);
+    if is_writable && is_folder {
+        if !has_volume && !is_unsent {
+            out.say(format!("{path} does not exist, so the volume for it begins empty"));
+        }
+        return Ok(None);
+    }
+    if is_unsent {
+        let what = format!("a local run has created {path}, so it is not sent");
+        return Err(Failure::negative(what).hint(format!("add `--send-files {path}`")));
+    }
+    // A read-only folder is mounted as an empty one, as with Docker.
+    if is_folder && let Some(file) = declared_in {
+        out.say(format!(
+            "warning: {file}: {path} does not exist, so the container gets an empty folder"
+        ));
+        return PackedFiles::empty(path).map(Some);
+    }
+    Err(missing(path, is_writable, declared_in.unwrap_or(ENTRY)))
 }
 
 /// Returns the error for a `path` like `./../data`, which the file `declared_in` mounts.

@@ -189,13 +189,17 @@ pub async fn send_changed(
     }
     let listings = listings(context);
     let sources = LocalImageSource::all(context, out, draft, &listings, plan)?;
-    let mut records: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
+    let records = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
-    let mut lookup = ImageLookup::default();
+    let has_mixed_architectures = on_nodes.as_ref().is_some_and(|planned| {
+        planned.node_architectures.iter().any(|entry| *entry != plan.architecture)
+    });
+    let mut uploads =
+        Uploads { records, lookup: ImageLookup::default(), has_mixed_architectures, out };
 
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full_name = project.image_name(name);
-        let previous_records = records.clone();
+        let previous_records = uploads.records.clone();
 
         // The record of the last upload counts only if the cluster still has that very image.
         let last = previous_records
@@ -203,22 +207,13 @@ pub async fn send_changed(
             .filter(|last| pushed.get(&full_name) == Some(&last.digest));
         let has_same_images = match (&source, last) {
             (LocalImageSource::Built(recipe), Some(last)) if policy != BuildPolicy::Never => {
-                last.has_images_of(recipe, &mut lookup, out).await == Some(true)
+                last.has_images_of(recipe, &mut uploads.lookup, out).await == Some(true)
             }
             _ => false,
         };
-        let record_with_source = |id: &str| last.filter(|last| last.source == id).cloned();
         let record = match source {
             LocalImageSource::Archive(path) => {
-                let id = archive_id(&path).map_err(|error| unreadable(&path, &error))?;
-                match record_with_source(&id) {
-                    Some(unchanged) => unchanged,
-                    None => Sent {
-                        digest: send_file(client, out, &full_name, &path).await?,
-                        source: id,
-                        ..Sent::default()
-                    },
-                }
+                send_archive_if_changed(client, out, &full_name, &path, last).await?
             }
             LocalImageSource::Built(_) if policy == BuildPolicy::Never => {
                 if pushed.contains_key(&full_name) {
@@ -236,43 +231,9 @@ pub async fn send_changed(
                 .await?
             {
                 BuildSite::Here(builder) => {
-                    recipe.hide_keys(out)?;
-                    // After a change of a base image, no hint may say that the build is needless.
-                    let comparable = if has_same_images { last } else { None };
-                    let new_record = Sent::before_build(&recipe, comparable, out);
-                    let images_before = lookup.current_ids(&recipe, builder, out).await;
-                    let images = build_here(client, &full_name, &recipe, builder, last).await?;
-                    let used = lookup.after_build(&recipe, builder, &images_before, out).await;
-                    for entry in records.values_mut().filter_map(|it| it.used_images.as_mut()) {
-                        entry.follow_bases(&images_before, &used);
-                    }
-
-                    let is_from_layout = images.iter().any(|image| image.layout.is_some());
-                    let ids: String = images.iter().map(|image| image.id.as_str()).collect();
-                    let has_mixed_architectures = on_nodes.as_ref().is_some_and(|planned| {
-                        planned.node_architectures.iter().any(|entry| *entry != plan.architecture)
-                    });
-
-                    // Upload only if the build has produced other image ids than last time.
-                    let mut digest =
-                        record_with_source(&ids).map(|it| it.digest).unwrap_or_default();
-                    if digest.is_empty() {
-                        digest = send_all_built(
-                            client,
-                            out,
-                            &full_name,
-                            &images,
-                            has_mixed_architectures,
-                        )
-                        .await?;
-                    }
-                    Sent {
-                        digest,
-                        source: ids,
-                        is_from_layout,
-                        used_images: Some(used),
-                        ..new_record
-                    }
+                    uploads
+                        .build_and_send(client, &full_name, &recipe, builder, last, has_same_images)
+                        .await?
                 }
                 BuildSite::Nodes(planned) => {
                     // A build on a node needs no question if `cluster.builds()` allows it, or if
@@ -295,26 +256,16 @@ pub async fn send_changed(
         };
 
         if pushed.get(&full_name) != Some(&record.digest) {
-            out.say(format!(
-                "{} image {}",
-                if record.is_from_node() { "built" } else { "sent" },
-                plain(name)
-            ));
+            let verb = if record.is_from_node() { "built" } else { "sent" };
+            out.say(format!("{verb} image {}", plain(name)));
             is_any_new = true;
         }
 
         // Save the records after each image, so that a later failure does not make the next apply
         // send this image again.
-        records.insert(full_name, record);
-        if records != previous_records && context.socket.is_none() {
-            records.retain(|name, _| {
-                pushed.contains_key(name)
-                    || plan
-                        .local_images
-                        .iter()
-                        .any(|local_name| project.image_name(local_name) == *name)
-            });
-            context.write_json(SENT, &records)?;
+        uploads.records.insert(full_name, record);
+        if uploads.records != previous_records && context.socket.is_none() {
+            uploads.save(context, project, plan, &pushed)?;
         }
     }
     Ok(Outcome { is_any_new, ..Outcome::default() })
@@ -680,6 +631,89 @@ async fn send_file(
         .await
         .and_then(|archive| archive.ok_or_else(|| io::Error::other("it is empty")));
     Ok(archive.map_err(|error| unreadable(path, &error))?.send(client, out, name).await?.digest)
+}
+
+/// What one apply keeps track of while it sends its images.
+struct Uploads {
+    /// The record of each image's last upload, by the image's full name.
+    records: BTreeMap<String, Sent>,
+    lookup: ImageLookup,
+    /// Whether the cluster has nodes with different CPU architectures.
+    has_mixed_architectures: bool,
+    out: Out,
+}
+
+impl Uploads {
+    /// Builds `recipe` on this machine, and pushes the result as `name` if it has changed. Returns
+    /// the image's new record.
+    ///
+    /// `last` is the previous record. `has_same_bases` says that the images which the Dockerfile
+    /// uses have not changed since then.
+    async fn build_and_send(
+        &mut self,
+        client: &mut Client,
+        name: &str,
+        recipe: &BuildRecipe<'_>,
+        builder: Builder,
+        last: Option<&Sent>,
+        has_same_bases: bool,
+    ) -> Result<Sent, Failure> {
+        let out = self.out;
+        recipe.hide_keys(out)?;
+        // After a change of a base image, no hint may say that the build is needless.
+        let comparable = if has_same_bases { last } else { None };
+        let new_record = Sent::before_build(recipe, comparable, out);
+        let images_before = self.lookup.current_ids(recipe, builder, out).await;
+        let images = build_here(client, name, recipe, builder, last).await?;
+        let used = self.lookup.after_build(recipe, builder, &images_before, out).await;
+        for entry in self.records.values_mut().filter_map(|it| it.used_images.as_mut()) {
+            entry.follow_bases(&images_before, &used);
+        }
+
+        // Upload only if the build has produced other image ids than last time.
+        let ids: String = images.iter().map(|image| image.id.as_str()).collect();
+        let digest = match last {
+            Some(last) if last.source == ids && !last.digest.is_empty() => last.digest.clone(),
+            _ => send_all_built(client, out, name, &images, self.has_mixed_architectures).await?,
+        };
+        let is_from_layout = images.iter().any(|image| image.layout.is_some());
+        Ok(Sent { digest, source: ids, is_from_layout, used_images: Some(used), ..new_record })
+    }
+
+    /// Writes the records to the project folder. Drops those of images that are neither in the
+    /// cluster (`pushed`) nor in the `plan`.
+    fn save(
+        &mut self,
+        context: &Context,
+        project: &ProjectName,
+        plan: &v1::PlanReply,
+        pushed: &BTreeMap<String, String>,
+    ) -> Result<(), Failure> {
+        let is_planned = |name: &str| {
+            plan.local_images.iter().any(|local_name| project.image_name(local_name) == name)
+        };
+        self.records.retain(|name, _| pushed.contains_key(name) || is_planned(name));
+        context.write_json(SENT, &self.records)
+    }
+}
+
+/// Pushes the archive at `path` as the image `name`, unless the `last` record shows that it has
+/// been sent already. Returns the image's record.
+async fn send_archive_if_changed(
+    client: &mut Client,
+    out: Out,
+    name: &str,
+    path: &Path,
+    last: Option<&Sent>,
+) -> Result<Sent, Failure> {
+    let id = archive_id(path).map_err(|error| unreadable(path, &error))?;
+    if let Some(last) = last
+        && last.source == id
+    {
+        return Ok(last.clone());
+    }
+    let digest = send_file(client, out, name, path).await?;
+    Ok(Sent { digest, source: id, ..Sent::default() })
 }
 
 /// Builds `recipe` on a node, and returns `record` with the new image's digest. If the build needs

@@ -405,19 +405,7 @@ impl ComposeInvocation {
         let name = name.unwrap_or_else(|| {
             stack_name(&file_directory.file_name().unwrap_or_default().to_string_lossy())
         });
-        let project = ProjectName::parse(&name).filter(|project| {
-            !project.is_first()
-                && stack_name(&name) == name
-                && Some(project) != script_project.as_ref()
-        });
-        let project = project.ok_or_else(|| {
-            let failure = Failure::negative(format!(
-                "{} cannot be the project `{}`",
-                plain(&file),
-                plain(&name)
-            ));
-            failure.hint("choose another name with -p: use lowercase letters, digits, `-` and `_`")
-        })?;
+        let project = separate_project(&name, &file, script_project.as_ref())?;
         if has_cluster && script.is_none() && flags.name.is_none() && context.project.is_none() {
             return Err(Failure::negative("this folder has a cluster, but no cluster.js")
                 .hint("name a project for it: `disco -p NAME …`"));
@@ -450,6 +438,22 @@ fn is_run_by_flags(folder: &Path) -> bool {
 
 fn directory(context: &Context, file: &str) -> PathBuf {
     context.folder.join(file).parent().unwrap_or(&context.folder).to_owned()
+}
+
+/// Parses the `name` of the project that the Compose `file` becomes. It must be a valid name for a
+/// stack too, and must differ from the project that cluster.js declares.
+fn separate_project(
+    name: &str,
+    file: &str,
+    script_project: Option<&ProjectName>,
+) -> Result<ProjectName, Failure> {
+    let project = ProjectName::parse(name).filter(|project| {
+        !project.is_first() && stack_name(name) == name && Some(project) != script_project
+    });
+    project.ok_or_else(|| {
+        Failure::negative(format!("{} cannot be the project `{}`", plain(file), plain(name)))
+            .hint("choose another name with -p: use lowercase letters, digits, `-` and `_`")
+    })
 }
 
 /// Returns the path of `file` relative to the project folder, with `../` if necessary. An absolute

@@ -166,18 +166,7 @@ impl Modules {
 
         let adjustments = command_overrides(context, known, has_traefik)?;
 
-        if given_script.is_err() && !Modules::are_there(context) {
-            return Err(Failure::negative(format!(
-                "there is no {ENTRY} in {}",
-                context.folder.display()
-            ))
-            .hint(
-                "`disco init` writes the files of a new project; use `--dir` for another folder",
-            ));
-        }
-        let text = given_script
-            .or_else(|_| module(context, ENTRY))
-            .map_err(|reason| Failure::negative(format!("cannot send {ENTRY}")).because(reason))?;
+        let text = entry_script(context, given_script.ok())?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let mut collected = Modules { known: known.clone(), ..Modules::default() };
 
@@ -195,17 +184,7 @@ impl Modules {
             };
             collected.warnings.extend(warnings(&importer, &modules[&importer]));
             for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
-                let refuse = |reason: String| {
-                    Failure::negative(format!(
-                        "cannot send {ENTRY}: {importer} has an invalid import"
-                    ))
-                    .because(format!(
-                        "{importer}:{}: import of \"{}\"",
-                        import.line, import.specifier
-                    ))
-                    .because(reason)
-                };
-
+                let refuse = |reason: String| invalid_import(&importer, &import, reason);
                 if is_built_in(&import.specifier) {
                     disco_script::check_names(&import.specifier, import.names.as_deref())
                         .map_err(refuse)?;
@@ -410,6 +389,28 @@ pub(super) fn variable_in(
         disco_compose::variable(folder, files, name, environment, read)
     });
     Ok(found?.0)
+}
+
+/// Returns the script at which reading starts: the `given` one, or else the folder's cluster.js.
+fn entry_script(context: &Context, given: Option<String>) -> Result<String, Failure> {
+    if let Some(script) = given {
+        return Ok(script);
+    }
+    if !Modules::are_there(context) {
+        let message = format!("there is no {ENTRY} in {}", context.folder.display());
+        return Err(Failure::negative(message).hint(
+            "`disco init` writes the files of a new project; use `--dir` for another folder",
+        ));
+    }
+    module(context, ENTRY)
+        .map_err(|reason| Failure::negative(format!("cannot send {ENTRY}")).because(reason))
+}
+
+/// Returns the error for an `import` in the module `importer`.
+fn invalid_import(importer: &str, import: &imports::Import, reason: String) -> Failure {
+    Failure::negative(format!("cannot send {ENTRY}: {importer} has an invalid import"))
+        .because(format!("{importer}:{}: import of \"{}\"", import.line, import.specifier))
+        .because(reason)
 }
 
 /// Gathers what this command changes in every Compose file that it reads.
