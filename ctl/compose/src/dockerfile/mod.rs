@@ -306,7 +306,6 @@ pub fn images_of_dockerfile(text: &str, build_args: &BTreeMap<String, String>) -
                 .or_else(|| global_args.as_ref()?.get(name))
                 .cloned()
         };
-        // The last argument collects the names of unset variables, which are not needed here.
         let text = expand_ignoring_unset(word, &value_of, &budget);
         text.map_or_else(|_| "\0".into(), |text| text.text)
     };

@@ -132,6 +132,7 @@ impl Entry {
             self.given_ms = last_deploy_ms;
         }
     }
+
     fn key(&self) -> (&str, &str, &str) {
         (&self.stack, &self.file, &self.name)
     }

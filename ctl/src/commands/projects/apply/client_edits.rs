@@ -66,7 +66,7 @@ impl<'a> ClientEdits<'a> {
             out.say(format!(
                 "warning: client.js asks for other machines: `disco bootstrap` chooses them for new \
                  launches, and {}",
-provider::HOW_TO_REPLACE_MACHINES
+                provider::HOW_TO_REPLACE_MACHINES
             ));
         }
 

@@ -323,7 +323,7 @@ async fn apply(
         );
     command.envs(
         script_for(source, commit, folder)
-            .map_err(|reason| permanent_fault(reason))?
+            .map_err(permanent_fault)?
             .map(|script| (ENTRY_VARIABLE, script)),
     );
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);

@@ -204,7 +204,8 @@ fn read_saved_commits() -> Option<Found> {
 /// the last poll, or `PollOutcome::NotPolled` if there was none.
 ///
 /// `arguments` says when the first poll is due. `expects_news` means that the repository has
-/// probably changed, so that the next poll skips the quick check and runs git.
+/// probably changed, so that the next poll skips the quick check and runs git. Usually a poll runs
+/// git only when a commit is new, after a webhook call, and after a failure.
 async fn until_idle(
     source: DeploySource,
     spawner: &Spawner,
