@@ -146,7 +146,7 @@ impl Builder {
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
         let ec2 = self.ec2.or_else(|| variable("EC2"));
-
+        // Amazon's own tools use the same name for this variable.
         let route53 = variable("ROUTE_53");
         for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));

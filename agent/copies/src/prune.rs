@@ -303,7 +303,7 @@ impl PrunePass<'_> {
     }
 
     /// Decides whether to replace a pack of `pack_bytes`, of which snapshots need the `used_blobs`
-    /// with `used_bytes` in total. If only the budget prevents that, requests another pass.
+    /// with `used_bytes` in total. If a wasteful pack exceeds the budget, requests another pass.
     fn should_repack(
         &mut self,
         pack_bytes: u64,

@@ -89,7 +89,6 @@ impl LocalProvider {
             root,
             cluster,
             cluster_name,
-
             cleanup_program: program.clone(),
             // A daemon sets this later, to notice when `root` is moved or replaced.
             root_inode: None,

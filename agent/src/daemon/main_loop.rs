@@ -197,6 +197,7 @@ impl MainLoop {
             self.runtime.carry_out(call);
         }
     }
+
     /// Passes one effect of the replica to the driver that performs it. Returns `Some` if the main
     /// loop must exit.
     fn carry_out(&mut self, effect: Effect) -> Option<LoopExit> {

@@ -2,7 +2,8 @@
 //!
 //! Usually only one field of the reply changes: the lease, which lets the worker's tasks run on. So
 //! the worker sends a fingerprint (the *edition*) of its last reply. If the new reply has the same
-//! fingerprint, the leader answers "unchanged", and the worker reuses its cached reply.
+//! fingerprint, the leader answers "unchanged", and the worker reuses its cached reply. The leader
+//! stores nothing for this.
 
 use crate::v1::ReportReply;
 use disco_model::base::codec;

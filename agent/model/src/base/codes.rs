@@ -82,9 +82,6 @@ macro_rules! fields {
 }
 fields!(String: Text, i64: Number, bool: Flag, Vec<String>: Texts);
 
-// `scripts/references` makes `docs/reference/codes.md` from the doc comments of the variants in
-// `coded!`, so write those comments for users. Give links as paths from the top of the repository.
-
 /// Implements `Field` for integer types. A value that is too large for an `i64` becomes `i64::MAX`.
 macro_rules! numbers {
     ($($type:ty),*) => {$(
@@ -116,6 +113,9 @@ impl<T: Field> Field for Option<T> {
 ///
 /// If each variant is followed by `=> sentence`, the macro also implements `Display`. The sentence
 /// is a format string, or a block that returns a `String`. Both can use the fields by their names.
+///
+/// `scripts/references` makes `docs/reference/codes.md` from the doc comments of the variants, so
+/// write those comments for users. Give links as paths from the top of the repository.
 macro_rules! coded {
     (
         $(#[$attribute:meta])*

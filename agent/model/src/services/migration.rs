@@ -37,7 +37,8 @@ impl ServiceSpec {
             command_secrets: None,
             logs: self.logs.clone(),
             // This field also marks the job as a migration, so that it is not placed on a node
-            // whose release is too old to run migrations.
+            // whose release is too old to run migrations. Such a node would start nothing, and wait
+            // for a user to send a command.
             migration_command: self.migration_command.clone(),
             stop_signal: self.stop_signal,
             stop_timeout_ms: self.stop_timeout_ms,

@@ -481,9 +481,12 @@ impl ServiceSpec {
     /// downtime. It may not if the service:
     ///
     /// - has data, unless the user allows two writers;
-    /// - publishes a port that only its own node serves (every node forwards an ordinary TCP port);
+    /// - publishes a port that only its own node serves;
     /// - uses the network of the node or of another service;
     /// - must never run twice (`place.at_most_one`).
+    ///
+    /// An ordinary published TCP port of a container is no obstacle, because every node forwards
+    /// it. But the new replica then needs a different node.
     pub fn may_start_first(&self) -> bool {
         // A container in the node's network opens its ports directly on the node, so two replicas
         // would conflict.

@@ -170,6 +170,7 @@ impl Http2Memory {
         }
     }
 }
+
 /// Serves an HTTP/2 connection until it closes. Each request runs in an async task of its own.
 pub(super) async fn serve_http2(context: &Rc<ConnectionContext>, wire: &Rc<WireStream>) {
     context.permit.borrow_mut().increase(ResourceCost::HTTP2);

@@ -203,6 +203,7 @@ async fn send_missing_listeners(
     }
     Ok(())
 }
+
 impl SupervisedProcess for IngressResources {
     const ROLE: ResidentProcess = ResidentProcess::Ingress;
     type Table = IngressTable;

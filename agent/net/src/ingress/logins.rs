@@ -160,6 +160,7 @@ fn decode_basic_credentials(authorization: &[u8]) -> Option<Vec<u8>> {
 fn hashed_lines(valid_logins: &SecretValue) -> impl Iterator<Item = &[u8]> {
     lines(valid_logins).filter(|line| !line.contains(&b':'))
 }
+
 fn lines(valid_logins: &SecretValue) -> impl Iterator<Item = &[u8]> {
     valid_logins
         .as_bytes()

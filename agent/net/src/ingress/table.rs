@@ -194,6 +194,7 @@ fn restricts_access(route: &IngressRoute) -> bool {
     let Some(options) = &route.options else { return false };
     options.auth.is_some() || !options.allow.is_empty() || !options.deny.is_empty()
 }
+
 /// Chooses the host whose routes serve a request to a bare IP address, like `http://203.0.113.7/`.
 /// Only the routes of websites count, not those for webhooks.
 fn host_for_ip_addresses(routes: &[IngressRoute]) -> Option<String> {

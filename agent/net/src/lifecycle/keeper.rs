@@ -166,6 +166,7 @@ impl<C: SupervisedProcess> ProcessSupervisor<C> {
             connected => connected,
         }
     }
+
     /// Connects to the process, starting it if needed, and sends it each new table. Returns when
     /// the process closes the connection, or is no longer the current process.
     ///

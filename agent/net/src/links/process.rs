@@ -162,6 +162,7 @@ async fn wait_for_address(shared: &LinksState, task: TaskNumber) {
         async_io::Timer::after(RETRY_DELAY_MIN).await;
     }
 }
+
 /// Handles the messages on one connection to this process's Unix socket. They come from the daemon,
 /// or from the relay that an older release started beside a rootless container. Some messages
 /// dedicate the rest of the connection to one purpose, such as a subscription.

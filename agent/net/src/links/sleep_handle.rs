@@ -103,8 +103,8 @@ async fn exchange_sleep_messages(
 ) -> io::Result<()> {
     let stream = setup.connect(ResidentProcess::Links).await?;
     frame::send(&mut &stream, &Message::Sleep).await?;
-    if let Ok(status_receiver) = status_receiver.try_recv() {
-        *status = status_receiver;
+    if let Ok(newer_status) = status_receiver.try_recv() {
+        *status = newer_status;
     }
 
     let send_states = async {

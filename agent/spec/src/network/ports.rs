@@ -111,7 +111,7 @@ fn check_addresses(field_path: &str, earlier: &PortSpec, later: &PortSpec) -> Re
         return Ok(());
     };
     match (&earlier.at, &later.at) {
-        // Neither entry names an address. An earlier release accepted such duplicates,
+        // Neither entry names an address. An earlier release (f15b0fb3) accepted such duplicates,
         // and the scripts that it stored must still load.
         (None, None) => Ok(()),
         _ if earlier.port != later.port => Err(format!(

@@ -426,6 +426,7 @@ fn spawn_proxy_watchers(
     );
     spawner.0.spawn(troubles).detach();
 }
+
 /// Starts the connection to the runner. The returned runtime reports the tasks that this node
 /// already has, and accepts new ones.
 fn runtime(

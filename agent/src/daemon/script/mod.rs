@@ -236,6 +236,7 @@ enum CompletionError {
         reason: String,
     },
 }
+
 impl LaneWorker {
     /// Creates the worker that runs the calls of one lane, which arrive as `messages`. Results go
     /// to `replica`, the node's decision logic. `node_facts` describes this node and its cluster.
@@ -679,7 +680,7 @@ async fn load_hooks(
     let is_recording_fresh = call.modules.was_deployed.is_none();
     host.restore_recording(stored, is_recording_fresh);
 
-    // Run the script if it has hooks. Also run the currently deployed version without hooks, so
+    // Run the script if it has hooks. Run the currently deployed version even if it has none, so
     // that `host` can detect whether it now declares something else. `keeps_digests` is set exactly
     // for that version.
     let is_current_version = call.images.keeps_digests;

@@ -400,6 +400,7 @@ impl ScriptFunctions {
         }
         self.change(ProjectChange::ServiceSet { name: full_name, spec }).await
     }
+
     /// Tells the script's `fetch()` which addresses to refuse, so that it cannot reach other
     /// projects' private services. Returns a JSON object with two lists:
     ///

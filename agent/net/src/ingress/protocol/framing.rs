@@ -27,10 +27,12 @@ pub(crate) enum Framing {
     Trailers,
 }
 
-/// Checks a chunk's size line, including its CRLF, for two faults that httparse accepts: a missing size, and a line break inside an extension.
+/// Checks a chunk's size line, including its CRLF, for two faults that httparse accepts: a missing
+/// size, and a line break inside an extension.
 fn is_valid_size_line(line: &[u8]) -> bool {
     line[0].is_ascii_hexdigit() && !line[..line.len() - 1].contains(&b'\n')
 }
+
 impl Framing {
     /// Removes from `input` and returns as much of the body as has arrived. Returns `None` if more
     /// input is needed.

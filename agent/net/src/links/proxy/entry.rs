@@ -372,6 +372,7 @@ fn failure_reason(
         None => format!("task {target}.{}: {error}", endpoint.task.0),
     }
 }
+
 /// Connects to a task on this node. Also returns the connection slot, if it had to take one.
 ///
 /// For the ingress (the HTTP reverse proxy), the caller normally hands the socket over. But if the
