@@ -37,26 +37,34 @@ impl CheckSample {
     }
 
     /// Lists the repository's files that are in this sample, with their lengths. For example, a
-    /// sample may have all files whose ids begin with `12f0` to `1310`. The files that a backup has
-    /// just written are always included.
-    fn files(&self, storage: &mut dyn RepositoryStorage) -> Result<BTreeMap<String, u64>, Error> {
-        let mut files = packs_in(storage, &self.pack_folders())?;
+    /// sample may have all files whose ids begin with `12f0` to `1310`.
+    ///
+    /// The files that the backup has just written are always included. So are those that `journal`
+    /// lists as uploaded by an earlier attempt, if they still exist.
+    fn files(
+        &self,
+        storage: &mut dyn RepositoryStorage,
+        journal: &VerificationJournal,
+    ) -> Result<BTreeMap<String, u64>, Error> {
+        let mut files = packs_in(storage, &self.pack_folders(journal))?;
         // Include index files and snapshots. Backups never read the old ones, so their damage would
         // otherwise go unnoticed.
         for folder in ["index", "snapshots"] {
             files.extend(storage.list(folder).map_err(storage_error("list", folder))?);
         }
-        files.retain(|(name, _)| id_of(name).is_some_and(|id| self.has([id.0[0], id.0[1]])));
+        let is_selected = |id: Id| self.has([id.0[0], id.0[1]]) || journal.has_upload(&id);
+        files.retain(|(name, _)| id_of(name).is_some_and(is_selected));
 
         let just_written = self.written.iter().filter(|(name, _)| id_of(name).is_some());
         Ok(just_written.cloned().chain(files).collect())
     }
 
-    /// Returns the subfolders that may have packs of this sample. A pack's subfolder is the first
-    /// byte of its id.
-    fn pack_folders(&self) -> Vec<u8> {
+    /// Returns the subfolders that may have packs of this sample, or uploads that `journal` lists.
+    /// A pack's subfolder is the first byte of its id.
+    fn pack_folders(&self, journal: &VerificationJournal) -> Vec<u8> {
+        let is_sampled = |first: u8| (0..=u8::MAX).any(|second| self.has([first, second]));
         (0..=u8::MAX)
-            .filter(|first| (0..=u8::MAX).any(|second| self.has([*first, second])))
+            .filter(|first| is_sampled(*first) || journal.has_upload_beginning_with(*first))
             .collect()
     }
 }
@@ -91,7 +99,8 @@ pub fn read_back(
     sample: Option<&CheckSample>,
     journal: &mut VerificationJournal,
 ) -> Result<CheckSummary, Error> {
-    let mut files = sample.map(|sample| sample.files(storage)).transpose()?.unwrap_or_default();
+    let mut files =
+        sample.map(|sample| sample.files(storage, journal)).transpose()?.unwrap_or_default();
     files.retain(|name, _| !id_of(name).is_some_and(|id| journal.has_file(&id)));
     storage.will_process(files.values().sum());
     let mut checked = CheckSummary { files: 0, bytes: 0 };
@@ -193,7 +202,7 @@ impl Check<'_, '_> {
     fn take_unverified_chunks(
         &mut self,
         files: &BTreeMap<String, u64>,
-        journal: &mut VerificationJournal,
+        journal: &VerificationJournal,
     ) -> Result<Vec<u32>, Error> {
         let mut positions = Vec::new();
         for (position, kind) in std::mem::take(&mut self.needed).into_iter().enumerate() {

@@ -454,6 +454,28 @@ fn attempts_at_one_backup_continue_its_read_back_and_the_next_backup_reads_every
 }
 
 #[test]
+fn the_uploads_of_an_interrupted_attempt_are_verified_unless_they_have_been_pruned() {
+    let scene = Scene::new();
+    scene.write("photo", 0, &noise(1, 1_000_000));
+    let (mut folder, _) = scene.copy(0);
+    let packs = folder.list("data").expect("a list");
+    let (name, _) = packs.iter().max_by_key(|(_, length)| *length).expect("a pack");
+    let pack = File::options().write(true).open(folder.0.join(name)).expect("a pack");
+    pack.write_all_at(b"damage", 500_000).expect("the disk works");
+
+    let path = scene.around.path().join("journal");
+    let journal = || VerificationJournal::open(&path, None, 0).expect("the disk works");
+    let empty_sample = CheckSample { first: 0, count: 0, written: Vec::new() };
+    let read =
+        || read_back(&mut folder.clone(), &SECRET, None, Some(&empty_sample), &mut journal());
+    read().expect("nothing is read");
+    journal().add_upload(name);
+    assert!(matches!(read(), Err(Error::Damaged { .. })));
+    folder.clone().delete(name).expect("the disk works");
+    read().expect("a deleted upload is no damage");
+}
+
+#[test]
 fn progress_ends_at_what_was_announced() {
     let scene = Scene::new();
     scene.write("a", 0, &noise(1, 3_000_000));

@@ -157,15 +157,24 @@ fn back_up_or_restore(
         }
         (Some(snapshot), None) => restore_volume(order, snapshot, path, repository, &secret),
         (None, bind_mount) => {
-            // The journal only saves time, so a full disk must not fail the backup.
-            let journal_path = auxiliary_path(path, VERIFICATION_JOURNAL);
-            let parent = order.parent_snapshot.as_deref();
-            let journal =
-                VerificationJournal::open(&journal_path, parent, order.at_ms).unwrap_or_default();
+            repository.journal = open_journal(order, path);
             let source = BackupSource::open(path, bind_mount)?;
-            back_up(order, &source, parent_folder, repository, &secret, journal, runner)
+            back_up(order, &source, parent_folder, repository, &secret, runner)
         }
     }
+}
+
+/// Opens the record of what earlier attempts at this backup of the volume at `path` have uploaded
+/// and verified. If the file cannot be opened, as on a full disk, the backup does without it.
+fn open_journal(order: &BackupProcessRequest, path: &Path) -> VerificationJournal {
+    // A move verifies no sample. Nor do leaders of the earliest releases, which also send no parent
+    // snapshot, so their backups could not be told apart.
+    if order.sample_to_verify.is_none() {
+        return VerificationJournal::default();
+    }
+    let path = auxiliary_path(path, VERIFICATION_JOURNAL);
+    VerificationJournal::open(&path, order.parent_snapshot.as_deref(), order.at_ms)
+        .unwrap_or_default()
 }
 
 /// The files that a backup reads.
@@ -217,15 +226,14 @@ impl BackupSource {
 }
 
 /// Backs up `source` into `repository`, verifies the new snapshot, and returns its description.
-/// Temporary files go into `temporary_folder`. `journal` lists the data that earlier attempts have
-/// verified. `runner` is the socket over which the volume's services are paused.
+/// Temporary files go into `temporary_folder`. `runner` is the socket over which the volume's
+/// services are paused.
 fn back_up(
     order: &BackupProcessRequest,
     source: &BackupSource,
     temporary_folder: &Path,
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
-    journal: VerificationJournal,
     runner: &mut UnixStream,
 ) -> Result<BackupOutcome, RunnerError> {
     let free_bytes = File::open(temporary_folder)
@@ -260,7 +268,7 @@ fn back_up(
 
     // Read data back from the repository. The order decides how much: it may ask for the whole
     // snapshot, or for a sample of the repository's pack files.
-    let could_read_back = verify_backup(order, &backup.snapshot, repository, secret, journal)?;
+    let could_read_back = verify_backup(order, &backup.snapshot, repository, secret)?;
 
     // The backup holds the data as it was during the pause, so it is dated to that moment.
     let pause_offset_ms = paused_at.unwrap_or_default().as_millis() as u64;
@@ -351,8 +359,8 @@ fn verify_backup(
     snapshot: &str,
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
-    mut journal: VerificationJournal,
 ) -> Result<bool, RunnerError> {
+    let mut journal = std::mem::take(&mut repository.journal);
     let snapshot_to_read = order.verifies_whole_snapshot.then_some(snapshot);
     // The sample consists of the repository's files in a range of `count` id prefixes that begins
     // at `first`, plus all files that this backup has written.

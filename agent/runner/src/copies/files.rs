@@ -6,7 +6,7 @@
 
 use super::message::{FileAnswer, FileRequest, FromChild, PIECE_BYTES, PROGRESS_EVERY};
 use crate::{copies::process::memory_bytes_max, storage::is_stop_requested};
-use disco_copies::{Error, GET_BYTES_MAX, RepositoryStorage};
+use disco_copies::{Error, GET_BYTES_MAX, RepositoryStorage, VerificationJournal};
 use disco_model::{
     base::error_chain::with_causes,
     services::runner::VolumeData,
@@ -34,6 +34,8 @@ pub struct RemoteRepository {
     pub lock: Option<File>,
     /// The names and lengths of the files that this process has stored.
     pub written: Vec<(String, u64)>,
+    /// Records uploads and verified data for the next attempt, in case this backup is interrupted.
+    pub(super) journal: VerificationJournal,
     progress: BackupProgress,
     /// When to send the progress next. `None`: never.
     report_at: Option<Instant>,
@@ -49,6 +51,7 @@ impl RemoteRepository {
             is_damaged: false,
             lock: None,
             written: Vec::new(),
+            journal: VerificationJournal::default(),
             progress,
             report_at,
         }
@@ -135,6 +138,7 @@ impl RepositoryStorage for RemoteRepository {
     /// Uploads `length` bytes from `content` as the repository's file `name`, one piece per
     /// message.
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
+        self.journal.add_upload(name);
         self.send_request(FileRequest::Put { name: name.into(), length })?;
         let mut remaining_bytes = length;
         while remaining_bytes > 0 {
