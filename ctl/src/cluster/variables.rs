@@ -176,7 +176,6 @@ async fn check_without_manifest(
     }
 
     // Do a dry run in the cluster, and look at the secrets that it would remove or change.
-
     let planned = client.plan(Draft::new(modules.clone()).request(project)).await;
     let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
     for encoded_change in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {

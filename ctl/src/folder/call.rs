@@ -2,7 +2,8 @@
 //!
 //! A folder either has a cluster of its own, or runs on the shared node: a single node on this
 //! machine that runs all of the user's other folders, much as the Docker daemon does. The folder's
-//! script, cluster.js, normally imports the Compose files. Flags like `-f` and `-p` override it.
+//! script, cluster.js, normally imports the Compose files. Flags like `-f` and `-p` override it
+//! for one command, and never edit it.
 
 use super::{
     context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},

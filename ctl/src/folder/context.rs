@@ -50,6 +50,8 @@ pub const RESTORING: &str = "restoring";
 const MANAGERS: &str = "managers";
 const UPGRADED: &str = "upgraded";
 
+/// The project folder that a command runs in, and its state files.
+///
 /// # Files in `.disco/`
 ///
 /// - `cluster.json`: the cluster's id, name and provider

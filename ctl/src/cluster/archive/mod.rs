@@ -153,7 +153,7 @@ impl Archive {
         }))
     }
 
-    /// Makes the push add to a multi-architecture image. `joins` is the digest of an earlier push
+    /// Makes the push add to a multi-architecture image. `digest` is that of an earlier push
     /// whose images for other architectures are retained, or empty to start a new set. With `None`,
     /// this is an ordinary push.
     pub fn added_to_image(self, digest: Option<String>) -> Archive {
@@ -311,9 +311,9 @@ impl Archive {
     }
 }
 
-/// Writes the archive that consists of `first_bytes` and `rest` to `to`. If `begin` shows that it
-/// is an uncompressed tar archive, the `known_layers` that the node already has are left out. Such
-/// an archive is also gzipped if `compresses` is set.
+/// Writes the archive that consists of `first_bytes` and `rest` to `to`. If `first_bytes` show that
+/// it is an uncompressed tar archive, the `known_layers` that the node already has are left out.
+/// Such an archive is also gzipped if `compresses` is set.
 fn pack(
     first_bytes: &[u8],
     rest: impl Read,

@@ -79,10 +79,9 @@ impl Builder {
     /// `docker info` is slow because it starts every plugin, so it is skipped if `did_last_time`
     /// says that the previous build wrote a layout.
     ///
-    /// The layout is a folder in
-    /// `TMPDIR` or `/var/tmp`, from which only the layers that the cluster lacks are read. Other
-    /// builders export the whole image. Docker then keeps the last build as its cache, under a name
-    /// like `disco-build:3fa85f641c2b`.
+    /// The layout is a folder in `TMPDIR` or `/var/tmp`, and gets only the layers that the cluster
+    /// lacks. Other builders export the whole image. Docker then keeps the last build as its cache,
+    /// under a name like `disco-build:3fa85f641c2b`.
     pub async fn can_export_oci_layout(self, did_last_time: bool) -> bool {
         if self.0 != "docker" || env::var("DOCKER_BUILDKIT").is_ok_and(|is_on| is_on != "1") {
             return false;

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 /// Limits how long replies are used if a step between two reads is slow, such as a build.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(10);
 
+/// The reads that a command has announced, or their saved replies.
+///
 /// A saved reply must not hide a change. The client therefore discards the replies:
 /// - if they do not all describe the same state of the cluster;
 /// - before any request that may change the cluster, which is every request but a read or a plan.

@@ -128,7 +128,8 @@ pub fn disks(
 ) -> Result<Option<v1::PlannedChange>, Failure> {
     let Some((aws, record)) = of_folder(context)? else { return Ok(None) };
     let gib = required.largest_gib;
-    // Disco never changes a role that the user has supplied.
+    // Disco never changes a role that the user has supplied. Its own role is safe to change from
+    // any folder, because the disk policy does not depend on the recorded launch parameters.
     let default_profile = aws.name();
     let has_custom_role =
         record.parameters.get(parameter::INSTANCE_PROFILE) != Some(&default_profile);

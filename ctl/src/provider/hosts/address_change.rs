@@ -15,7 +15,7 @@ use crate::{
 use disco_provider::unit;
 use proto::v1;
 
-/// Returns the address at which the cluster knows the node on the host of `host`, if it differs
+/// Returns the address at which the cluster knows the node on `host`, if it differs
 /// from the host's address in client.js.
 ///
 /// # Errors
