@@ -326,7 +326,7 @@ impl<'a> Packs<'a> {
     fn write_buffer(&self, blob: &mut NewBlob) -> Result<(), Error> {
         let pack = self.open[blob.slot].as_ref();
         let bytes = &self.buffer[..std::mem::take(&mut blob.buffered)];
-        let written = pack.expect("`begin` has opened it").file.write_all_at(bytes, blob.end);
+        let written = pack.expect("`begin_blob` has opened it").file.write_all_at(bytes, blob.end);
         blob.digest.update(bytes);
         blob.end += bytes.len() as u64;
         written.map_err(self.temporary_file_error())
@@ -343,7 +343,7 @@ impl<'a> Packs<'a> {
     /// to include the blob under this `id`. Queues the pack for upload if it is full.
     fn commit(&mut self, mut blob: NewBlob, id: Id) -> Result<(), Error> {
         self.write_end(&mut blob)?;
-        let pack = self.open[blob.slot].as_mut().expect("`begin` has opened it");
+        let pack = self.open[blob.slot].as_mut().expect("`begin_blob` has opened it");
         let length = blob.end - pack.length;
         pack.blobs.push(IndexBlob {
             id,
@@ -461,7 +461,7 @@ impl<'a> Packs<'a> {
         self.push_json(&mut blob, content)?;
         self.write_end(&mut blob)?;
 
-        let mut file = self.open[JSON_FILE].take().expect("`begin` has opened it").file;
+        let mut file = self.open[JSON_FILE].take().expect("`begin_blob` has opened it").file;
         let file_length = blob.end;
         let id = Id::from(blob.digest);
         let name = format!("{folder}/{id}");

@@ -59,7 +59,7 @@ pub(crate) async fn serve(
                 Ok(pid) => Some(pid),
                 Err(reason) => {
                     // There is no child to answer the daemon, so send the error from here.
-                    let _ = transfer::finish(&daemon, Err(io::Error::other(String::from(reason))));
+                    transfer::finish(&daemon, Err(io::Error::other(String::from(reason))));
                     None
                 }
             }
