@@ -76,7 +76,7 @@ form, --to may also name a container that Docker runs on one of the nodes.",
         flags: &[NO_WAIT],
         summary: "remove a link of a service, until the next `disco apply`",
         about: "NAME is the host name under which SERVICE uses the link, like `db`. If the removal changes the variables of SERVICE,
-such as DB_HOST, its tasks are replaced.",
+such as DB_HOST, its tasks are replaced. They are always replaced if SERVICE uses the host's network or has no image.",
         parse: |w| change(w, vec![LinkChange { name: w.required(1), ..LinkChange::default() }]),
     },
     Spec {

@@ -352,8 +352,9 @@ machine.
 A certificate expires after 6 to 12 months without use, and `disco ca rotate` makes it invalid. In both cases, issue a new one. If
 no valid certificate is left, run the command on a manager with --socket DATA_DIR/control.sock, which needs no certificate.
 
-With --deploy, the certificate only lets a CI job deploy ordinary containers in one project. --allow adds the permissions
-below. Be careful with `run`, `processes`, `node`, `builds` and `cluster`, because each is enough to take over the whole cluster:
+With --deploy, the command prints a line that only lets a CI job deploy and operate ordinary containers in one project. --allow adds
+the permissions below. Be careful with `run`, `processes`, `node`, `builds` and `cluster`, because each is enough to take over the
+whole cluster:
   run        use run() and ENV in cluster.js, and fetch() the leader's own addresses
   processes  declare services that run directly on a node, without an image
   node       give containers access to the node, like its folders, devices or network, or make them `privileged`

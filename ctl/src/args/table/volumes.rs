@@ -365,7 +365,7 @@ and deletes the older repositories.",
         about: "With this password, restic can read the volume's backups even if the cluster is lost (docs/reference/backups.md). You
 need to save it only once, because it stays the same for all later backups of the volume.
 
-The backups are either in a bucket, or on the node that stores them, in the folder copies/NUMBER of its data directory.",
+The backups are in a bucket, in a backup folder that you have configured, or in the folder copies/NUMBER of a node's data directory.",
         parse: |w| {
             let saved = w.switch("saved");
             Ok(Command::Volume(VolumeCommand::Password { name: w.required(0), saved }))
@@ -402,8 +402,11 @@ copies as they are.",
             ),
         ],
         summary: "back up a volume now, to another node or to the bucket in cluster.js",
-        about: "Disco backs up each volume every night by default. Use this command for an extra backup, for example before a risky
-change. NAME may also be the path of a bind mount, like /mnt/photos.
+        about: "Use this command for an extra backup, for example before a risky change. NAME may also be the path of a bind mount, like
+/mnt/photos.
+
+Disco backs up each volume every night by default, if the cluster has a second node or a backup destination. If a volume has more
+than 10 GiB, you must start its first backup yourself.
 
 The services that use the volume are paused for a moment, so that the saved files are consistent. The volumes of linked services,
 such as an application's database, are backed up too. After the first backup, only changes are transferred.",

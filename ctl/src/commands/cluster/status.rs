@@ -76,7 +76,7 @@ pub async fn run(
         .await;
 
         let paint = session.out.paint;
-        // The output is compact unless the user has passed `--verbose`.
+        // The output is compact on a terminal, unless the user has passed `--verbose`.
         let text = if compact::is_on() {
             let project = session.project().unwrap_or_default();
             screen::overview(&status, healthy(&status), &project, &public, now_ms(), paint)

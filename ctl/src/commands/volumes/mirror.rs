@@ -41,7 +41,8 @@ pub(super) async fn promote(
     }
 
     // Tell the user which writes may be lost, and ask.
-    // The user may also choose the replica that is the primary already, which discards the mirror.
+    // The user may also choose the replica that is the primary already, which overwrites the
+    // mirror's data.
     let keeps_primary = node.id == volume.node;
     let is_lag_known = mirror.behind_since_ms != 0;
     let lost_data = if keeps_primary {
