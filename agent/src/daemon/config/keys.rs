@@ -223,11 +223,16 @@ impl Key {
 }
 
 const USAGE: &str = "discod --data-dir DIR [--config FILE] [flags]";
-const SOURCES: &str = "Every flag is also a key of FILE (--heartbeat-interval: heartbeat_interval; --provider-kind: kind in
-[provider]) and a variable (DISCO_HEARTBEAT_INTERVAL). A flag wins over a variable, a variable over FILE.
-Paths in FILE are relative to its folder.";
-const SIGNALS: &str = "SIGTERM transfers leadership and stops discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads
-`log` again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.";
+const SOURCES: &str = "You can give each setting as a flag, as an environment variable or as a key in FILE. For example,
+--heartbeat-interval is also the variable DISCO_HEARTBEAT_INTERVAL and the key heartbeat_interval. A flag like
+--provider-kind is the key `kind` in the section [provider].
+
+A flag overrides a variable, and a variable overrides FILE. Paths in FILE are relative to its folder.";
+const SIGNALS: &str = "SIGTERM stops discod. If this node is the leader, it first hands that role to another manager. The setting
+`on_stop` decides whether the node's tasks stop too.
+
+SIGHUP (systemctl reload disco) applies a change of the setting `log`. All other settings take effect at the next
+start. On the leader, SIGHUP also runs cluster.js again.";
 const OTHER_FLAGS: [(&str, &str); 6] = [
     ("--config FILE", "the file to read (DISCO_CONFIG)"),
     ("--check", "print the version and the Raft log commands that this binary supports"),

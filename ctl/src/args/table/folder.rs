@@ -121,8 +121,9 @@ pub const SPECS: &[Spec] = &[
             ARCH,
         ],
         summary: "write the files of a new project, to run locally or on your servers",
-        about: "The command writes two scripts: client.js creates the cluster, and cluster.js declares its services. It also writes the
-files that they import, disco.d.ts and .gitignore. Existing files are changed only with --host.
+        about: "The command writes two scripts: client.js creates the cluster, and cluster.js declares its services. It also writes a
+.gitignore, type declarations for your editor (disco.d.ts), and the files that the scripts import. It leaves existing files alone,
+unless you move the project to a server with --host.
 
 If you name a Compose file in the current folder, the new cluster.js declares that file's services (docs/reference/compose.md). If
 the folder has a Dockerfile and no Compose file, cluster.js declares a service that is built from the Dockerfile.
@@ -236,6 +237,9 @@ with the cluster's id.",
         summary: "check this machine, the account and the hosts, or the cluster's nodes",
         about: "Run this command to find out why something does not work. It changes nothing, and gives a code and a remedy for each
 finding (docs/reference/doctor.md). The output contains no secrets, so you can put it into a bug report.
+
+If the cluster runs, the command checks its nodes. Before you create the cluster, it checks what client.js will use: this machine,
+your servers over SSH, or your cloud account.
 
 The exit status is 1 if a check finds an error. Warnings alone leave it at 0.",
         parse: |_| Ok(Command::Doctor),

@@ -39,6 +39,8 @@ pub const SPECS: &[Spec] = &[
 for nodes that have the setting `docker` in their disco.toml. The exit status is 1 if one of those nodes, or its Docker, does not
 answer.
 
+The links in the list are Disco's links between services, as in `disco link ls`.
+
 To see only one service, task or container, give its name as NAME.",
         parse: |w| {
             Ok(Command::List { name: w.operand(0).map(str::to_owned), stale: w.switch("stale") })

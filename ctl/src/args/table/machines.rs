@@ -375,7 +375,8 @@ The command asks for confirmation if you could lock yourself out: if the certifi
 one.
 
 A certificate from an earlier release of Disco appears in `disco ca ls` only after its next use. To revoke it before then, run
-`openssl x509 -noout -subject -in admin.crt`, and give the 16 digits after `admin` as NAME.",
+`openssl x509 -noout -subject -in admin.crt`, which prints the certificate's subject. As NAME, give the 16 digits
+that follow the word `admin` there.",
         parse: |w| Ok(Command::Ca(CaCommand::Revoke { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
@@ -430,8 +431,8 @@ the leader last, and their tasks keep running.
 BINARY is the new discod. If the nodes have different processor architectures, give one for each. Without BINARY, the command uses
 the program that `disco bootstrap` would install.
 
-A node returns to its previous program if the new one crashes, hangs, finds no leader or computes a different cluster state. The
-upgrade then stops. To continue it, run the command again.
+A node returns to its previous program if the new one crashes, hangs, finds no leader or computes a different cluster state than
+the other nodes. The upgrade then stops. To continue it, run the command again.
 
 For an hour after the last node is upgraded, the cluster uses no new features, so that you can still return to the old release
 with --back. To use the new features at once, run `disco upgrade --finish`.",

@@ -273,8 +273,8 @@ cluster.js have printed.
 Each line begins with its task and node, like `web.3@n2 | …`. The lines of each service are in order of time, and include the
 output of replaced tasks for up to 30 days.
 
-With --requests, each line describes one HTTP request: its method, its path without the query, its status, and the time until the
-response began.
+To see the HTTP requests to a public service instead, use --requests. Each line then shows a request's method, its path without the
+query, its status, and the time until the response began.
 
 With -f, the command runs until you interrupt it or the service is removed. Without -f, the exit status is 1 if a part of the logs
 could not be read.",
@@ -433,7 +433,8 @@ If EXPR begins with a dash, put `--` before it.",
 saved in the history. Without a terminal, the lines are read from standard input.
 
 Each line is an expression, as for `disco eval`. A line can also declare variables for later lines, like
-`let nodes = await cluster.nodes()`. Later lines do not see changes that you make inside such a value, as with `nodes.pop()`.",
+`let nodes = await cluster.nodes()`. Each line is evaluated separately, with a copy of the variables, so later lines do not see a
+change like `nodes.pop()`. To keep a change, assign the new value to the variable.",
         parse: |_| Ok(Command::Repl),
     },
 ];
