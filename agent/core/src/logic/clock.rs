@@ -1,13 +1,9 @@
-//! Measures the cluster's time on one Raft member, and how long ago something happened.
+//! Measures the *cluster's time* on one Raft member. That time is the timestamp which the leader
+//! writes into each log entry. It can jump if most voters' wall clocks agree on a new time.
 //!
-//! The leader writes a timestamp (a *stamp*) into each log entry. These stamps are the *cluster's
-//! time*. It follows the leader's monotonic clock, and jumps only if the wall clocks of most voters
-//! agree on the new time (`replica/cluster/time.rs`).
-//!
-//! A jump must not make the cluster terminate or launch a machine too early. So every member also
-//! keeps `marks`, which say at what time of its own monotonic clock (`mono`) it applied an entry.
-//! Followers do so too, so that a new leader can measure at once. Marks are kept only in memory, so
-//! every waiting time begins again at zero when the process restarts.
+//! A jump must not cut a wait short, such as the wait before terminating a machine. So each member
+//! also keeps *marks* in memory: pairs of an entry's timestamp (`stamp_ms`) and the local monotonic
+//! time (`mono`) at which the member applied that entry. After a restart, all waits begin again.
 
 use super::state::ClockSetBack;
 use disco_model::base::limits::CLOCK_TOLERANCE_MS;
@@ -80,11 +76,13 @@ impl ClusterClock {
     /// Suppose that the marks have the timestamps 100 and 200. For 100, the result is when the
     /// first was applied. For 150, which has no mark, it is when the second was applied.
     fn monotonic_time_of(&self, stamp_ms: u64) -> u64 {
-        // If the timestamp is later than all entries, extrapolate from the newest entry.
+        // Start with an estimate from the newest mark. It is the result if no mark is as late as
+        // `stamp_ms`.
         let newest = self.newest();
         let mut applied_at = newest.mono + stamp_ms.saturating_sub(newest.stamp_ms);
 
-        // Otherwise, walk back from the newest mark, as far as the timestamp.
+        // Walk from the newest mark to older ones, to find the earliest that is not before
+        // `stamp_ms`.
         for mark in self.marks.iter().rev().take_while(|mark| mark.stamp_ms >= stamp_ms) {
             applied_at = mark.mono;
             // Stop at the first exact match, which is the newest one. There can be several, because

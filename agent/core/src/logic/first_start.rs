@@ -40,11 +40,13 @@ impl SupervisedTask {
         self.first_start.is_some_and(|clock| clock.stage == FirstStart::Written)
     }
 
-    /// Returns when the task counts as having initialized its new volume, if nothing else happens.
-    /// The time may be in the past. Returns `None` if the task is not initializing a volume, or
-    /// still needs to pass its health check.
+    /// Returns when the task will count as having initialized its new volume, judging by its
+    /// current health and ports. The time may be in the past. Returns `None` if the task is not
+    /// initializing a volume, is not running, or has yet to pass its health check.
     pub(super) fn first_start_ends_at(&self) -> Option<u64> {
+        // A time in the past, which stands for "no need to wait".
         const ALREADY_OVER: u64 = 0;
+        // `clock` holds the deadlines of this first start, and whether the image exposes a port.
         let clock = self.first_start?;
         let TaskPhase::Up { ready, .. } = self.phase else { return None };
 

@@ -135,6 +135,8 @@ impl Notices {
         posted: Option<&PostedProblems>,
         now: u64,
     ) -> Option<(u32, Notice)> {
+        // Wait until the previous post has been answered (`post`), and the replicated state has
+        // stored which problems it reported (`unrecorded`).
         let is_previous_post_unfinished = self.post.is_some() || self.unrecorded.is_some();
         if is_previous_post_unfinished || now < self.not_before {
             return None;
@@ -151,7 +153,8 @@ impl Notices {
 
         let is_first = posted.is_none();
         if begun.is_empty() && ended.is_empty() && !is_first {
-            // Nothing is left to post, so no later attempt would clear the error of a failed post.
+            // There is nothing to report. If an earlier post failed, it needs no retry any more, so
+            // stop showing its error.
             self.failure = None;
             return None;
         }

@@ -108,6 +108,7 @@ pub(super) enum TaskPhase {
 }
 
 impl SupervisedTask {
+    /// Creates the record of a task that has not started yet.
     pub(super) fn new(order: TaskOrder, now: u64) -> SupervisedTask {
         let phase = TaskPhase::Waiting { until: now, has_image: false };
         // The option `after` lists services that must come up first. Wait for them only so long.
@@ -127,8 +128,9 @@ impl SupervisedTask {
             failed_fetches: 0,
             pid: 0,
             is_exiting: false,
+            // Set while the task is being stopped only temporarily.
             held: false,
-            // `None` would mean that it is unknown whether the task is paused.
+            // A paused task is frozen, not stopped. `None` would mean that this is unknown.
             paused: Some(false),
             ports: BTreeMap::new(),
             listening: None,
@@ -139,7 +141,9 @@ impl SupervisedTask {
             first_start: None,
             lacks_secrets: false,
             drain_ends_at: None,
+            // Uploaded files that were not copied into a volume, to protect the data there.
             withheld_files: None,
+            // How the container is connected to the cluster's network, once it runs.
             attachment: None,
             has_slept: false,
         }
@@ -183,7 +187,8 @@ impl SupervisedTask {
             TaskPhase::Fetching { percent } if !self.has_slept => Some(percent),
             _ => None,
         };
-        // Each problem has a sentence for users, and a code for programs (its `note`).
+        // Each problem has a `sentence` for users, and a machine-readable code (the field `note`).
+        // The method `health.note` returns the health check's problem, if there is one.
         let health_problem = self.health.note(state == TaskState::Running);
         let main_problem = self.error.as_ref().or(health_problem);
         TaskReport {
@@ -200,8 +205,8 @@ impl SupervisedTask {
             pull_percent: fetched_percent,
             // The supervisor fills this in once the image of the next version is on the node.
             prefetched_version: None,
-            // Uploaded files that were not copied into a volume, because they would overwrite the
-            // service's data.
+            // Uploaded files that were withheld from a volume, because they would overwrite the
+            // service's data. This is unrelated to a held task.
             held_files: self.withheld_files.clone(),
             // How the container is connected to the cluster's network: routed, or through a proxy.
             attachment: self.attachment,
@@ -285,12 +290,13 @@ impl SupervisedTask {
         let retry_at = now + exponential_backoff_ms(FETCH_AGAIN_MS, self.failed_fetches);
         self.phase = TaskPhase::Waiting { until: retry_at, has_image: false };
         self.failed_fetches += 1;
-        // Only a cron job gives up after some time, so record since when its downloads have failed.
+        // A cron job gives up if its downloads keep failing for too long, so it tracks the
+        // failures. Other tasks retry for ever.
         if self.spec().schedule.is_some() {
             self.attempts.handle_fetch_failure(now);
         }
-        // While `has_slept` is set, the task is reported as running, because a connection can wake
-        // it at any time. Without its image, that is no longer true.
+        // `has_slept` makes a sleeping or waking task count as running, because a connection can
+        // start it at any time. Without its image it cannot start, so clear the flag.
         self.has_slept = false;
     }
 
@@ -331,17 +337,19 @@ impl SupervisedTask {
         self.phase = TaskPhase::FallingAsleep;
     }
 
-    /// Handles the end of a task that was stopped for being idle. That is no failure, however the
-    /// program has ended.
+    /// Handles the exit of a task that was stopped for being idle. This never counts as a failure,
+    /// whatever the exit code.
     pub(super) fn handle_asleep(&mut self) {
-        // A restarted daemon also gets here for a task that it finds asleep, and never saw running.
-        // A crash of the machine may have damaged that task's image, so check it again on waking.
+        // If this daemon saw the task running, its image is known to work. But a restarted daemon
+        // also gets here for a task that it finds asleep. A crash of the machine may have damaged
+        // that task's image, so it is checked again on waking.
         let is_image_intact = self.runs();
         self.phase = TaskPhase::Asleep { has_image: is_image_intact };
+        // This flag makes the task be reported as running while it sleeps.
         self.has_slept = true;
         self.recent_restarts = 0;
 
-        // Forget the ended process. It is certainly not paused, whereas `None` would mean unknown.
+        // Forget the ended process, including any initialization of a volume (`first_start`).
         self.pid = 0;
         self.paused = Some(false);
         self.exit = None;
@@ -533,6 +541,7 @@ impl SupervisedTask {
         if self.phase == TaskPhase::FallingAsleep {
             return self.handle_asleep();
         }
+        // This exit was not for sleep, so the task must no longer be reported as running.
         self.has_slept = false;
 
         // A process that has stayed up for long enough resets the backoff.
@@ -544,15 +553,16 @@ impl SupervisedTask {
             }
         }
 
-        // Forget the ended process.
+        // Forget the ended process. It is known not to be paused; `None` would mean unknown.
         self.exit = exit;
         self.pid = 0;
         self.ports.clear();
         self.listening = None;
         self.paused = Some(false);
 
-        // The restart policy applies only if nobody asked the task to stop.
-        // A stop because of a failure, such as being unhealthy, does not count as such a request.
+        // The restart policy applies only if nobody asked the task to stop. The phase is `Stopping
+        // { failed: true }` if the supervisor stopped it for being unhealthy, for example. That is
+        // no such request.
         let was_stopped_for_hold = std::mem::take(&mut self.held);
         let was_asked_to_stop =
             self.phase == TaskPhase::Stopping { failed: false } || !self.order.should_run;
@@ -561,6 +571,8 @@ impl SupervisedTask {
             return self.apply_restart_policy(failed, now);
         }
         self.error = None;
+        // A task that was stopped only temporarily waits, or restarts if the hold was lifted
+        // meanwhile. Any other requested stop is final, and is not a failure.
         self.phase = if was_stopped_for_hold && self.order.should_run {
             self.phase_after_hold_stop(now)
         } else {
@@ -596,9 +608,11 @@ impl SupervisedTask {
         let backoff_ms = exponential_backoff_ms(restart.backoff_ms, self.recent_restarts);
         self.recent_restarts += 1;
         self.restarts += 1;
+        // A cron job (a service with a `schedule`) also tracks the retries of its current run.
         if self.spec().schedule.is_some() {
             self.attempts.handle_failure(now);
         }
+        // `has_image: false` makes the supervisor check for the image again before the restart.
         self.phase = TaskPhase::Waiting { until: now + backoff_ms, has_image: false };
     }
 

@@ -27,14 +27,13 @@ impl RaftNode {
     }
 
     /// Processes a snapshot message from the member `from`. The snapshot's `data` was sent
-    /// separately from the message's `bytes`.
+    /// separately from the message's `bytes`. There are two kinds:
+    /// - An ordinary snapshot goes to raft-rs, and the result is `None`.
+    /// - A replacement repairs a member whose state differs from the majority's. It bypasses
+    ///   raft-rs, and the result is a storage batch that overwrites all of this member's data.
     ///
-    /// An ordinary snapshot goes to raft-rs, and the result is `None`. But if this member's state
-    /// is wrong, the leader sends a *replacement* for all its data. The result is then a batch to
-    /// store.
-    ///
-    /// `incarnation` is an id that changes whenever this member restarts or gets new data. A
-    /// replacement that was made for an earlier id is ignored.
+    /// `incarnation` changes whenever this member restarts or is repaired. A replacement names the
+    /// incarnation that it is meant for, so that a late one is ignored.
     ///
     /// # Errors
     /// The message is invalid, or is not a snapshot.
@@ -49,7 +48,8 @@ impl RaftNode {
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return Err("not a snapshot message".into());
         }
-        // Only a replacement has a `context`, which holds the incarnation that it was made for.
+        // The leader puts the incarnation into the message's `context` field, for replacements
+        // only.
         let is_replacement = !message.context.is_empty();
         if is_replacement {
             return Ok(self.replacing_batch(&message, incarnation, data));
@@ -60,8 +60,8 @@ impl RaftNode {
         let earlier =
             self.incoming_snapshot.replace(IncomingSnapshot { index, term, data: Arc::new(data) });
         self.step_checked(message);
-        // If raft-rs did not accept this snapshot, an earlier one may still be waiting for its
-        // data.
+        // raft-rs may have rejected this snapshot, and still be about to install an earlier one.
+        // Put the earlier snapshot's data back in that case.
         let pending_snapshot = self
             .node
             .snap()

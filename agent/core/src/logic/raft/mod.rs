@@ -207,6 +207,7 @@ impl RaftNode {
             timings,
             // Mix in the member's id, so that members with the same seed get different timeouts.
             random: seed ^ member.0.rotate_left(32) ^ 0x9e37_79b9_7f4a_7c15,
+            // The term and role for which the current election timeout was drawn.
             random_drawn_for: None,
             batch_in_flight: None,
             last_batch_number: last_batch,
@@ -216,12 +217,14 @@ impl RaftNode {
             unsaved_commit: false,
             membership_changed_at: snapshot_index,
             unsaved_membership_batch: None,
-            // Vote for nobody until the caller has checked that the disk has lost no votes or
-            // entries.
+            // The candidates that this member may vote for. Start with none, until the caller has
+            // checked that the disk has lost no votes or entries.
             supported: SupportedCandidates::NONE,
+            // No member has yet been found to have lost entries, or to have a wrong state.
             member_with_lost_entries: None,
             suspended: Vec::new(),
             differs_from_majority: false,
+            // The caller sets this while the node waits for the cluster's private keys.
             awaits_keyring: false,
         };
         raft_node.set_seeded_election_timeout();

@@ -74,10 +74,10 @@ impl RaftNode {
             last: self.last_position(),
             committed,
             is_leader: self.is_leader(),
-            // This field is about another member, so the caller sets it if needed.
+            // A leader sets this when it answers a former member whose log has forked.
             diverged_member: None,
-            // Warn the others not to rely on this log if this member's copy of the state differs
-            // from the majority's ("is outvoted").
+            // This has nothing to do with elections. It warns the others not to rely on this log,
+            // because this member's copy of the state differs from that of most members.
             is_outvoted: self.differs_from_majority,
         }
     }
@@ -132,18 +132,22 @@ impl RaftNode {
             // This message offers the leadership to this member.
             MessageType::MsgTimeoutNow => self.may_lead(),
             MessageType::MsgHeartbeat => {
+                // A heartbeat tells this member how far to commit. Ignore that part if this
+                // member's entries may not be the leader's.
                 self.clear_commit_if_log_may_differ(message);
                 true
             }
             MessageType::MsgAppendResponse => {
-                // The leader suspends a member whose state is wrong, until a snapshot has replaced
-                // that state. A suspended member's acknowledgements do not count.
+                // Ignore the acknowledgements of a member whose state differs from the majority's.
+                // The leader has suspended it until a snapshot has repaired it.
                 if message.term == self.term() && self.is_suspended(message.from) {
                     return false;
                 }
                 let reports_lost_entries = message.reject
                     && (message.context == ENTRIES_LOST || message.context == ENTRIES_MAY_DIFFER);
                 if reports_lost_entries {
+                    // Forget what that member has acknowledged, and search for the end of its log
+                    // again, so that the lost entries are resent.
                     self.probe_again(message);
                     return false;
                 }
@@ -164,14 +168,16 @@ impl RaftNode {
         let has_log = self.last_index() > 0;
         let candidate_log = LogPosition { term: request.log_term, index: request.index };
 
-        // Other members have told this one how far its log may have reached, and in which term it
-        // may have voted last.
+        // The limits come from the other members' answers. A candidate's log must reach
+        // `required_log`. Its term must be after `last_voted_term`, in which this member may have
+        // cast a vote that it has forgotten.
         let SupportedCandidates { log: required_log, after_term: last_voted_term } = self.supported;
         if has_log && candidate_log >= required_log && request.term > last_voted_term {
             return true;
         }
 
-        // The candidate gets no vote. Tell it the current term, so that it asks for the next one.
+        // The candidate gets no vote. If it asks for a pre-vote in the current term, reject that
+        // explicitly. Otherwise it would ask for the same term for ever, and never try the next.
         if request.term == self.term() {
             self.reject_if_pre_vote(request);
         }

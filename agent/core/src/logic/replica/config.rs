@@ -200,11 +200,14 @@ impl Default for Timings {
             alone_after_ms: ALONE_AFTER_MS,
             // Until a node that joined but never reported is removed.
             join_expires_ms: JOIN_EXPIRES_AFTER_MS,
-            // How long a downgrade stays possible after all nodes were upgraded.
+            // How long a downgrade to the previous release stays possible after all nodes were
+            // upgraded.
             older_programs_ms: OLDER_PROGRAMS_MS,
-            // Until the cluster's shared clock is set back, if it is ahead of most voters' clocks.
+            // The cluster keeps a shared time in its log. If that is ahead of most voters' clocks
+            // for this long, it is set back.
             set_back_after_ms: SET_BACK_AFTER_MS,
-            // The same wait, if the leader booted with an old date and may still get an NTP update.
+            // A leader that booted with an old date waits up to this long before it sets the shared
+            // time back, because NTP may still correct its clock.
             old_date_wait_ms: OLD_DATE_WAIT_MS_MAX,
             // Until a lasting problem is posted to the user's webhook.
             notice_after_ms: NOTICE_AFTER_MS,

@@ -173,8 +173,8 @@ impl Replica {
         seed: u64,
         now: Now,
     ) -> Result<Replica, StartError> {
-        // The tasks that this node was last told to run. It runs them again if no manager has
-        // answered by the deadline.
+        // `assignment` was read from disk, and lists the tasks that this node was last told to run.
+        // The node runs them again if no manager has answered within `alone_after_ms`.
         let saved_orders = config.assignment.take();
         let manager_deadline = now.mono + config.timings.alone_after_ms;
 
@@ -191,8 +191,10 @@ impl Replica {
                 disks: DiskLatencies::default(),
                 duplicate_processes: NodeProcesses::default(),
                 moved_managers: MovedManagers::default(),
+                // Checks after a restart whether this member's Raft data is an old copy.
                 stale_data_check: StaleMemberCheck::default(),
                 state_comparison: StateComparison::default(),
+                // Finds the managers again for nodes that know none of the present ones.
                 manager_search: StrandedNodes::default(),
                 outage: LeaderOutage::new(config.timings.notice_after_ms),
             },
@@ -500,7 +502,9 @@ impl Replica {
     /// Does all the work that follows from one input: first everything that involves Raft, and then
     /// the timeouts and periodic jobs.
     fn run_pending_work(&mut self) {
+        // Report the disk if it stays slow or hangs.
         self.watch_disk();
+        // `has_stopped` means that the daemon is exiting.
         while !self.outbox.has_stopped() {
             self.catch_up_with_raft();
 
@@ -515,12 +519,14 @@ impl Replica {
             }
         }
 
-        // Fail overdue requests only now, after every chance to answer them. This also completes a
-        // pending shutdown, so that the node sends no further report below.
+        // Fail overdue requests only now, after every chance to answer them. `expire` also
+        // completes a pending shutdown. It comes before the jobs below, so that a stopped node
+        // sends no report.
         self.expire();
         self.probe_peers_if_due();
         self.check_provider_if_due();
         self.send_report_if_due();
+        // Post to the user's webhook if the cluster has been without a leader for a while.
         self.notify_outage();
 
         // If a CA rotation has finished, switch to the new CA's keys. Finally, tell the I/O layer
@@ -535,14 +541,14 @@ impl Replica {
         // Send messages, hand entries to the disk, apply committed entries and answer their
         // callers.
         self.drain_consensus();
-        // A member whose data may be outdated, as after a restart, limits which candidates it votes
-        // for. Update that limit. A change can produce more Raft output, so process that too.
+        // After a restart, this member may have outdated data, so it votes only for certain
+        // candidates. If that restriction changes now, Raft may have more output to process.
         if self.restrict_elections() {
             self.drain_consensus();
         }
 
-        // `self.applied` tracks how far the log is applied. Let it replace old entries with a
-        // snapshot now, while the state is exactly as the last applied entry left it.
+        // If the log has grown enough, replace its old entries with a snapshot of the state. Do so
+        // now, while the state is exactly as the last applied entry left it.
         self.applied.compact(
             &self.state,
             &self.config,
@@ -558,19 +564,20 @@ impl Replica {
     /// Acts on the newest state: updates this node's tasks and, on the leader, reconciles the whole
     /// cluster. Returns whether that gave Raft new work.
     fn act_on_state(&mut self) -> bool {
-        // Start and stop this node's tasks. On the leader, this also requests a run of `lead` if a
-        // task's status has changed, so it must come first.
+        // Start and stop this node's tasks. This comes first, so that the leader's reconciliation
+        // below can react to any change in their status.
         self.update_tasks();
 
-        // Call the due callbacks of the user's cluster.js. Their progress is saved in the Raft log.
+        // Call the due callbacks of the user's cluster.js. The result says whether their progress
+        // was proposed to the Raft log.
         let has_saved_hooks = self.call_due_scripts();
 
-        // Compare the desired state with the actual one, propose commands and call the cloud
-        // provider.
+        // On the leader, compare the desired state with the actual one, propose commands and call
+        // the cloud provider.
         let has_proposed = self.lead() || has_saved_hooks;
 
-        // Tasks whose volumes can fail over run only under a time-limited lease, even on the
-        // leader.
+        // Tasks whose volumes can fail over need a lease, a time-limited permission to run. The
+        // leader grants its own lease only once a majority has confirmed that it still leads.
         self.ask_for_own_lease();
 
         // Have the other managers confirm that this node still leads, once for all waiting reads.

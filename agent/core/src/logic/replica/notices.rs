@@ -47,6 +47,7 @@ impl Replica {
         let Some(url) = self.state.settings.notify.as_ref() else {
             return;
         };
+        // Check for an outage only at intervals.
         if !should_notify || !self.monitors.outage.notices.is_due(now) {
             return;
         }
@@ -57,8 +58,10 @@ impl Replica {
             )
         });
 
-        // A notice is due if the current problems have differed from the posted ones for a while.
+        // If the last post has succeeded, update `posted`, the problems that the webhook knows of.
         self.monitors.outage.remember_last_post();
+        // The scheduler compares the current problems with `posted`. It returns a notice once a
+        // difference has lasted for a while.
         let LeaderOutage { notices: scheduler, posted } = &mut self.monitors.outage;
         let current_problems = problem.into_iter().collect();
         scheduler.record_current_problems(current_problems, Some(posted), now);
@@ -132,10 +135,12 @@ impl Replica {
             }
             return self.monitors.outage.notices.answered(number, outcome, now);
         }
-        // Ignore the result unless this node still leads in the term that the id contains.
+        // The id's upper half is the term in which the notice was posted. Ignore the result unless
+        // this node still leads in that term.
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else {
             return;
         };
+        // Hand the result to the scheduler of notices. If it now holds a failure, log that.
         let counter = id as u32;
         leading.notices.answered(counter, outcome, now);
         if let Some(reason) = self.webhook_failure() {

@@ -134,8 +134,9 @@ impl PendingReads {
             return false;
         }
         let Some(consensus) = raft.consensus_mut() else { return false };
-        // The context contains the random boot number, so that it differs from the contexts of an
-        // earlier process.
+        // raft-rs returns the `context` with the confirmation, so it must be unique. Combine a
+        // request counter (`contexts`) with this process's random id (`boot`), so that it is unique
+        // across restarts too.
         let context = config.boot.rotate_left(24) ^ self.contexts;
         if !consensus.read_index(context) {
             return false;
@@ -192,7 +193,9 @@ impl Replica {
                     let answer = Answer::Read { index: applied, view: self.view(&query) };
                     self.outbox.reply(ticket, answer);
                 }
-                // Another node has asked for a lease in its status report. Answer that report now.
+                // Another node has asked for a lease in its status report, and the whole answer had
+                // to wait. `leave_seat` is another part of that answer: a Raft member id that the
+                // node must give up.
                 ReadPurpose::Lease {
                     ticket,
                     node,

@@ -116,7 +116,8 @@ impl Replica {
         if let Err((code, reason)) = self.check_reporting_process(&report) {
             return self.outbox.refuse(ticket, code, reason);
         }
-        // The sender is itself a leader, and only asks where this node's log ends.
+        // The sender is itself a leader, and only asks where this node's log ends. `Leaderless` is
+        // used here simply as the answer that carries a log position and no orders.
         if report.is_leader {
             let log = self.raft.log_facts(&self.state);
             return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
@@ -129,8 +130,9 @@ impl Replica {
             Err((code, reason)) => return self.outbox.refuse(ticket, code, reason),
         };
 
-        // A former member whose log has forked must move its data away. It does not count as alive
-        // yet, because the leader would then let it delete that data.
+        // The sender was removed from the Raft group, and `check_former_member` finds that its log
+        // has entries that the cluster lacks. Tell it to set its data aside. Do not record it as
+        // alive yet, because the normal cleanup of a former member would delete that data.
         let removed_member = comparison.removed_member;
         if removed_member.is_some() && self.check_former_member(&report) {
             let log =
@@ -138,6 +140,7 @@ impl Replica {
             return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
         }
 
+        // `tables_edition` is the version of the routing tables that the node already has.
         let NodeReport { node: reporter, wall_ms, tables_edition, .. } = report;
         self.check_report_against_state(&report, &comparison);
         self.record_report(report, &comparison);
@@ -147,6 +150,7 @@ impl Replica {
             // orders would stop tasks, so send no orders. But the node must learn who leads.
             return self.ask_again(ticket);
         }
+        // The node claims a Raft member id that the state does not assign to it.
         if let Some(member) = comparison.unassigned_member {
             self.remove_stray_member(reporter, member);
         }
@@ -166,8 +170,9 @@ impl Replica {
             self.leading.as_ref(),
             self.now.mono,
         ) {
-            // The node may simply have moved, in which case it is waiting for the leader to accept
-            // its new address. So it must not be marked as lost.
+            // Two processes seem to use this node's identity, so refuse the report. But it may be
+            // just one node whose address has changed. So still count the report as a sign of life,
+            // or that node would be declared lost before its new address is accepted.
             self.heard(report.node);
             return Err((DOUBLED, format!("another process is running as node {}", report.node)));
         }
@@ -199,8 +204,11 @@ impl Replica {
         let has_left = |member: &MemberId| {
             has_left_group(*member, &self.state, &self.raft, self.is_caught_up_leader())
         };
+        // The node was a Raft member, but no longer reports a member id.
         let has_dropped_member_id = node.has_joined_raft && report.member.is_none();
         Ok(ReportComparison {
+            // Compare the address, the resources and the newest supported version of the log
+            // format.
             is_record_outdated: is_outdated(
                 node,
                 &report.address,
@@ -209,8 +217,11 @@ impl Replica {
                 report.newest_known_kind,
             ),
             has_recorded_address: report.address == node.address,
+            // The node claims a member id that the state does not assign to it.
             unassigned_member: report.member.filter(|claimed| node.member != Some(*claimed)),
+            // The node still uses a member id that was removed from the group.
             removed_member: report.member.filter(has_left),
+            // The node has given up its member id after that removal, so its exit is complete.
             departed_member: if has_dropped_member_id {
                 node.member.filter(has_left)
             } else {
@@ -238,7 +249,7 @@ impl Replica {
     /// Records the content of a node's `report`. Some facts go into the Raft log, at a limited rate
     /// for each node. The leader keeps the others only in memory.
     fn record_report(&mut self, report: NodeReport, comparison: &ReportComparison) {
-        // Copy the facts for the leader's memory first, because `record_news` consumes the report.
+        // Copy what stays in memory first, because `record_news` consumes the report.
         let NodeReport {
             node: reporter, round_trip_ms, task_users, lacks_memory_controller, ..
         } = report;
@@ -253,9 +264,11 @@ impl Replica {
             .as_ref()
             .is_some_and(|leading| leading.rate_limits.is_used_up(reporter, self.now.mono));
         if !is_rate_limited {
+            // Queue Raft commands for whatever the state does not contain yet.
             self.record_news(report, comparison.is_record_outdated);
         }
 
+        // Note that the node is alive.
         self.heard(reporter);
         self.record_network_limits(reporter, network_limits);
         self.record_conditions(reporter, conditions);
@@ -265,6 +278,7 @@ impl Replica {
 
         let Some(leading) = &mut self.leading else { return };
         let is_in_cluster = |node: &NodeId| self.state.nodes.contains_key(node);
+        // `task_users` are the Unix users that the node's tasks run as.
         leading.record_report(reporter, round_trip_ms, task_users);
         leading.old_processes.insert(reporter, old_processes);
         leading.old_processes.retain(|node, list| !list.is_empty() && is_in_cluster(node));
@@ -272,6 +286,7 @@ impl Replica {
         if lacks_memory_controller {
             leading.without_memory_limits.push(reporter);
         }
+        // Note whether the node can reach this leader at its advertised address.
         leading.record_way_back(reporter, reaches_leader, self.now.mono);
         if let Some(member) = comparison.departed_member {
             leading.record_member_left(member);
@@ -317,10 +332,9 @@ impl Replica {
 
     /// Builds the leader's answer to a node's report: what the node must run, the current managers,
     /// the removed nodes and the trusted CAs.
-    ///
     /// - `removed_member`: a Raft member id that the node still uses, and must give up.
-    /// - `lease_start_ms`: if set, the node may run tasks with failover volumes for a limited time,
-    ///   counted from this timestamp of its report.
+    /// - `lease_start_ms`: if set, grants a lease that starts at this time on the node's clock. A
+    ///   lease is a time-limited permission to run tasks whose volumes can fail over.
     /// - `cached_tables_version`: the version of the routing tables that the node has. The tables
     ///   are large, so they are left out if that version is current.
     pub(super) fn answer_to_report(
@@ -339,6 +353,8 @@ impl Replica {
             removed: self.state.removed.iter().copied().collect(),
             orders,
             authorities: self.state.authorities(),
+            // Tells the node to leave the Raft group. It stays in the cluster, unlike those in
+            // `removed`.
             leave_seat: removed_member,
             // A node is "hidden" if the leader cannot connect to it, as behind NAT. Such a node
             // must "call back": it opens connections for the managers to use.
@@ -350,15 +366,18 @@ impl Replica {
     }
 
     /// Returns what `node` must run: its tasks, their secrets, and the routing tables for its
-    /// proxies. The tables grow with the cluster, so they are omitted if `cached_edition`, the
-    /// version that the node has, is current. `lease` is passed on unchanged.
+    /// proxies.
+    ///
+    /// The tables grow with the cluster, so they are omitted if the node's `cached_edition` of them
+    /// is current. `lease`, if set, is the start of the node's time-limited permission to run tasks
+    /// whose volumes can fail over.
     fn desired_state_for(
         &self,
         node: NodeId,
         lease: Option<u64>,
         cached_edition: Option<u64>,
     ) -> Box<NodeOrders> {
-        // The version is a hash of the random id of the leader's process, its term and a change
+        // The edition is a hash of this process's random id (`boot`), its term and a change
         // counter.
         let term = self.raft.consensus().map(|consensus| consensus.term());
         let edition =
@@ -371,7 +390,10 @@ impl Replica {
             lease,
             // The list of projects is sent and omitted together with the tables.
             projects: if are_left_out { None } else { Some(self.project_fingerprints()) },
+            // For managers only: each service's estimated memory use, in case they become the
+            // leader.
             memory_needs: self.memory_needs_for(node),
+            // Tell the node which edition is current, and whether its tables were omitted.
             tables: Some(TableEditions { edition, are_left_out }),
             ..desired
         })
@@ -433,6 +455,7 @@ impl Replica {
             self.propose_soon(Command::TaskSeen { node: report.node, tasks });
         }
         self.handle_reported_certificate_status(report.node, report.certificate_status);
+        // The node's architecture, host name, and configured name and labels.
         self.handle_reported_description(&report);
         if let Some(command) = self.state.docker_change(report.node, report.docker.as_deref()) {
             self.propose_soon(command);
@@ -444,7 +467,7 @@ impl Replica {
         if let Some(command) = self.state.offer_change(report.node, &report.offer) {
             self.propose_soon(command);
         }
-        // `boot` identifies one run of the daemon, whereas `machine_boot` is one of the machine.
+        // `boot` is a random id that changes whenever the daemon restarts.
         let daemon_run_id = report.boot;
         if let Some(command) =
             self.state.shutdown_change(report.node, daemon_run_id, report.is_shutting_down)
@@ -452,6 +475,8 @@ impl Replica {
             self.propose_soon(command);
         }
         if is_record_outdated {
+            // The newest version of the log format that the node can read. The report and the
+            // command have different names for it.
             let NodeReport { node, address, cpus, memory, newest_known_kind: log_version, .. } =
                 report;
             self.propose_soon(Command::NodeUpdate {

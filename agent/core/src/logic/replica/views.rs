@@ -187,9 +187,9 @@ impl Replica {
         problems
     }
 
-    /// Collects all problems known to this node, for the status. Problems of previews (temporary
-    /// deployments of Git branches) are not filtered out here. `unplaced` lists the replicas for
-    /// which the scheduler finds no node.
+    /// Collects all problems known to this node, for the status. That includes the problems of
+    /// previews (temporary deployments of Git branches), which the caller may filter out.
+    /// `unplaced` lists the replicas for which the scheduler finds no node.
     fn problems_with_previews(&self, unplaced: &UnplacedReplicas) -> Vec<Problem> {
         // Only the leader can compare the desired state with what the nodes report. Any other node
         // starts with an empty list, or with the problem that the cluster has no leader.
@@ -209,6 +209,7 @@ impl Replica {
         // Managers whose copy of the state differs from the majority's.
         problems.extend(self.state_problems());
         problems.extend(self.heartbeat_problem());
+        // Nodes that are configured with labels that are not allowed.
         problems.extend(self.label_problems());
         // Nodes that have used up the disk space that the cluster may take on their machine.
         problems.extend(self.state.share_problems());
@@ -217,6 +218,7 @@ impl Replica {
         problems.extend(self.state.docker_problems());
         // The findings of this node's self-test.
         problems.extend(self.own_problems());
+        // A failed check of this node's access to the cloud provider.
         problems.extend(self.contact.provider_checks.problem(&self.config.name));
         if let Some(leading) = &self.leading {
             // Failed uploads of the cluster's backup, and nodes that run with outdated Raft data.
@@ -505,8 +507,7 @@ fn standby_status(state: &State, volume: &VolumeRecord) -> Option<(NodeId, bool)
     Some((standby.node, is_ready))
 }
 
-/// Returns the backup repositories whose volumes are gone, grouped by the volume's name. Each
-/// group's `deleted_ms` is the time at which the retention of its last repository ends.
+/// Returns the backups that deleted volumes have left behind, grouped by the volume's name.
 fn left_copies(state: &State) -> Vec<OrphanedBackups> {
     let mut by_volume = std::collections::BTreeMap::new();
     for (number, repository) in state.orphaned_repositories() {
@@ -516,6 +517,8 @@ fn left_copies(state: &State) -> Vec<OrphanedBackups> {
             repositories: Vec::new(),
             deleted_ms: 0,
         });
+        // `deleted_ms` is when the group will be gone: the latest time at which the retention of
+        // one of its repositories ends.
         orphaned.deleted_ms = orphaned
             .deleted_ms
             .max(repository.changed_ms.saturating_add(state.backup_retention_ms(&repository.name)));

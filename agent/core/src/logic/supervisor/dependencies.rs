@@ -10,21 +10,23 @@ use disco_model::services::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whether the task of `order` should delay its start, because it would fail and use up its
-/// restarts. `tasks` are all tasks on this node.
+/// Returns whether the task of `order` should delay its start for a dependency. If it started too
+/// early, it might crash repeatedly and use up its restarts. `tasks` are all tasks on this node.
 pub(super) fn must_wait(tasks: &BTreeMap<TaskNumber, SupervisedTask>, order: &TaskOrder) -> bool {
     // A task cannot share the network of a task that does not run.
     if order.shares_network_with.is_some_and(|network_owner| !is_up(tasks, network_owner)) {
         return true;
     }
 
-    // The wait for dependencies is limited. Once it is over, the task has no deadline any more.
+    // The supervisor clears the deadline when it has passed. So `None` means that the task has
+    // waited long enough, or has no dependencies.
     let Some(task) = tasks.get(&order.number) else { return false };
     if task.dependency_wait_deadline.is_none() {
         return false;
     }
-    // Wait for a dependency that is about to meet its `condition`, such as being healthy. But never
-    // wait in a cycle of dependencies, which a rollback can create.
+    // Wait for a dependency that is about to meet its `condition`, such as being healthy. A task
+    // from before the daemon's restart (`was_found_on_disk`) also waits for one that is being
+    // replaced. Never wait in a cycle of dependencies, which a rollback can create.
     order.spec.after.iter().flatten().any(|(dependency, condition)| {
         is_expected_soon(tasks, dependency, *condition, task.was_found_on_disk)
             && !depends_transitively_on(tasks, dependency, &order.service)
@@ -45,8 +47,9 @@ fn is_expected_soon(
     if tasks_to_run().next().is_some() {
         return tasks_to_run().all(|task| task.is_on_its_way_to(condition));
     }
-    // If the dependency only has tasks that must stop, an update may be replacing them. The leader
-    // allows for that when it starts a new task, but a task found on disk must wait by itself.
+    // All of the dependency's tasks must stop, so an update may be replacing them. For a new task,
+    // the leader has already waited for the dependency before sending the order. A task from before
+    // the daemon's restart had no such check, so it waits here.
     waiter_was_on_disk && its_tasks().next().is_some()
 }
 

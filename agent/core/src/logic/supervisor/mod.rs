@@ -1,9 +1,9 @@
-//! Supervises this node's tasks (replicas of services). Its inputs are *orders*, in which the
-//! leader says which tasks must run, and events from the runtime, which runs the processes.
+//! Supervises this node's tasks (replicas of services), following the leader's *orders*.
 //!
-//! Tasks keep running while the daemon restarts, and their orders are saved on disk. Saved orders
-//! may be outdated, so nothing is started until the orders are *trusted*: a leader has sent them
-//! since the daemon started, or no manager has answered for a while.
+//! Orders are saved on disk, but may be outdated after a restart. So nothing starts until they are
+//! trusted: a leader has sent them, or no manager has answered for a while. A task that must never
+//! run twice, as when its volume can fail over, also needs a *lease*: a time-limited permission
+//! from the leader.
 
 mod dependencies;
 mod events;
@@ -67,6 +67,7 @@ impl TaskSupervisor {
     /// whether it should run. Earlier orders that are not among them no longer apply.
     pub fn set_orders(&mut self, orders: impl IntoIterator<Item = TaskOrder>) {
         self.orders = orders.into_iter().map(|order| (order.number, order)).collect();
+        // `lease_due` is `None` if no task needs a lease.
         let needed_lease_before = self.lease_due().is_some();
         for (number, order) in &self.orders {
             if let Some(entry) = self.tasks.get_mut(number)
@@ -83,9 +84,9 @@ impl TaskSupervisor {
             }
         }
 
-        // A running task begins to need a lease when the user turns on replication for its volume.
-        // The node may still hold an expired lease from earlier tasks, which would stop the task at
-        // once. So forget it.
+        // A running task begins to need a lease when the user lets its volume fail over to another
+        // node. This node may still hold an expired lease from earlier tasks, which would stop the
+        // task at once. So forget it.
         let begins_to_need_lease = !needed_lease_before && self.lease_due().is_some();
         if begins_to_need_lease {
             self.lease = HeldLease::default();
@@ -376,6 +377,9 @@ impl TaskSupervisor {
             .iter_mut()
             .filter(|(_, entry)| entry.order.should_run && entry.spec().sleep_ms.is_some())
         {
+            // `demand` lists the tasks that are idle, and those for which a connection has arrived.
+            // A task that the leader has put on hold (paused or stopped for now) does not fall
+            // asleep.
             match entry.phase {
                 TaskPhase::Up { ready: true, .. }
                     if self.demand.idle.contains(number) && entry.order.hold.is_none() =>
@@ -396,12 +400,15 @@ impl TaskSupervisor {
         for (number, order) in self.orders.iter().filter(|(_, order)| order.should_run) {
             let Some(entry) = self.tasks.get_mut(number) else { continue };
             match (entry.phase, order.hold) {
+                // Stop the task. The flag `held` makes it enter the phase `Held` when it exits,
+                // instead of ending for good. `HELD` is the reason as a text.
                 (TaskPhase::Up { .. }, Some(TaskHold::Stop)) => {
                     entry.stop(*number, Some(HELD.into()), calls);
                     (entry.held, entry.phase) = (true, TaskPhase::Stopping { failed: false });
                 }
                 (TaskPhase::Up { since, ready }, hold) => {
                     let is_resuming = entry.paused == Some(true) && hold.is_none();
+                    // Pause or unpause the process, to match the order.
                     entry.pause(*number, hold == Some(TaskHold::Pause), calls);
                     if is_resuming && entry.health.has_health_check() {
                         // A paused task cannot answer health checks. So forget its failures, and
@@ -469,8 +476,8 @@ impl TaskSupervisor {
     /// A start waits for the restart delay, for the tasks that it depends on, for a lease if the
     /// task needs one, and until its order is saved on disk.
     fn start(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
-        // Begin to track new tasks. A cron job's task that has ended (an "ended run") keeps its
-        // order only as a record, and must not start again.
+        // Begin to track new tasks. A finished run of a cron job keeps its order only as a record,
+        // and must not start again.
         for (number, order) in self.orders.iter().filter(|(_, order)| !is_finished_cron_run(order))
         {
             self.tasks.entry(*number).or_insert_with(|| SupervisedTask::new(order.clone(), now));
@@ -509,8 +516,8 @@ impl TaskSupervisor {
                 calls.push(fetch_call(*number, &order.service, container, &self.secrets));
                 continue;
             }
-            // Here, `has_image` is false only for a task without a container. Only containers need
-            // a lease.
+            // Only containers need a lease. Each container has its image by now, so `has_image`
+            // tells whether the task is one.
             let lacks_lease = has_image && !self.lease.lets_start(&order.spec, now);
             if !waits_for_dependency && !lacks_lease && !self.unsaved_orders.contains(number) {
                 start_with_secrets(task, order, &self.secrets, now, calls);
@@ -522,9 +529,9 @@ impl TaskSupervisor {
     pub fn task_reports(&self) -> Vec<TaskReport> {
         let mut reports = Vec::with_capacity(self.tasks.len());
         for task in self.tasks.values() {
-            // A failed cron run that waits for a retry is reported as starting. That would be wrong
-            // if its retries were cancelled before the daemon restarted. So wait for trusted
-            // orders.
+            // A failed cron run with a pending retry would be reported as starting. But the leader
+            // may have cancelled the retry, which outdated orders do not show. So report nothing
+            // yet.
             if !self.are_orders_trusted && task.attempts.is_retry_pending() {
                 continue;
             }
@@ -534,8 +541,9 @@ impl TaskSupervisor {
             if is_up_or_asleep(&self.tasks, report.number) {
                 self.next_images.add_progress_to_report(&mut report);
             }
-            // Report a task's end only once its newest order is on disk. Otherwise, this node could
-            // start it again from an older order while its successor runs elsewhere.
+            // Once a task is reported as ended, the leader may start a successor elsewhere. If an
+            // older order were still on disk, a restart of this node could revive the task. So hold
+            // the report back until the newest order is saved.
             if report.state.ended() && self.unsaved_orders.contains(&report.number) {
                 continue;
             }
@@ -547,6 +555,8 @@ impl TaskSupervisor {
     /// Returns the earliest time at which `poll` must be called even without new input, for example
     /// to retry a task, or to stop one whose lease expires.
     pub fn deadline(&self) -> Option<u64> {
+        // No task starts until the supervisor knows all tasks that survived the daemon's restart,
+        // has trusted orders, and has an order for each of those tasks.
         let may_start = self.has_listed_tasks_on_disk
             && self.are_orders_trusted
             && !self.has_tasks_without_order();
@@ -554,7 +564,9 @@ impl TaskSupervisor {
         let phase_changes = tasks().filter_map(|task| self.next_phase_change_at(task, may_start));
         let running = tasks().filter(|task| matches!(task.phase, TaskPhase::Up { .. }));
         let lease_ends = running.filter_map(|task| self.lease.end_of(task.spec()));
+        // When a task counts as having initialized its new volume.
         let volume_initialization_ends = tasks().filter_map(SupervisedTask::first_start_ends_at);
+        // When to download the image of a coming update ahead of time.
         let next_image_fetch = self.next_images.deadline(|task| is_up_or_asleep(&self.tasks, task));
         phase_changes
             .chain(lease_ends)
@@ -600,7 +612,8 @@ impl TaskSupervisor {
         if must_wait(&self.tasks, &task.order) {
             return task.dependency_wait_deadline;
         }
-        // Only a missing lease (the leader's permission to run) can still hold up a fetched task.
+        // Nothing else holds this task up. So if it needs a lease and is still waiting, assume that
+        // it lacks one. The lease's arrival wakes the supervisor.
         let awaits_lease = has_image && Lease::for_spec(task.spec()).is_some();
         if awaits_lease { None } else { Some(retry_at) }
     }

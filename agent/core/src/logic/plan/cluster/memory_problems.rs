@@ -75,7 +75,8 @@ fn measured_nodes<'a>(
 }
 
 /// Returns a problem if the whole `node` has run out of memory: it is stalling, or has recently
-/// killed tasks that were within their own limits.
+/// killed tasks that were within their own limits. `memory.machine` has the figures of the whole
+/// machine, and `memory.runner` those from the process that runs the node's tasks.
 fn node_memory_problem(
     input: &PlanInput,
     node: &NodeRecord,
@@ -87,7 +88,8 @@ fn node_memory_problem(
         return None;
     }
 
-    // The machine may have memory left, while the tasks have used up the share that Disco may use.
+    // Disco can be limited to a part of the machine's memory, called its share. Tasks can be killed
+    // for exceeding that share although the machine has memory left.
     let only_share_is_full =
         !is_stalling && kills.iter().all(|kill| kill.cause == KillCause::Share);
     // If tasks use less than a quarter of a full machine, blame programs outside of Disco.
@@ -100,6 +102,7 @@ fn node_memory_problem(
         is_stalling,
         is_share: only_share_is_full,
         by_others: kills.is_empty() && is_filled_by_others,
+        // Identify the killed tasks for the user.
         killed: kills.iter().copied().map(id).collect(),
         largest: largest_tasks(input, node, &kills),
     })

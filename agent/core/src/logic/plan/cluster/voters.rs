@@ -1,8 +1,8 @@
 //! Chooses which nodes are the Raft group's voters (the managers) and learners, and changes the
 //! group one step at a time, through joint consensus. All other nodes are workers.
 //!
-//! A node announces its shutdown (a *departure*), and keeps running briefly so that another node
-//! can take over. An administrator's promotion or demotion of a node is that node's `preference`.
+//! A node that is about to shut down announces this (a *departure*), so that another can take over.
+//! A node's `preference` is the role that an administrator has requested for it.
 
 use super::{manager_score, reachability::ALIVE_WITHIN_MS, upgrade};
 use crate::logic::{
@@ -67,9 +67,9 @@ fn must_wait_during_shutdown(input: &PlanInput, chosen: &DesiredGroup) -> bool {
     if may_get_more_announcements {
         return true;
     }
-    // This node may just have taken over from a leader that is shutting down, and that exits once
-    // it has lost its vote. Let it run until the workers know the new leader, or they would spend
-    // seconds trying to reach a machine that is off.
+    // Suppose that the previous leader is shutting down, and this node has just taken over. The
+    // previous leader exits as soon as the change takes its vote away. Workers that still call it
+    // would then hang for seconds. So first let the workers learn of the new leader.
     if is_still_contacting_workers(input) {
         return true;
     }
@@ -131,7 +131,8 @@ pub fn has_no_successor(input: &PlanInput) -> bool {
     let departures = &input.observed.departures;
     let Some(announced_at) = departures.since(input.me) else { return false };
 
-    // More nodes may be about to announce their shutdown, so it is too early to tell which stay.
+    // Another announcement may follow shortly, as when the whole cluster shuts down. It is then too
+    // early to tell which nodes stay.
     if departures.may_get_more(now) {
         return false;
     }
@@ -141,6 +142,8 @@ pub fn has_no_successor(input: &PlanInput) -> bool {
     if may_still_wait && input.state.nodes.values().any(|node| is_possible_successor(input, node)) {
         return false;
     }
+    // Compute the best possible Raft group. There is no successor if all its nodes are about to
+    // stop or are unreachable.
     !has_remaining_member(input, &desired_group(input, None))
 }
 
@@ -264,8 +267,9 @@ fn desired_group<'a>(input: &PlanInput<'a>, trial: Option<RoleChange>) -> Desire
     // as little as possible.
     let Candidates { mut ranked, absent_members } = rank_nodes(input, trial);
 
-    // Suppose that all machines must be replaced, but `max_nodes` allows no launch until one has
-    // ended. None can end while it is in the Raft group, so shrink the group to the leader alone.
+    // `ranked` can be empty when all machines are due for replacement. If the cluster is also at
+    // `max_nodes`, an old machine must be terminated before a new one can be launched. But Raft
+    // members are never terminated. Break that deadlock by shrinking the group to the leader.
     if ranked.is_empty() && node_count::is_replacement_deadlocked(input) {
         ranked.extend(input.state.nodes.get(&input.me).map(|leader| (Rank::Leader, leader)));
     }
@@ -287,11 +291,13 @@ fn desired_group<'a>(input: &PlanInput<'a>, trial: Option<RoleChange>) -> Desire
         .map(|(_, node)| *node)
         .collect();
 
-    // Move the best nodes out of `ranked`, into a list of voters that starts empty.
+    // Take the `voter_count` best nodes out of `ranked`. The last argument lists the nodes that are
+    // chosen already: none so far.
     let mut voters = take_best(input, &mut ranked, voter_count, Vec::new());
 
-    // If a non-voter has a much higher score as a manager than one of the voters, swap the two. The
-    // replaced voter returns to `ranked`, so it may still become a learner.
+    // Within a rank, nodes differ in how well suited they are as managers (`manager_score`). Swap a
+    // voter for a ready non-voter that is much better suited. The replaced voter returns to
+    // `ranked`, so it may still become a learner.
     if trial.is_none()
         && let Some((replaced_index, replacement)) =
             find_better_voter(input, &voters, &ready_non_voters)
@@ -392,12 +398,16 @@ fn state_for_raft(input: &PlanInput, node: &NodeRecord) -> (NodeState, u64) {
 
 /// Returns the priority of `node` in the choice of voters, or `None` if it cannot be chosen.
 /// `is_surplus` means that its machine must be terminated because the cluster is scaling down.
+///
+/// From best to worst: promoted nodes, the leader, voters, recently lost voters, learners, workers,
+/// demoted nodes, surplus nodes, and voters that have been lost for long.
 fn rank_of(
     input: &PlanInput,
     node: &NodeRecord,
     preference: Option<Role>,
     is_surplus: bool,
 ) -> Option<Rank> {
+    // The node's state, and for how long it has had it. An unreachable node counts as lost here.
     let (state, in_state_ms) = state_for_raft(input, node);
     let is_ready = state == NodeState::Ready;
     let is_live = is_ready || state == NodeState::Draining;
@@ -495,14 +505,14 @@ fn take_best<'a>(
 /// Looks for one of `candidates` that scores clearly better as a manager than one of `voters`.
 /// Returns the index of the voter to replace and its replacement, for the swap that gains most.
 ///
-/// `voters` are the nodes just chosen as voters, and `candidates` are other nodes that are ready.
+/// `voters` are the nodes that the caller wants as voters, and `candidates` are other ready nodes.
 fn find_better_voter<'a>(
     input: &PlanInput,
     voters: &[&'a NodeRecord],
     candidates: &[&'a NodeRecord],
 ) -> Option<(usize, &'a NodeRecord)> {
-    // Swap only if Raft's current voters have been the same for a while, are exactly the chosen
-    // ones, and are all reachable.
+    // Swap only in a settled group: the actual Raft voters (`current_voters`) have not changed for
+    // a while, are exactly the wanted `voters`, and are all reachable.
     let unchanged_since = input.observed.voters_since()?;
     let is_reachable_voter =
         |node: &NodeRecord| input.is_alive_and_reachable(node) && is_voter(input, node);
@@ -515,6 +525,7 @@ fn find_better_voter<'a>(
 
     let mut best = None;
     for &candidate in candidates {
+        // Skip a candidate that votes already, or that has become ready only recently.
         let ready_for_ms = input.in_state_ms(candidate);
         if is_reachable_voter(candidate) || ready_for_ms < input.swap_after_ms {
             continue;
@@ -649,8 +660,9 @@ fn is_ready_to_vote(input: &PlanInput, member: MemberId) -> bool {
     (input.caught_up)(member) && input.state.node_of_member(member).is_some_and(is_reachable)
 }
 
-/// Cleans up after the nodes that are outside the Raft group. Takes away their member ids, and
-/// removes those that are leaving the cluster. `chosen` is the desired set of voters and learners.
+/// Cleans up after the nodes that are outside the Raft group. A node that is leaving the cluster is
+/// removed. Any other node loses its member id, which identified it within Raft. `chosen` is the
+/// desired set of voters and learners.
 fn clean_up_former_members(
     input: &PlanInput,
     chosen: &DesiredGroup,
@@ -664,7 +676,7 @@ fn clean_up_former_members(
         if input.state.is_leaving(node) {
             decisions.extend(next_removal_step(input, node));
         } else {
-            // The node stays in the cluster, so it may have to stop Raft before it loses its id.
+            // The node goes on as a worker. First tell it to stop Raft, and then clear its id.
             decisions.extend(release_member_id(input, chosen, node));
         }
     }

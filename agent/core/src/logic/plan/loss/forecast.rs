@@ -89,8 +89,11 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
         .collect();
 
     let mut simulation = LossSimulation::new(input, lost);
+    // `outages` says for each interrupted service when it recovers, if ever.
     let mut outages = simulate_outages(&mut simulation, &services_in_use, keeps_majority);
     let after = simulation.input();
+    // Find the reasons for lasting harm. This also corrects `outages` where a service has restarted
+    // in the simulation but has lost its files.
     let reasons =
         explain_outages(state, &after, lost, &services_in_use, keeps_majority, &mut outages);
 
@@ -100,6 +103,7 @@ fn forecast(input: &PlanInput, lost: &[NodeId]) -> LossForecast {
         .iter()
         .filter_map(|service| outage(after.state, service, &specs, &outages, &reasons));
 
+    // The public host names that would keep pointing at the lost nodes.
     let fixed_names = names_stuck_on_lost_nodes(input, keeps_majority);
     LossForecast {
         // The forecast has room for one node only. For a lost zone, it names the first.
@@ -193,6 +197,8 @@ fn explain_outages<'a>(
     for service in services {
         let name = service.name.as_str();
         let recovery = outages.get(name).copied();
+        // A "need" is something that the service requires from a lost node and that no failover
+        // brings along, such as a bind-mounted folder or a device.
         let mut lost_needs = needs_on_lost_nodes(before, service, lost);
 
         // If the service has restarted on an outdated copy of its folder, only warn about that.
@@ -203,6 +209,8 @@ fn explain_outages<'a>(
             reasons.insert(name, warning);
         }
 
+        // A lost need is fatal if the service has stopped. It is also fatal if each replica writes
+        // its own files: the lost node's files are gone even though other replicas run.
         let has_stopped = recovery.is_some();
         if let Some(need) = lost_needs.first()
             && (has_stopped || has_unique_files_on_each_node(need))

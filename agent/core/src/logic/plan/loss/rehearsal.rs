@@ -46,7 +46,8 @@ pub(super) struct LossSimulation<'a> {
 }
 
 impl<'a> LossSimulation<'a> {
-    /// Starts a simulation in which the machines of these nodes have just been switched off.
+    /// Starts a simulation (a "rehearsal") in which the machines of the nodes in `lost` have just
+    /// been switched off. `real` is the actual cluster, which stays unchanged.
     pub(super) fn new(real: &'a PlanInput<'a>, lost: &'a [NodeId]) -> LossSimulation<'a> {
         let mut rehearsal = LossSimulation {
             real,
@@ -56,6 +57,7 @@ impl<'a> LossSimulation<'a> {
             clock: real.clock.clone(),
             now: real.now,
         };
+        // Disable timeouts, so that no update misses its deadline as simulated time passes.
         rehearsal.observed.stop_timers();
         for &node in lost {
             // Count the node's silence from now, so that leases expire as they would after a crash.

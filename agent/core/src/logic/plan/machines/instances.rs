@@ -254,12 +254,15 @@ fn shortest_poll_interval_ms(input: &PlanInput) -> u64 {
         interval_ms = interval_ms.min(machine_poll_interval_ms(input, instance));
     }
 
-    // If the cluster's public IP address moves, the addresses of two machines change.
+    // Moving the cluster's public IP address changes the addresses of the old and the new machine.
+    // Poll soon to learn them.
     let public_address_has_moved = observed.attachment.is_recent(input.now.mono);
+    // A repeated launch call can create a second machine, which must be terminated.
     let has_duplicate_machines = observed.has_twins();
-    // A disk may be waiting for a machine whose zone is not known yet.
+    // A disk may be waiting for a machine whose zone (`site`) the provider has not reported yet.
     let needs_zone = state.needs_disks() && state.machines().any(|machine| machine.site.is_none());
-    // A recovery from the loss of most managers can leave unrecorded machines to terminate.
+    // `disco recover` rebuilds the cluster after the loss of most managers, and raises `epoch`. It
+    // can leave machines without a record, which must be terminated.
     let was_recovered = state.epoch > 0;
     let has_unrecorded_machines = was_recovered && unrecorded_machine_count(input) > 0;
     if public_address_has_moved || has_duplicate_machines || needs_zone || has_unrecorded_machines {
@@ -308,8 +311,11 @@ fn machine_poll_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64
     other_node_poll_interval_ms(input, instance, node)
 }
 
-/// Returns how often the provider must be polled on account of `instance`, whose `node` is not the
-/// leader. The stronger the signs that the machine has failed, the shorter the interval.
+/// Returns how often the leader should poll the cloud provider to watch the machine `instance`,
+/// which runs `node`. That node is not the leader itself.
+///
+/// Polls are most frequent if the node is unreachable. They are also frequent if it is silent or
+/// its machine is changing state, and rare if all is well.
 fn other_node_poll_interval_ms(
     input: &PlanInput,
     instance: &InstanceRecord,

@@ -246,9 +246,8 @@ fn launches_allowed(input: &PlanInput) -> usize {
         .saturating_sub(alive + unrecorded_machine_count(input))
 }
 
-/// Proposes to end up to `surplus` machines, the least valuable first, and among equals the
-/// newest. Never ends a machine that holds volumes, the last machine in a disk's zone, or the
-/// leader's own machine.
+/// Proposes to terminate up to `surplus` machines, the least valuable first. Never chooses a
+/// machine that holds volumes, the last machine in a disk's zone, or the leader's own machine.
 fn end_surplus(input: &PlanInput, surplus: usize, decisions: &mut Vec<Decision>) {
     let mut candidates: Vec<_> = input
         .state
@@ -265,6 +264,8 @@ fn end_surplus(input: &PlanInput, surplus: usize, decisions: &mut Vec<Decision>)
     while ending.len() < count {
         let value = |index: &usize| {
             let (reasons_to_keep, machine) = candidates[*index];
+            // The fields are compared in order, and the lowest value is terminated first. So prefer
+            // to keep a zone's only machine, then voters over workers, then older machines.
             MachineValue {
                 reasons_to_keep,
                 is_alone_in_zone: zones::is_alone_in_zone(input, machine, &ending),
@@ -274,6 +275,7 @@ fn end_surplus(input: &PlanInput, surplus: usize, decisions: &mut Vec<Decision>)
         };
         let Some(least_valuable) = (0..candidates.len()).min_by_key(value) else { break };
         let (_, machine) = candidates.swap_remove(least_valuable);
+        // A zone with a cloud disk must keep one machine, or nothing could attach the disk.
         let is_needed_for_disk = disks::is_last_in_zone(input.state, machine, &ending);
         if !is_needed_for_disk {
             ending.push(machine);
@@ -292,12 +294,13 @@ struct MachineValue {
 }
 
 /// Returns which reasons there are to keep `machine` when the cluster scales down, the most
-/// important first. The machine whose list compares lowest ends first.
+/// important first. The caller compares these arrays, and terminates the machine with the lowest.
 fn reasons_to_keep(input: &PlanInput, machine: &InstanceRecord) -> [bool; 5] {
     let state = input.state;
     let is_on_machine = |node: NodeId| Some(node) == machine.node;
 
     // A removed or replaced volume stays in the trash for a while, and a user may still want it.
+    // Volumes on cloud disks do not count, because they outlive the machine.
     let has_trashed_volume = state
         .trashed_volumes()
         .filter(|volume| state.disk(volume.record.number).is_none())
@@ -308,7 +311,8 @@ fn reasons_to_keep(input: &PlanInput, machine: &InstanceRecord) -> [bool; 5] {
         .filter(|(_, backups)| !backups.is_obsolete)
         .filter_map(|(_, backups)| backups.node())
         .any(is_on_machine);
-    // A service is down while its cloud disk moves to another machine.
+    // A service is down while its cloud disk moves to another machine. `is_held` means that the
+    // disk is attached to its node, or is on the way there.
     let has_attached_disk = state
         .disk_volumes()
         .any(|entry| entry.disk.step.is_held() && is_on_machine(entry.volume.node));
@@ -402,13 +406,17 @@ fn node_rank(input: &PlanInput, instance: &InstanceRecord) -> u8 {
     }
 }
 
-/// Ends one machine whose node has been lost for too long, or is taking too long to join. A launch
-/// then replaces the machine. Only one machine ends at a time, and only while launches succeed.
-/// Otherwise a network partition or a provider without capacity could make the cluster end all its
-/// machines, one after the other, and lose their disks.
+/// Terminates one machine whose node has been lost for too long, or is taking too long to join. A
+/// later launch replaces it. Machines that hold data are never terminated this way.
+///
+/// Only one machine is replaced at a time, and only while launches succeed. Otherwise a network
+/// partition or a provider without capacity could make the cluster terminate all its machines.
 fn replace(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let Some(after_ms) = input.state.settings.replace_after_ms else { return };
+    // How long this node has been the leader.
     let watched_ms = input.now.mono.saturating_sub(input.observed.since);
+    // The replacement must be possible: no back-off after a failed launch, and no limit in the way,
+    // such as that on launches per hour.
     let can_launch = input.observed.may_launch(input.now.mono)
         && input.state.replacement_obstacle(input.launches_counted_at()).is_none();
 
@@ -439,6 +447,8 @@ fn replace(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Returns whether a machine should be replaced, because its node has been lost or joining for
 /// longer than `after_ms` (the setting `replace_after`), or because it never got a node.
+///
+/// `waited_ms` is the time since a timestamp, measured so that clock jumps cannot inflate it.
 fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bool {
     match instance.node.and_then(|id| input.state.nodes.get(&id)) {
         Some(node) => {
@@ -449,8 +459,8 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
         None if instance.id.is_some() => {
             input.waited_ms(instance.launched_ms) > after_ms.saturating_add(SETUP_MS_MAX)
         }
-        // The provider never answered the launch, and the launch is too old to be repeated. A jump
-        // of the clock can make a launch look old, so also check `waited_ms`.
+        // The provider never answered the launch call. Give up once the call is too old to repeat,
+        // and a machine that it created would have shown up in the provider's list.
         None => {
             !may_repeat(input, instance)
                 && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS

@@ -1,9 +1,8 @@
 //! Autoscales the cluster with `nodes: { min, max }`: adds machines while tasks do not fit, and
-//! removes machines that are not needed.
+//! removes machines that are not needed. Each decision is a `LoadChange`.
 //!
 //! Scaling up only raises the desired number of nodes; `node_count.rs` then launches machines.
-//! Scaling down retires one node: the node is drained, and its machine is ended (terminated) once
-//! it is empty. The retirement is cancelled if a task needs the node meanwhile.
+//! Scaling down *retires* one node: it is drained, and its machine is terminated once it is empty.
 
 use super::{
     node_count::{existing_node_count, is_counted_manual_node},
@@ -93,7 +92,8 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &UnplacedReplicas) -> O
         return scale_up(state, range, existing, new_machines, service);
     }
 
-    // No task needs another machine, so stop asking for machines that cannot be launched.
+    // An earlier scale-up is unfinished, but all tasks fit now. If launches work, let it finish. If
+    // they fail, lower the desired number, so that the cluster stops trying.
     if desired > existing {
         if can_launch_machines(input) {
             return None;
@@ -132,7 +132,8 @@ fn scale_up(
     new_machines: u32,
     service: &str,
 ) -> Option<LoadChange> {
-    // A machine that is being terminated still costs money, so it counts towards `max`.
+    // A machine that is being terminated still costs money, so it counts towards `max`. `instances`
+    // includes such machines, whereas `machines()` leaves them out.
     let billed = state.instances.values().filter(|machine| !machine.ended()).count();
     let terminating = billed - state.machines().count();
     let target = (existing + new_machines).min(range.max.saturating_sub(terminating as u32));
@@ -170,8 +171,9 @@ fn node_to_retire_above_max(input: &PlanInput, range: NodeRange) -> Option<NodeI
     Some(node.id)
 }
 
-/// Decides what happens to `node`, which autoscaling is draining in order to end its machine.
-/// Returns `Keep` to cancel that, `End` with the new number of nodes, or `None` to wait.
+/// Decides what happens to `node`, which autoscaling is draining in order to terminate its machine.
+/// Returns `Keep` to cancel that, `End` to terminate it and set the new number of nodes, or `None`
+/// to wait.
 fn finish_retiring(
     input: &PlanInput,
     range: NodeRange,
@@ -185,8 +187,8 @@ fn finish_retiring(
     let lacks_capacity = machine_shortage(state, unplaced).is_some();
     let tasks_cannot_move = lacks_capacity || (!is_empty && draining_ms > DRAIN_MS_MAX);
 
-    // Cancel if the cluster needs the node after all. But if there are more than `max` nodes, the
-    // node must go even if its tasks cannot move.
+    // Cancel if the cluster needs the node after all: more nodes are desired than exist, the node
+    // holds data, or its tasks cannot move. The last reason does not count above `max` nodes.
     let is_needed_for_tasks = tasks_cannot_move && !is_above_max(state, range, existing);
     let holds_data = || state.data_preventing_scale_down(node.id).is_some();
     if state.desired_nodes > existing || holds_data() || is_needed_for_tasks {
@@ -204,6 +206,7 @@ fn finish_retiring(
         return Some(LoadChange::Keep);
     }
 
+    // Here, tasks that cannot move imply that the cluster is above `max`. Stop waiting for them.
     let is_drain_over = is_empty || tasks_cannot_move;
     // If the cluster manages DNS, wait until cached records no longer lead clients to the node.
     let may_be_in_dns_caches = state.sets_dns() && draining_ms <= DNS_CACHED_MS;

@@ -80,8 +80,8 @@ fn next_step(input: &PlanInput, desired: &DesiredRecords) -> Option<Decision> {
         .partition(|name| dns.is_up_to_date(name, desired.addresses_for(name), now));
     let is_obsolete = |name: &str| !desired.names.contains(name);
 
-    // An obsolete name should have no addresses, so it is up to date once its records are deleted.
-    // Then drop it from the list.
+    // A name that is no longer desired is removed in two steps: its records are deleted, and then
+    // it is dropped from the list (`is_set: false`). This is the second step.
     if let Some(name) = up_to_date.into_iter().find(|name| is_obsolete(name)) {
         return Some(Decision::Propose(Command::DnsName { name: name.to_owned(), is_set: false }));
     }
@@ -95,8 +95,8 @@ fn next_step(input: &PlanInput, desired: &DesiredRecords) -> Option<Decision> {
         .filter(|name| dns.next_attempt_at(name) <= now)
         .min_by_key(|name| dns.next_attempt_at(name))?;
 
-    // List the name before creating its records, so that a later leader can delete them. A name is
-    // not listed if the user's own function (`seeds.publish`) stores its addresses.
+    // Add the name to the list before creating its records, so that a later leader can delete them.
+    // The list omits a name that the user's function `seeds.publish` handles.
     if !listed_names.contains(name) && !state.is_published_by_function(name) {
         return Some(Decision::Propose(Command::DnsName { name: name.to_owned(), is_set: true }));
     }
@@ -178,7 +178,9 @@ fn is_private(address: IpAddr) -> bool {
 fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, bool)> {
     let (address, is_public) = match input.state.instance_of(node.id) {
         Some(instance) if input.has_provider => {
+            // Look the machine up in the provider's latest answers.
             let listed = input.observed.found(instance.operation)?;
+            // `None` means not described yet. An empty string means that it has no public address.
             let public = listed.public_address.as_deref()?;
             if public.is_empty() { (listed.address.as_str(), false) } else { (public, true) }
         }

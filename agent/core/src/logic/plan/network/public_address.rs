@@ -45,14 +45,15 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
         if !runs || !input.is_alive(node) || state.is_leaving(node) {
             return None;
         }
-        // In both tuples, `false` sorts first and is therefore better.
+        // Lower tuples are better, and `false` sorts before `true`. So the best rank serves public
+        // traffic, is a Raft member (a manager), and is not draining.
         let rank = (
             !state.serves_public_names(node.id),
             node.member.is_none(),
             node.state == NodeState::Draining,
         );
-        // A new leader does not know yet which nodes have died. It prefers itself, and then the
-        // nodes that it has heard from.
+        // Within a rank, prefer the leader itself, then nodes that it has heard from, then older
+        // machines. A new leader does not know yet which of the other nodes have died.
         let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
         Some((rank, order, machine.id.clone()?))
     };

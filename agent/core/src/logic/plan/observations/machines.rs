@@ -106,9 +106,9 @@ impl LeaderObservations {
         self.found.entry(operation).or_default()
     }
 
-    /// Handles the provider's list of the cluster's machines, which was requested at `listed_at`.
-    /// Updates what is known about each of the cluster's `records`, and finds the machines that
-    /// should not exist.
+    /// Handles the provider's answer to a "describe instances" call, which was made at `listed_at`.
+    /// Compares the `listed` machines with `records`, the machines that the cluster expects to
+    /// have. Notes which are present, which are absent, and which should not exist.
     pub fn described(
         &mut self,
         listed: &[InstanceObservation],
@@ -116,6 +116,8 @@ impl LeaderObservations {
         listed_at: u64,
     ) {
         self.last_polled_at = Some(listed_at);
+        // Note the "strays": machines that the provider bills, but that the cluster has no record
+        // of.
         self.record_strays(listed, records);
 
         // A repeated launch call can create two machines for one record. Search for those afresh.

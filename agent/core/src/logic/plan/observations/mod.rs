@@ -371,21 +371,21 @@ impl LeaderObservations {
                 | CallKey::AttachAddress
         );
 
-        // Note when a machine was last changed, which sets the pace of polling the provider. The
-        // retries of a failing call do not count.
+        // Polls of the provider are more frequent after a machine has changed, so note the time.
+        // Moving the public IP address is such a change too. Retries of a failing call are not.
         if changes_machine && !self.backoffs.contains_key(&key) {
             self.machines_changed_at = now;
         }
+        // Update the to-do lists. Their entries begin with the id of the machine's launch
+        // operation.
         match key {
-            // A repeated launch has created a second machine (a `twin`). It is now being
-            // terminated, so take it off the to-do list.
+            // A duplicate (`twin`) is a second machine that a repeated launch call has created.
             CallKey::TerminateDuplicate(operation) => {
                 self.duplicates_to_terminate.retain(|(twin, _)| *twin != operation)
             }
             // From now on, the provider may have a machine for this launch.
             CallKey::Launch(operation) => self.launches.called(operation),
-            // `strays` is the to-do list of machines to terminate because the cluster has no record
-            // of them.
+            // A stray is a machine of which the cluster has no record.
             CallKey::Terminate(operation) => self.strays.retain(|(stray, _)| *stray != operation),
             _ => {}
         }
@@ -600,22 +600,22 @@ impl LeaderObservations {
     /// note, so that the leader does not propose the same thing again.
     pub fn proposed(&mut self, command: &Command, now: u64) {
         match command {
-            // A node has reported that its disk is nearly full. `NodeRoom` makes room there, in
-            // this case by deleting an old version or backups.
+            // A node's disk is nearly full, and this command frees space by deleting an old version
+            // or backups.
             Command::NodeRoom {
                 node,
                 step: DiskCleanupStep::Version | DiskCleanupStep::Backups,
             } => {
-                // Note how many times the node has measured its disk so far. Nothing more is
-                // deleted until a newer measurement shows that space is still short.
+                // The node counts its disk measurements. Remember the current count, so that
+                // nothing more is deleted until a later measurement shows that space is still
+                // short.
                 let measurement_number =
                     disk_space::measurement_count_if_space_requested(self.conditions.of(*node))
                         .unwrap_or(0);
                 self.disk_cleanup.taken(*node, measurement_number);
             }
             // A removed volume is deleted only after a waiting period. Wall clocks may be wrong, so
-            // leaders add up the elapsed time with `Waited` commands. The time up to `now` is now
-            // counted, and must not be counted again.
+            // leaders log the elapsed time in installments. The next installment starts at `now`.
             Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,
             _ => {}
         }
@@ -677,18 +677,21 @@ impl LeaderObservations {
     fn watch_rollouts(&mut self, state: &State, now: u64) {
         self.rolling.retain(|name, timer| version_in_rollout(state, name) == Some(timer.version));
 
-        // Finding out whether one service waits for another is expensive. These cluster-wide tests
-        // allow skipping that in the common case.
+        // The two flags `is_any_service_down_for_update` and `has_backups_or_migrations` are only
+        // an optimization. If they are false, as usual, the expensive checks in the loop are
+        // skipped.
         let is_any_service_down_for_update = state.services.values().any(|service| {
             service.rollout == Rollout::InProgress && state.is_down_for_update(service)
         });
         let is_any_backup_awaited = !state.awaited_volumes().is_empty();
+        // `migrated_by` returns a service only for the temporary job that runs its migration.
         let is_migration_job = |name: &String| migrated_by(name).is_some();
         let has_backups_or_migrations =
             is_any_backup_awaited || state.services.keys().any(is_migration_job);
 
         for (name, service) in &state.services {
             let Some(version) = version_in_rollout(state, name) else { continue };
+            // `fetched` is the highest percentage that the image's download has reached.
             let new_timer = RolloutTimer { version, since: now, fetched: 0 };
             let timer = self.rolling.entry(name.clone()).or_insert(new_timer);
             timer.restart_if_fetching(state, name, now);

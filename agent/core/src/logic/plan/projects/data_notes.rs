@@ -149,7 +149,9 @@ impl<'a> DataNotes<'a> {
             affected_paths = Some(paths);
         }
 
-        // The new image may no longer have a `VOLUME` of the old one.
+        // The new image may no longer have a `VOLUME` of the old one. The returned text names these
+        // paths only if no files are lost outright. The loop below adds notes on unused volumes in
+        // either case.
         let dropped = dropped_volumes(old, new);
         if affected_paths.is_none() && !dropped.is_empty() {
             affected_paths = Some(dropped.join(" and "));
@@ -282,10 +284,12 @@ impl<'a> DataNotes<'a> {
         pairs
     }
 
-    /// Pairs each source that the service `name` stops using with the one of `new_sources` that is
-    /// mounted at the same container path. Moves these to `pairs`.
+    /// Finds out which new mount source takes the place of which old one, so that the plan can warn
+    /// that the service `name` leaves data behind. Two sources match if they have the same
+    /// container path. Each match is added to `pairs` as (old, new), and removed from
+    /// `new_sources`.
     ///
-    /// Returns the old sources that have no partner, each with its container path if that is known.
+    /// Returns the old sources without a match, each with its container path if that is known.
     fn pair_by_path<'s>(
         &'s self,
         name: &str,
@@ -302,12 +306,16 @@ impl<'a> DataNotes<'a> {
                 None => unpaired_old.push((old, path)),
             }
         }
+        // An old source may have been mounted at several paths. One match is enough for it.
         unpaired_old.retain(|(old, _)| pairs.iter().all(|(paired, _)| paired != old));
         unpaired_old
     }
 
-    /// Returns the new mount sources of the service `name` that lack its earlier data, and that are
-    /// not yet in the (old, new) `pairs`. `new_volumes` lists the sources that would start empty.
+    /// Returns the mount sources that the service `name` would use in place of its earlier data.
+    /// The caller matches them with the old sources, to warn of data that is left behind.
+    ///
+    /// `new_volumes` are the sources that would start empty. Those already matched in `pairs`, a
+    /// list of (old, new), are left out.
     fn unpaired_new_sources<'s>(
         &'s self,
         name: &str,
@@ -316,7 +324,7 @@ impl<'a> DataNotes<'a> {
     ) -> Vec<&'s str> {
         let mut sources = Vec::new();
         for &source in new_volumes {
-            // No empty volume is created under the former name of a renamed volume.
+            // Skip the former name of a renamed volume: no empty volume is created for it.
             let is_former_name = self.state.renamed_to(source).is_some();
             let is_paired = pairs.iter().any(|(_, paired)| *paired == source);
             // A system path of the node, such as a socket, holds no data of the service.
@@ -325,8 +333,9 @@ impl<'a> DataNotes<'a> {
             }
         }
 
-        // A service that returns after `disco down` may be pointed at another service's volume.
-        // That volume is not empty, but lacks this service's data too.
+        // The service is not deployed now, for example after `disco down`. It may now mount a
+        // volume that only other services have written. That volume is not empty, but it lacks this
+        // service's data too.
         if !self.state.services.contains_key(name) {
             let writable =
                 mounts(&self.declaration.services[name]).filter(|mount| !mount.read_only);
@@ -492,6 +501,7 @@ impl<'a> DataNotes<'a> {
             pause = format!(" (the last pause was {})", duration(statistics.paused_ms));
         }
         let volume = self.project.short_volume_name(volume);
+        // Above this size, a volume's first backup does not start automatically.
         let large = size(COPY_UNASKED_BYTES_MAX);
 
         let reason = match backup_plan {
@@ -504,12 +514,14 @@ impl<'a> DataNotes<'a> {
                      fails"
                 );
             }
+            // The volume has never been backed up before.
             UpdateBackupPlan::First => {
                 return format!(
                     "volume `{volume}` is backed up first, but the update continues if that first \
                      backup fails or is larger than {large}"
                 );
             }
+            // The backup would be stored on the same disk as the volume.
             UpdateBackupPlan::OwnDisk => {
                 return format!(
                     "volume `{volume}` is backed up first on its own disk{pause}, but the update \
@@ -534,9 +546,10 @@ impl<'a> DataNotes<'a> {
         }
         let paths = container.data_paths_without_volume();
 
-        // Earlier releases of Disco did not look up an image's `VOLUME` paths. If the cluster has
-        // since been upgraded to one that does, a service from before the upgrade may have data at
-        // unknown paths. So warn without naming one.
+        // Earlier releases did not look up an image's `VOLUME` paths. So a service that one of them
+        // deployed may have data in its container at unknown paths. Warn without naming a path.
+        // Before the cluster's upgrade has finished, the paths are unknown for every service, so
+        // this warning is not given.
         let are_image_volumes_unknown = container.image_volumes.is_none();
         let is_cluster_upgraded = || self.state.allows(kinds::LOCAL_VOLUMES);
         if are_image_volumes_unknown && is_cluster_upgraded() {
@@ -680,15 +693,19 @@ fn paths_with_data_in_container(
     unmounted_image_volumes.into_iter().chain(old.writable_uploads_without_volume())
 }
 
-/// Pairs old and new mount sources whose names look alike, and adds them to `pairs`. This catches
-/// a new image that needs its data at another container path. Each old source comes with its
+/// Guesses from similar names which new mount source replaces which old one, and adds each (old,
+/// new) match to `pairs`. The plan uses the pairs to warn of data that is left behind.
+///
+/// The caller has already matched the sources with equal container paths. This function catches the
+/// rest, as when a new image needs its data at another path. Each old source comes with its
 /// container path, if that is known.
 fn pair_by_name<'a>(
     old_sources: Vec<(&'a str, Option<&'a str>)>,
     mut new_sources: Vec<&'a str>,
     pairs: &mut Vec<(&'a str, &'a str)>,
 ) {
-    // A bind mount rarely replaces a named volume that was at a different path.
+    // An old source whose path is known had no match at that path, so its replacement would be at
+    // another path. A bind mount rarely replaces a named volume in that way.
     let is_bind_mount = |source: &str| source.starts_with('/');
     let are_all_volumes_at_other_paths =
         old_sources.iter().all(|(old, path)| path.is_some() && !is_bind_mount(old));

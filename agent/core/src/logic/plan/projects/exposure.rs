@@ -433,8 +433,8 @@ pub fn ignored_nodes(
 /// node has that name, or something else, such as a volume, binds the service to another node.
 fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<String> {
     let matching_nodes = state.named_nodes(spec);
-    // `ties` returns the placement constraints in effect, each with the nodes that it allows. It
-    // omits the constraint for `place.node` if that option is ignored.
+    // A "tie" is a placement constraint in effect, with the nodes that it allows. There is no tie
+    // for `place.node` if that option is ignored.
     let constraints = state.ties(name, spec);
     let is_honoured =
         constraints.iter().any(|constraint| constraint.kind == ConstraintKind::NamedNode);
@@ -447,8 +447,9 @@ fn why_node_is_ignored(state: &State, name: &str, spec: &ServiceSpec) -> Option<
         );
     };
 
-    // Name a constraint that excludes the node. If none does, the likely cause is a writable bind
-    // mount, because `place.node` applies only to a node that has all of the service's data.
+    // Blame a constraint that excludes the requested node. If there is none, blame a writable bind
+    // mount. Its files may be on another node, and `place.node` is honoured only if the requested
+    // node has all of the service's data.
     let excluding =
         constraints.iter().find(|constraint| !constraint.nodes.contains(requested_node));
     let written_folder =
@@ -515,8 +516,9 @@ pub(crate) fn volunteer_node_warnings(
     warnings
 }
 
-/// Warns of what a rollback to the stored version `set` does not bring back: secrets that were set
-/// by hand, secrets that the version did not store, and images that the cluster no longer has.
+/// Warns of what a rollback does not bring back: secrets that the user changed by hand, secrets
+/// that were not stored, and images that the cluster no longer has. `set` is the stored version of
+/// the project's files to which the rollback returns.
 pub(crate) fn rollback_warnings(
     state: &State,
     project: &ProjectName,
@@ -529,6 +531,7 @@ pub(crate) fn rollback_warnings(
         .iter()
         .map(|name| format!("the secret `{name}` keeps the value from `disco secret set`"))
         .collect();
+    // Only a secret that came from a Compose file belongs to a stack.
     let has_compose_secrets =
         || state.secrets_of(project).any(|(_, secret)| secret.stack().is_some());
     if set.secrets.is_none() && has_compose_secrets() {
@@ -542,6 +545,7 @@ pub(crate) fn rollback_warnings(
         |image: &str| set.images.as_ref().is_some_and(|images| images.contains_key(image));
     let mut missing_images = BTreeSet::new();
     for (name, spec) in &declaration.services {
+        // A rollback can be limited to certain services. The others are untouched.
         let is_untouched = declaration.is_untouched(name);
         if !is_untouched
             && let Some(container) = &spec.container

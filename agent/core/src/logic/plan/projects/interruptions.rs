@@ -82,11 +82,13 @@ impl<'a> Update<'a> {
     /// secrets changes.
     fn replaces_running_task(&self, secrets: &SecretChanges) -> bool {
         let Update { state, project, name, spec, .. } = *self;
+        // Only a changed value counts here. Starting to use a new secret changes the spec itself.
         let changes_value = |secret: &str| {
             let Some(new_value) = secrets.set.get(secret) else { return false };
             state.secret(project, secret).is_some()
                 && state.changes_secret(project, secret, new_value)
         };
+        // The default host name depends on the replica count, but scaling replaces no running task.
         let new_spec = state.ignoring_default_hostname(name, spec);
         self.running_tasks().any(|task| {
             let can_keep_running = state
@@ -104,9 +106,14 @@ impl<'a> Update<'a> {
 
     /// Warns if the update should start the new task beside the old one but cannot, or if doing so
     /// is risky. The update is simulated on the cluster's free `capacity`.
+    ///
+    /// Stopping first causes downtime only if the update replaces all running tasks in one step
+    /// (`is_all_at_once`). Otherwise, other replicas serve the clients meanwhile.
     fn add_order_warnings(&self, capacity: &mut FreeCapacity<'a>, warnings: &mut Vec<String>) {
         if !self.tries_to_start_first() {
-            // The downtime is a surprise only if the user explicitly asked for `start-first`.
+            // The update stops the old task first, by choice or because the service cannot run
+            // twice. The downtime is a surprise only if the user explicitly asked for
+            // `start-first`.
             if self.is_all_at_once() && self.spec.update.insists_on_start_first() {
                 warnings.push(self.no_overlap_warning());
             }
@@ -153,6 +160,8 @@ impl<'a> Update<'a> {
         // Reserve the new task's memory, because the updates of one apply run at the same time.
         free_memory.take(name, spec, node);
 
+        // `shares_data` is set if the user has asked for `start-first` on a service with volumes.
+        // Warn only if all running tasks are replaced in one step, as with a single replica.
         let tasks_share_volumes = spec.update.shares_data.is_some();
         if self.is_all_at_once() && tasks_share_volumes {
             let short = self.project.short_name(name);

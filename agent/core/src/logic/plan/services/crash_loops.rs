@@ -130,10 +130,11 @@ impl CrashLoops {
         });
     }
 
-    /// Corrects the condition of a service in a crash loop, which can look ready between two
-    /// crashes. After two early crashes in a row, the service is a suspect, and is shown as
-    /// progressing. After `TRIES` exits in a row, it has failed.
+    /// Returns the service's `condition`, corrected for crash loops: a crashing service can look
+    /// ready between two crashes.
     ///
+    /// A service whose task has crashed after two short runs in a row is in `suspects`, and is
+    /// shown as progressing. Once a task has exited `TRIES` times in a row, the service has failed.
     /// Services that are being updated are skipped, because updates have their own failure rules.
     pub(super) fn refine(
         &self,
@@ -151,6 +152,7 @@ impl CrashLoops {
         let keeps_ending = |task: &&TaskRecord| {
             self.tasks.get(&task.number).is_some_and(|runs| runs.consecutive_exits >= TRIES)
         };
+        // A task that is restarted after each crash still counts as alive.
         if let Some(task) =
             state.tasks_of(name).filter(|task| state.is_alive(task)).find(keeps_ending)
         {

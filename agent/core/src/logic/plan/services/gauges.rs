@@ -101,8 +101,9 @@ impl Gauge {
     /// Computes how many tasks `service` needs for the load between two `readings` of the nodes'
     /// counters, the older one first, and stores the result in this gauge.
     ///
-    /// `range` may set a target for CPU use, for requests per second, or for both. The metric that
-    /// needs more tasks decides.
+    /// `range` is the service's autoscaling configuration. Besides the minimum and maximum, it has
+    /// a target for CPU use, for requests per second, or for both. The metric that needs more tasks
+    /// wins.
     fn record(
         &mut self,
         state: &State,
@@ -128,15 +129,16 @@ impl Gauge {
         let mut descriptions = Vec::new();
         for metric in [cpu, requests].into_iter().flatten() {
             need = need.max(metric.tasks_needed_at(100));
+            // Tasks whose load is unknown count as needed, so missing data never scales down.
             let with_margin =
                 metric.tasks_needed_at(MARGIN_PERCENT).saturating_add(metric.unmeasured_tasks);
             need_with_margin = need_with_margin.max(with_margin);
             descriptions.push(metric.description);
         }
 
-        // Trust the measurement for scaling down only if there was an earlier one, the range is
-        // unchanged, and the service has not grown since. Otherwise all current tasks count as
-        // needed.
+        // `scale_down_limit` is the fewest tasks that this measurement allows. It is the current
+        // count if this is the first measurement, or if the range has changed or tasks were added
+        // since the last one. The measured period then does not reflect the present setup.
         let previous = self.last_range_and_count.replace((range, count));
         let is_comparable =
             previous.is_some_and(|(old_range, old_count)| old_range == range && old_count >= count);
@@ -154,8 +156,8 @@ impl Gauge {
         self.track_missing_node(state, service, range, newest_reading);
     }
 
-    /// Counts the consecutive measurements in which a node that matters for the service's load did
-    /// not answer, so that the status can name that node.
+    /// Counts the consecutive measurements that lacked the answer of a relevant node, so that the
+    /// status can name such a node. `reading` maps each node that has answered to its counters.
     fn track_missing_node(
         &mut self,
         state: &State,
@@ -164,12 +166,15 @@ impl Gauge {
         reading: &Reading,
     ) {
         let matters = |node: &NodeRecord| {
-            // Volunteers, which are machines lent to the cluster, receive no public traffic.
+            // A node matters if it runs one of the service's tasks, or if the service scales by
+            // requests and the node can receive some. Volunteers (lent machines) cannot.
             let receives_requests = range.requests.is_some() && !is_volunteer(node);
             receives_requests || state.tasks_of(&service.name).any(|task| task.node == node.id)
         };
         let missing =
             measured_nodes(state).find(|node| !reading.contains_key(&node.id) && matters(node));
+        // `silent` is the node missing now, and the length of the streak. The streak goes on even
+        // if a different node was missing before.
         let earlier_misses = self.silent.map_or(0, |(_, misses)| misses);
         self.silent = missing.map(|node| (node.id, earlier_misses.saturating_add(1)));
     }
@@ -259,11 +264,13 @@ fn request_metric(
     let mut rate: u64 = 0;
     let mut unmeasured_tasks = 0;
 
-    // Volunteers, which are machines lent to the cluster, receive no public traffic.
+    // Add up the requests of all nodes that can receive public traffic. That excludes volunteers,
+    // which are machines lent to the cluster.
     for node in measured_nodes(state).filter(|node| !is_volunteer(node)) {
         match per_second(readings, node.id, millirequests) {
             Some(node_rate) => rate = rate.saturating_add(node_rate),
-            // This one node may receive all the traffic, so all current tasks count as needed.
+            // This node's counters are missing. It may be receiving all the traffic, so the total
+            // is unknown, and all current tasks count as needed.
             None => unmeasured_tasks = state.desired_replicas(service),
         }
     }

@@ -27,6 +27,9 @@ pub(super) fn reason_job_cannot_succeed(input: &PlanInput, job: &ServiceRecord) 
         return Some(detail.clone());
     }
     let Some(task) = input.state.tasks_of(&job.name).next() else {
+        // The job has not started yet, which is normal unless there is a deadlock. Suppose that the
+        // update adds a volume and moves the old container's files into it. The job waits for that
+        // volume, while the update waits for the job.
         return waits_for_its_own_update(input.state, job).then(|| {
             "this update moves the container's files into a volume; apply it once without `before`"
                 .into()
@@ -40,6 +43,7 @@ pub(super) fn reason_job_cannot_succeed(input: &PlanInput, job: &ServiceRecord) 
     }
 
     let deadline_ms = job.spec().update.deadline_ms;
+    // When the job's timer was last started. It restarts while the job fetches its image.
     let began = input.observed.rolling_since(&job.name, job.version)?;
     let took_ms = input.now.mono.saturating_sub(began);
     let detail = task.problem().map(|detail| format!(": {detail}")).unwrap_or_default();

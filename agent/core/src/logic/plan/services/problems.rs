@@ -143,10 +143,13 @@ fn readiness_problem(
                 && task.last_report.state == TaskState::Failed
                 && has_finished_for_good(state, task)
         };
+        // Tell the user if waiting will not help, because a failed task is not restarted.
         let is_final = state.tasks_of(name).any(will_not_restart);
         let why = why_tasks_are_missing(state, service, unplaced);
         return Some(Problem::TasksMissing { service: name.clone(), up, desired, why, is_final });
     }
+    // `disco start` has started the service, but it still waits for a dependency. None of its tasks
+    // counts as working until then, whatever `up` says.
     if let Some((_dependency, detail)) = state.waits_to_start(service) {
         return Some(Problem::TasksMissing {
             service: name.clone(),

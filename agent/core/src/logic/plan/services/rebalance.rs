@@ -107,11 +107,12 @@ pub(super) fn original_node_to_return_to(
     task: &TaskRecord,
 ) -> Option<NodeId> {
     let spec = service.spec();
+    // Only a service with exactly one replica moves back.
     if !state.is_single(&service.name, spec) {
         return None;
     }
-    // There is normally one such node. A service has several only if its replicas had spread before
-    // Disco began to record these nodes.
+    // The state records the node on which a service first ran, its "home". Services from before
+    // this was recorded can have several homes, and any of them will do.
     let original_nodes = state.homes(&service.name, spec);
     let original_node = *original_nodes.first()?;
     if original_nodes.contains(&task.node) {
@@ -119,7 +120,7 @@ pub(super) fn original_node_to_return_to(
     }
 
     // Moving back is worthwhile only if clients know that node's address, or if the service uses
-    // something on that host.
+    // that host's sockets, networks or gateway address.
     let is_worthwhile = spec.has_public_port() || talks_to_its_host(state, service);
     if is_worthwhile && can_move_safely(state, service) { Some(original_node) } else { None }
 }

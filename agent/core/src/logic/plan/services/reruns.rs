@@ -59,12 +59,12 @@ fn is_rerun_due(input: &PlanInput, service: &ServiceRecord) -> bool {
     is_due && !waits_for_data(state, service)
 }
 
-/// Returns whether the leader should now act on the restart that a volume failover has scheduled
-/// for this service.
+/// Returns whether the restart that a volume failover has scheduled for `service` should be settled
+/// now, either by performing it or by cancelling it. The caller proposes the same log command in
+/// both cases.
 ///
 /// Suppose that a database has failed over to older data. The app that uses it must restart, but
-/// only once the database is back. If this returns true, the caller proposes a log command, which
-/// performs the restart if it is still allowed, and cancels it otherwise.
+/// only once the database is back.
 fn is_restart_due(input: &PlanInput, service: &ServiceRecord) -> bool {
     let state = input.state;
     let Some(restart) = service.pending_restart() else { return false };
@@ -76,18 +76,18 @@ fn is_restart_due(input: &PlanInput, service: &ServiceRecord) -> bool {
         return false;
     }
 
-    // Wait, without a time limit, until the restored databases run, and until the service's
-    // dependencies have done their own migrations and restarts.
+    // First wait: the restored databases must run, and the service's dependencies must have done
+    // their own migrations and restarts. There is no time limit.
     let waits_for_dependency = state.awaited_before_restart(service).is_some();
 
-    // Likewise, wait while a volume on which the service depends is still being restored.
+    // Second wait, also unlimited: no volume that the service depends on is still being restored.
     if waits_for_dependency || waits_for_data(state, service) {
         return false;
     }
 
-    // A database can run long before it listens on its port, and there will be no second restart.
-    // So also wait until the databases listen, and until the other services that this one may call
-    // are ready. This last wait has a time limit.
+    // Third wait, with a time limit: the databases must accept connections, and the other services
+    // that this one may call must be ready. A running process is not enough, because it may open
+    // its port much later, and the service is restarted only once.
     let has_waited_long_enough = input.waited_ms(restart.since_ms) >= SERVICES_AWAITED_MS;
     has_waited_long_enough
         || (state.databases_listen(restart) && !waits_for_services(state, service))

@@ -30,9 +30,11 @@ pub(in crate::logic::plan) fn has_finished_for_good(state: &State, task: &TaskRe
 }
 
 /// Returns a sentence that explains why `task` cannot leave its node, for example because its
-/// volume is there. Returns `None` if it can run elsewhere, or could once a folder is copied.
+/// volume is there. Returns `None` if it can run elsewhere. A bind-mounted folder that can be
+/// copied to another node does not pin the task.
 pub(super) fn reason_pinned_to_node(state: &State, task: &TaskRecord) -> Option<String> {
     if let Some(constraint) = pinning_constraint(state, task) {
+        // Describe the constraint (a "tie"). Except for volumes, add advice on how to lift it.
         return Some(match constraint.kind {
             ConstraintKind::Volume => state.explain_tie(&constraint),
             _ => state.explain_tie_with_advice(&constraint),
@@ -74,7 +76,7 @@ fn pinning_constraint(state: &State, task: &TaskRecord) -> Option<PlacementConst
 }
 
 /// Returns a message if a service with the option `place.at_most_one` must not start a task yet,
-/// because an earlier task may still be running, even if its node is unreachable.
+/// because an earlier task may still be running.
 pub(super) fn at_most_one_wait_reason(
     input: &PlanInput,
     service: &ServiceRecord,
@@ -83,6 +85,8 @@ pub(super) fn at_most_one_wait_reason(
         return None;
     }
     let state = input.state;
+    // A task is known to have stopped if its node has reported that, or if its lease has expired.
+    // The lease is a time-limited permission to run, which an unreachable node cannot renew.
     let task = state
         .tasks_of(&service.name)
         .find(|task| !task.last_report.state.ended() && !has_lease_expired(input, task))?;

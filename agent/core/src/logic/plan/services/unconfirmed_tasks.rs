@@ -27,9 +27,8 @@ impl UnconfirmedTasks {
         tasks.contains(&task.number).then_some(*since)
     }
 
-    /// Compares a node's `reports` of all its tasks with the state, and remembers the tasks that
-    /// run according to the state but not according to the node. Their timer restarts whenever that
-    /// set changes.
+    /// Compares a node's `reports` of all its tasks with the state. Remembers the "doubted" tasks,
+    /// which run according to the state but not according to the node, and since when they differ.
     pub fn record_reports(
         &mut self,
         state: &State,
@@ -45,6 +44,8 @@ impl UnconfirmedTasks {
         let doubted =
             state.tasks.on(node).filter(|task| is_recorded_as_running(task) && !is_confirmed(task));
         let doubted: Vec<TaskNumber> = doubted.map(|task| task.number).collect();
+        // `self.0` maps each node to (since when, doubted tasks). Keep the old time only if the
+        // list of tasks is unchanged.
         let since = match self.0.remove(&node) {
             Some((since, previous)) if previous == doubted => since,
             _ => now,

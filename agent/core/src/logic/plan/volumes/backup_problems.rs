@@ -207,21 +207,24 @@ fn add_missing_bucket_keys(state: &State, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Returns the status notes about backups: volumes and folders that are not backed up or only
-/// partly protected, backups that are damaged or unverified, and failed backups that are not
-/// overdue yet.
+/// Returns the status notes about backups: findings that users should know of, but that are not
+/// urgent enough to be problems.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let state = input.state;
     let (with_destination, without_destination): (Vec<_>, Vec<_>) =
         volumes_to_back_up(input).partition(|(name, ..)| has_backup_destination(input, name));
 
+    // Damaged or unverified backups, and failed ones that are not urgent yet.
     let mut notes = notes_about_single_volumes(input, &with_destination);
     notes.extend(prune::space_notes(input).take(NOTES_MAX));
+    // What would prevent or slow down an automatic restore after the loss of a node.
     notes.extend(on_loss::notes(input));
     notes.extend(standbys::notes(input).take(NOTES_MAX));
+    // Volumes whose backups have nowhere to go, protect less than it seems, or have not begun.
     note_missing_destinations(state, &without_destination, &mut notes);
     note_weak_destinations(state, &with_destination, &mut notes);
     note_pending_first_backups(input, &with_destination, &mut notes);
+    // Files and folders that the backups leave out.
     note_omitted_files(state, &mut notes);
     note_bind_mounts(state, &mut notes);
     notes
@@ -381,6 +384,7 @@ fn note_pending_first_backups(
 /// when the user migrated a Docker Compose stack to this cluster.
 fn note_omitted_files(state: &State, notes: &mut Vec<String>) {
     // Device files are skipped both by backups and when a volume moves to another node.
+    // `lacks_devices` is set on a backup that has skipped some, so its volume contains them.
     let with_devices = state.volumes().filter(|(_, volume)| {
         let facts = state.current_backup(volume.number).and_then(|(_, backup)| backup.details);
         facts.is_some_and(|facts| facts.lacks_devices.is_some())
@@ -400,9 +404,8 @@ fn note_omitted_files(state: &State, notes: &mut Vec<String>) {
         "Docker has newer data than some volumes, so these get no backups",
         "back it up by other means, or take it over with `disco up --from-docker`",
     );
-    // A migrated stack may bind-mount files read-only, such as `./nginx.conf`. They stay in the
-    // stack's folder on the former Docker host, outside any volume, so no backup has them. The note
-    // advises users to upload these files from their own computer instead.
+    // `disco up --from-docker` (also called a "move") leaves read-only bind mounts, such as
+    // `./nginx.conf`, on the former Docker host. They are in no volume, so no backup has them.
     let left_on_docker_host = state.paths_left_by_moves();
     add_list_note(
         notes,
@@ -468,8 +471,10 @@ fn is_backed_up(state: &State, path: &str) -> bool {
 }
 
 /// Returns a status note if the volume's newest backup paused its services for long enough that
-/// users notice. `actual_interval_ms` is the time between two backups. A long pause can make it
-/// longer than declared, and the note then says so.
+/// users notice.
+///
+/// The leader spaces out backups that cause long pauses. `actual_interval_ms` is the resulting time
+/// between two backups.
 fn long_pause(
     state: &State,
     name: &str,
@@ -484,6 +489,7 @@ fn long_pause(
     let settings = state.volume_backup_options(name);
     let pause = duration(details.paused_ms / 1000 * 1000);
     let limit = duration(settings.pause_ms);
+    // Mention the interval, unless the user has declared one and it is being met.
     let rarer = match settings.every_ms {
         Some(declared_interval_ms) if declared_interval_ms >= actual_interval_ms => String::new(),
         _ => format!(", so it is made only every {}", rough_duration(actual_interval_ms)),

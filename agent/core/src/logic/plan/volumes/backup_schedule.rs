@@ -63,20 +63,21 @@ fn waits_for_clock(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> b
         && !(input.observed.is_time_in_doubt && is_overdue())
 }
 
-/// Returns the Raft command (`Copy`) that requests a backup of the volume `name`. Returns `None` if
-/// the command would be rejected, because there is nowhere to store the backup.
+/// Returns the Raft command, named `Copy`, that requests a backup of the volume `name`. Returns
+/// `None` if there is nowhere to store the backup.
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let default_location = state.next_backup_location(name, volume)?;
 
-    // The default location is computed from the replicated state, which does not say which nodes
-    // are reachable. Only the leader knows that, so the command can override the default.
+    // If the default location is a node that cannot store the backup now, name a substitute in the
+    // command. Only the leader knows which nodes are reachable; the replicated state does not.
     let override_node = match default_location {
         RepositoryLocation::Node(default_node) => substitute_for(input, volume, default_node),
         _ => None,
     };
 
     let location = override_node.map_or(default_location, RepositoryLocation::Node);
+    // `has_repository_for` is also true if the limit on repositories allows creating one.
     let has_or_may_create_repository = state.has_repository_for(volume, &location);
     if !has_or_may_create_repository {
         return None;
@@ -151,11 +152,14 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     let period_start =
         period_begin(input.cluster_time_ms().saturating_sub(offset_ms), every_ms, &time_zone);
 
-    // A volume that was created in this period is normally first backed up in the next one.
+    // A volume that was created in this period is first backed up in the next one, unless it
+    // already has data, as after a restore.
     if volume.created_ms >= period_start && !needs_backup_although_new(state, name, volume) {
         return false;
     }
 
+    // Look through the repositories of the volume's regular backups. The period is covered if one
+    // has a backup from this period, or a pending request (`repository.is_due`) that can be served.
     let mut undamaged =
         state.regular_backups(name, volume).filter(|repository| repository.damaged_ms.is_none());
     let is_covered = undamaged.any(|repository| {

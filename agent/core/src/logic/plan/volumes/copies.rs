@@ -156,8 +156,9 @@ fn delete_obsolete_repositories(
         {
             continue;
         }
-        // A move copies into a new repository, which gets its name only at the end. Even if the
-        // move was cancelled, the copying may still go on.
+        // A repository without a name is the target of a repository's move to another node. If that
+        // move was cancelled, the copying may still go on. To be safe, wait until no repository is
+        // being pruned or moved.
         let is_destination_of_move = repository.name.is_empty();
         if is_destination_of_move && under_maintenance.is_some() {
             continue;
@@ -206,13 +207,14 @@ fn move_job(input: &PlanInput) -> Option<VolumeJob> {
 
 /// Returns a job for each new volume that has yet to be filled from a backup.
 ///
-/// A restore writes into a new volume, which gets its name only when it is complete. Until then the
-/// state keeps it in the same list as the other volumes without a name, which are those in the
-/// trash.
+/// A restore writes into a new volume, which takes over its name only when it is complete.
+/// `trashed_volumes` lists all nameless volumes: the deleted ones, and these new ones. Only the new
+/// ones have a `restore_source`.
 fn restore_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     let state = input.state;
     let leader = input.me;
     state.trashed_volumes().filter(|volume| !volume.is_expired).filter_map(move |volume| {
+        // `is_filled` means that the data has been restored already.
         let repository =
             volume.restore_source.as_ref().filter(|source| !source.is_filled)?.repository;
         let nodes = [volume.record.node, state.repository(repository)?.node().unwrap_or(leader)];
@@ -220,7 +222,7 @@ fn restore_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
             repository,
             volume: volume.record.number,
             nodes,
-            // Only backups have to run in a particular order.
+            // This field orders the backups of related volumes. Restores need no order.
             group_and_position: None,
             queue: JobQueue::Restore,
         })
@@ -252,9 +254,8 @@ fn backup_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
     let leader = input.me;
     let repositories = repositories_due_for_backup(input);
 
-    // The volumes of related services form a group, and are backed up in a fixed order.
-    // `group_position` is the pair of a volume's group and its position in that order. Collect
-    // these pairs for the backups that a service update is waiting for.
+    // The volumes of related services form a group, and are backed up in a fixed order. Collect
+    // (group, position in that order) for each backup that a service update is waiting for.
     let awaited_volumes = state.awaited_volumes();
     let awaited_positions: Vec<_> = repositories
         .iter()
@@ -262,6 +263,7 @@ fn backup_jobs(input: &PlanInput) -> impl Iterator<Item = VolumeJob> {
         .map(|(_, repository)| repository.group_position)
         .collect();
 
+    // `number` is the repository's id.
     repositories.into_iter().filter_map(move |(number, repository)| {
         let (name, volume) = state.volume_by_number(repository.volume)?;
 

@@ -1,11 +1,8 @@
-//! Manages the volumes that are on cloud block devices ("disks"), such as EBS. A disk goes through
-//! the steps `Create`, `Attach`, `Open` (mount), `Ready`, `Close` (unmount), `Detach` and `Free`.
-//! In the first four, it is *held*: it is on its node, or on the way there. Volumes that services
-//! use together must be on one node, and form a *group*.
+//! Manages the volumes that are on cloud block devices ("disks"), such as EBS.
 //!
-//! A disk leaves its node if the node takes no tasks or has no room for the disk's services, and
-//! another node in the zone can run them. It never leaves because a node is silent: the node must
-//! confirm, or the provider must report that the machine is stopped or terminated.
+//! A disk's steps are `Create`, `Attach`, `Open` (mount) and `Ready`, in which a node *holds* it,
+//! and then `Close` (unmount), `Detach` and `Free`. Disks that services use together form a
+//! *group*, which must be on one node.
 
 use super::trash::is_used_by_stopping_task;
 use crate::logic::{
@@ -101,8 +98,8 @@ fn change(input: &PlanInput, disk_volume: DiskVolume) -> Option<DiskChange> {
     let step = disk_volume.disk.step;
     let is_gone = state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
 
-    // A volume loses its name when it is deleted, and an imported volume gets its name only when
-    // all data has arrived. A deleted volume needs no attached disk.
+    // A volume that is not `is_named` is either deleted or still being imported. Release the disk
+    // of a deleted one, and leave an import alone.
     if !disk_volume.is_named {
         let is_deleted = !is_being_imported(state, disk_volume.volume.number);
         return if step.is_held() && is_deleted { Some(DiskChange::Leave) } else { None };
@@ -130,8 +127,9 @@ fn change(input: &PlanInput, disk_volume: DiskVolume) -> Option<DiskChange> {
         }
     }
 
-    // Assign a detached disk to the best node. Detach any other disk if its node is leaving, or if
-    // it can leave and belongs on another node.
+    // Assign a detached disk to the best node. If the disk's node was removed from the cluster or
+    // is being removed (`is_gone`), always release the disk. Otherwise release it only if that is
+    // safe and the group belongs on another node.
     match step {
         DiskStep::Free => group.best_node().ok().map(DiskChange::Assign),
         DiskStep::Close | DiskStep::Detach => None,
@@ -244,11 +242,11 @@ impl<'a> VolumeGroup<'a> {
         VolumeGroup { state, memory: &input.observed.memory, names, disks }
     }
 
-    /// Returns the node on which this group's disks should be: the one that the user chose, else
-    /// the current one, else a node in their zone, preferring enough free memory and few tasks.
-    ///
-    /// If the services fit on no node, attached disks stay where they are, and detached disks go to
-    /// any node in the zone that can take them. An older version of a service may still fit there.
+    /// Returns the node on which this group's disks should be. The choices are, in order:
+    /// - The node that the user requested, or else the current one, if the services fit there.
+    /// - Another node in the disks' zone on which the services fit.
+    /// - If they fit nowhere: the current node, or for detached disks any node that can attach
+    ///   them.
     ///
     /// # Errors
     /// No node can take the disks. The message is meant for the user.
@@ -266,7 +264,8 @@ impl<'a> VolumeGroup<'a> {
             return Ok(node);
         }
 
-        // Otherwise choose among the nodes in the disks' zone.
+        // Try the nodes in the disks' zone. Prefer those with enough free memory for the services
+        // that use this group's volumes, and then those with few tasks.
         let zone = self.disks.first().map_or("", |member| member.disk.zone.as_str());
         let is_in_zone = |node: &NodeId| {
             state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone)
@@ -286,8 +285,8 @@ impl<'a> VolumeGroup<'a> {
             }
         }
 
-        // The services fit nowhere. Do not stop them only to move their disks to a node on which
-        // they cannot run.
+        // The services fit nowhere, so from here on check only whether a node can take the disks.
+        // Attached disks stay: moving them would stop the services and gain nothing.
         let services_must_fit = false;
         let is_attached = current_nodes.clone().next().is_some();
         if is_attached {
@@ -431,9 +430,11 @@ fn zones_with_disks(state: &State) -> BTreeSet<&str> {
 }
 
 /// Returns the machines in `zone` that can take tasks and one more disk, or that will once they
-/// have started. A machine whose zone is not recorded yet counts for the zone it was launched in.
+/// have started.
 fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a InstanceRecord> {
     state.machines().filter(move |machine| {
+        // `site` has the zone and the number of attached devices, once they have been reported.
+        // Until then, use the zone that was requested when the machine was launched.
         let is_in_zone = machine
             .site
             .as_ref()
@@ -546,8 +547,8 @@ pub(in crate::logic::plan) fn problems(input: &PlanInput, problems: &mut Vec<Pro
 /// Returns the problem of a disk, if it has one: it is stuck on a lost node whose machine may still
 /// run, no node can take it, or its current step has lasted `DISK_SLOW_MS` or longer.
 fn problem(input: &PlanInput, disk_volume: DiskVolume) -> Option<Problem> {
-    // A volume that is deleted, or still being imported, does not own its name (`is_named` is
-    // false). Another volume may have that name, so add the number.
+    // Choose a label for the volume. If it is deleted or still being imported (not `is_named`),
+    // another volume may be using its name, so add its number.
     let volume = if disk_volume.is_named {
         disk_volume.name.to_owned()
     } else {
@@ -559,6 +560,8 @@ fn problem(input: &PlanInput, disk_volume: DiskVolume) -> Option<Problem> {
     let node_name =
         state.nodes.get(&node).map_or(disk.attachment.machine.as_str(), |node| node.name.as_str());
 
+    // A lost node whose machine is on may still write to the disk. That is impossible in the three
+    // steps listed, because the disk is not mounted yet or was already unmounted.
     if state.is_lost(node)
         && !is_machine_off(state, node)
         && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free)
@@ -566,14 +569,14 @@ fn problem(input: &PlanInput, disk_volume: DiskVolume) -> Option<Problem> {
         return Some(Problem::DiskOnLostNode { volume, node: node_name.into() });
     }
 
-    // A disk needs a new node if it is detached, or if its node takes no tasks. That is a problem
-    // only if it has nowhere to go. No service uses a volume without a name, so such a volume needs
-    // no node.
+    // A disk needs a new node if it is detached, or if its node takes no tasks. Deleted and
+    // unfinished volumes are exempt, because no service uses them.
     let needs_node = disk.step == DiskStep::Free
         || (disk.step.is_held()
             && !state.nodes.get(&node).is_some_and(|node| state.takes_tasks(node)));
     if disk_volume.is_named && needs_node {
         let group = VolumeGroup::of(input, disk_volume.name);
+        // If some node can take the disk, there is no problem, so return `None`.
         let reason = group.best_node().err()?;
         // A disk can be attached only within its zone, so no node can take a group that spans two.
         if let Some(pair) = group.in_two_zones() {

@@ -209,9 +209,10 @@ impl FolderSizes {
         })
     }
 
-    /// Returns whether any online node's copy of the folder `path` should be measured now.
-    /// `requested_at` is when a client began to wait for new sizes.
+    /// Returns whether it is time to measure the folder `path` again. That is so as soon as the
+    /// copy on any online node is due. `requested_at` is when a client began to wait for new sizes.
     fn is_round_due(&self, state: &State, path: &str, requested_at: Option<u64>, now: u64) -> bool {
+        // For each node that has the folder, what is recorded about its copy, if anything.
         let copies = state.copies_of_folder(path);
         for (&node, &copy) in &copies {
             // A folder with a single copy has nothing to be compared with, so it is measured only
@@ -231,6 +232,7 @@ impl FolderSizes {
             // round.
             let backoff_ms = SHORT_PAUSE_MS << round.failures.min(6);
             let mut pause_ms = backoff_ms.max(PAUSE_FACTOR * (ended - round.began));
+            // Wait longer if this copy is complete and in use, or if no task reads it.
             if can_be_measured_rarely(state, path, node, copy) {
                 pause_ms *= LONG_PAUSE_FACTOR;
             }
@@ -257,17 +259,19 @@ impl FolderSizes {
 }
 
 /// Returns whether the newly measured `copies` of the folder `path` differ enough from the recorded
-/// ones to justify a Raft entry. An unfinished copy grows in every round, which alone does not.
+/// ones to justify a Raft entry. A new size alone is not enough, because an unfinished copy grows
+/// in every round.
 fn is_worth_recording(state: &State, path: &str, copies: &BTreeMap<NodeId, FolderCopy>) -> bool {
     let recorded = state.copies_of_folder(path);
     copies.iter().any(|(node, new)| {
         let old = recorded[node].unwrap_or_default();
         let is_first_measurement = old.size.is_none();
         // `needed` is the size that an incomplete copy must reach, and `None` for a complete one.
+        // `was_used` says whether tasks have mounted the copy.
         let has_status_changed = old.needed != new.needed || old.was_used != new.was_used;
 
-        // Record it if two copies have both grown from 5 GB to 6 GB. A later round must know that
-        // they matched, to tell a copy that has fallen behind from one that differs on purpose.
+        // A new size does matter if another copy has the same one, as when two copies have both
+        // grown to 6 GB. If they differ later, the record shows that one has fallen behind.
         let matches_another_copy = copies.values().filter(|it| it.size == new.size).count() > 1;
         let has_new_shared_size = matches_another_copy && old.size != new.size;
         is_first_measurement || has_status_changed || has_new_shared_size
@@ -293,7 +297,8 @@ fn can_be_measured_rarely(
         return true;
     }
 
-    // The record says "incomplete" or "unused". Check again soon only if a task reads the copy.
+    // The copy is recorded as incomplete or as unused. That can wait as long as no task on this
+    // node reads it. If one does, the record should be brought up to date soon.
     state.readers_on(node, path).is_empty()
 }
 

@@ -114,15 +114,18 @@ impl HostPaths {
         (!self.trusts_state && waits).then_some(first)
     }
 
-    /// Requests fresh reports from all online nodes about their host paths and folder sizes.
-    /// Returns true once the reports are in the cluster's state. A client polls this until then.
+    /// Returns whether the state has fresh reports from all online nodes about their host paths and
+    /// folder sizes. A client calls this repeatedly until it returns true.
     ///
-    /// This function only notes the time of the request. The planner sees it, and asks the nodes.
+    /// The first call sets `requested_at`. That makes the leader's reconciliation loop ask the
+    /// nodes.
     pub fn try_refresh(&mut self, state: &State, now: u64) -> bool {
-        // Reports can be recorded only once the whole cluster runs a release that has this feature.
+        // Until the whole cluster runs a release that records such reports, there is nothing to
+        // wait for.
         if !state.allows(kinds::TIES) {
             return true;
         }
+        // The same is true if there are no paths to ask about.
         if all_paths(state, VolumePaths::Include).is_empty() {
             return true;
         }

@@ -74,7 +74,9 @@ struct Listening {
 impl NodeAnswers {
     /// Updates the timers and the history of a node from its new DRBD `status`.
     fn record_status(&mut self, status: &MirrorStatus, now: u64) {
-        // Measure how long the node has been seen writing without a link to its peer.
+        // `disconnected_since` is when the node began to write without a link to its peer. As long
+        // as it is not seen doing that, keep moving the time forward, so that the duration stays
+        // zero.
         let is_linked = matches!(status.link, MirrorLink::Syncing | MirrorLink::Connected);
         let answers_regularly = now <= self.answered_at + SILENT_AFTER_MS;
         let is_still_writing_alone = !is_linked && status.may_write() && answers_regularly;
@@ -82,13 +84,14 @@ impl NodeAnswers {
             self.disconnected_since = now;
         }
 
-        // A link that is up long after the last attempt to connect is stable.
+        // Reset the back-off for reconnecting once the link has proved stable: it is up well after
+        // the last back-off has ended (`not_before`).
         if is_linked && now > self.connect_backoff.not_before + STEADY_AFTER_MS {
             self.connect_backoff = RetryBackoff::default();
         }
 
-        // `attachment` is the id of the node's DRBD session. `has_kept_writing` compares it later,
-        // to tell whether the writer has restarted since its mirror was up to date.
+        // Remember the id of the node's DRBD session (`attachment`) while the mirror is up to date.
+        // If the id differs later, the writer has restarted since then.
         if status.may_write() && status.link == MirrorLink::Connected && status.is_peer_up_to_date {
             self.attachment_when_in_sync = status.attachment;
         }
@@ -170,7 +173,9 @@ impl MirrorAnswers {
     /// Records that `order` was sent to `node`, so that its answer can be interpreted. The leader
     /// keeps one `NodeAnswers` for each combination of volume number and node.
     pub fn record_order(&mut self, node: NodeId, order: &MirrorOrder, now: u64) {
+        // `generation` is the revision of the volume's mirror record on which the order is based.
         let MirrorOrder { number, step, generation, pairing, .. } = *order;
+        // For a node that is contacted for the first time, its silence is measured from now.
         let new = || NodeAnswers { answered_at: now, ..NodeAnswers::default() };
         let record = self.nodes.entry((number, node)).or_insert_with(new);
 
@@ -180,7 +185,7 @@ impl MirrorAnswers {
             (record.pairing, record.disconnected_since) = (pairing, now);
         }
         record.last_order = Some(SentOrder { step, generation, sent_at: now });
-        // An order can also ask for block checksums, to compare the two nodes' files.
+        // An order with `checksums_at`, a file offset, also asks for the block checksums there.
         record.is_comparing = order.checksums_at.is_some();
 
         // The mirror stops listening after one connection. Before any further `Connect`, it must be
@@ -226,13 +231,15 @@ impl MirrorAnswers {
         let Some(known) = self.nodes.get_mut(&(number, node)) else { return false };
         let Some(order) = known.last_order else { return false };
 
-        // The order may have asked for block checksums, to compare the two nodes' data. Use them
-        // unless the mirror's record has changed since, which gives it a new `generation`.
+        // The order may have asked for block checksums, to compare the two nodes' data.
+        // `generation` is the revision of the volume's record in the Raft log. Use the checksums
+        // only if the order and the comparison are based on the same revision.
         let mut wants_next_checksums_now = false;
         if known.is_comparing
             && let Some(comparison) = self.comparisons.get_mut(&number)
             && comparison.generation == order.generation
         {
+            // A comparison runs without pauses if the mirror's resync is waiting for it.
             wants_next_checksums_now = comparison.is_urgent();
             pass_checksums(comparison, node, &mut answer, now);
         }
@@ -241,6 +248,8 @@ impl MirrorAnswers {
             Ok(reply) => (Some(reply.status), reply.failure),
             Err(error) => (None, Some(error)),
         };
+        // `known` is what the node has answered before. The same status is news too if it answers
+        // an order for another revision.
         let has_changed = known.status != status || known.status_generation != order.generation;
         known.status = status;
         known.status_generation = order.generation;

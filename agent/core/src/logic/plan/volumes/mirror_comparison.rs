@@ -52,10 +52,9 @@ pub(in crate::logic::plan) struct FileComparison {
 
 impl FileComparison {
     /// Starts or resumes the comparison of the file on `writer` with its mirror's file. `record` is
-    /// the mirror's entry in the Raft log. Returns `None` if there is no mirror, or nothing to
-    /// compare.
+    /// the mirror's replicated record. Returns `None` if there is no mirror, or nothing to compare.
     ///
-    /// For example, if the log says that the first 3 GB are done, the comparison continues from
+    /// For example, if the record says that the first 3 GB are done, the comparison continues
     /// there.
     pub(crate) fn of(record: &MirrorRecord, writer: NodeId) -> Option<FileComparison> {
         let saved_progress = record.comparison;
@@ -64,8 +63,9 @@ impl FileComparison {
             return None;
         }
 
-        // A mirror that is in sync is compared only if the record lists a comparison for it. One
-        // that is behind is compared in any case, because its resync could destroy data.
+        // A mirror that is in sync is compared only on request, which `record.comparison`
+        // expresses. A mirror that is behind is about to be overwritten by a resync. It is always
+        // compared first, in case it has good data where the writer's file is damaged.
         let is_in_sync = record.synced_attachment.is_some();
         if is_in_sync && saved_progress.is_none() {
             return None;
@@ -74,6 +74,7 @@ impl FileComparison {
             // These two ids tell later whether the record or the pair of nodes has changed.
             generation: record.generation,
             pairing: record.pairing,
+            // `result` advances in memory, while `logged` is what the Raft log has so far.
             result: progress,
             is_mirror_behind: !is_in_sync,
             nodes: [writer, record.mirror?],
@@ -181,8 +182,9 @@ impl FileComparison {
     /// each block; 0 stands for a block of zeros.
     fn compare_blocks(&mut self, blocks: Vec<[u32; 2]>) {
         if self.reads == 0 {
-            // The first read finds the suspects. While the mirror is behind, differences are
-            // normal, so suspect only blocks in which the writer has zeros.
+            // The first read finds the suspects. A mirror that is behind differs in many blocks
+            // anyway. So then look only for the known kind of damage: a bug in an earlier release
+            // could leave zeros in place of data on the writer.
             let is_suspect = |(_, [writer, mirror]): &(usize, [u32; 2])| {
                 writer != mirror && (*writer == 0 || !self.is_mirror_behind)
             };
@@ -192,8 +194,8 @@ impl FileComparison {
             self.suspects.retain(|(index, before)| blocks.get(*index) == Some(before));
         }
         self.reads += 1;
-        // The first damaged block must be certain, so it takes many reads. Further blocks only add
-        // to the reported amount of damage, so a few reads are enough.
+        // It takes many reads (`READS`) to be certain of the first damaged block. Once the file is
+        // known to be damaged, fewer are enough (`READS_OF_DAMAGED`).
         let has_found_damage = self.result.differing > 0;
         let reads_max = if has_found_damage { READS_OF_DAMAGED } else { READS };
         if self.suspects.is_empty() || self.reads >= reads_max {

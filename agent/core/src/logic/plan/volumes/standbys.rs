@@ -99,18 +99,19 @@ fn consolidate_standbys(input: &PlanInput) -> Option<VolumeChange> {
         state.backup_for_loss(volume).map(|(_, backup)| backup.bytes)
     });
     volumes.into_iter().find_map(|(volume, standby)| {
-        // Volumes that services use together are restored together, so their standbys move
-        // together.
+        // Get the recovery plan for this volume. It lists the volumes that must be restored
+        // together, because services use them together. Their standbys need the same node.
         let restored_together = state.plan_loss_recovery(&standby.name).ok()?;
 
-        // A standby is pinned after it has failed on another node. It must stay where it is,
-        // because following its companions could lead it back to that node.
+        // If preparing a standby fails on one node, it moves to another and is pinned there. Do not
+        // move it again, because that could lead back to the node that failed.
         let is_any_pinned = state
             .standbys()
             .any(|(_, other)| restored_together.has(&other.name) && other.is_pinned.is_some());
         if is_any_pinned {
             return None;
         }
+        // Move only this one standby now. Later calls move the others.
         let node = node_with_more_companions(input, &restored_together, volume.node, standby.node)?;
         Some(VolumeChange::Standby { name: standby.name.clone(), node: Some(node) })
     })

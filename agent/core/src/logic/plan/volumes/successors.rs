@@ -91,9 +91,11 @@ struct Companion<'a> {
 }
 
 impl<'a> Takeover<'a> {
-    /// Prepares the search for a node that takes over the volumes in `loss` from the node `from`.
-    /// Finds their companions, which are the same projects' other volumes that fail over from that
-    /// node.
+    /// Prepares the search for a node that takes over some volumes from the lost node `from`.
+    ///
+    /// `loss` is the plan for restoring one set of volumes that services use together; `parts`
+    /// lists them by name. The same projects may have other volumes on `from`, which are restored
+    /// separately. Those are the companions that this function collects.
     fn new(input: &'a PlanInput<'a>, loss: &'a LossRecovery, from: NodeId) -> Takeover<'a> {
         let state = input.state;
         let projects: Vec<_> =
@@ -181,8 +183,9 @@ fn as_companion<'a>(
     volume: &VolumeRecord,
     from: NodeId,
 ) -> Option<Companion<'a>> {
-    // A standby is a node that keeps the volume's newest backup unpacked, ready for a failover.
+    // A standby is an unpacked backup of the volume on another node, ready for a failover.
     let standby = state.standby_of(volume.number);
+    // A volume that is not on `from` is a companion only if it has already failed over from there.
     let is_restored = volume.node != from;
     let successor = if is_restored {
         if node_before_failover(state, volume)? != from {
@@ -190,6 +193,8 @@ fn as_companion<'a>(
         }
         volume.node
     } else {
+        // It is still on `from`. If a new volume is being restored to replace it, follow that one.
+        // Otherwise follow the standby.
         let running_restore =
             state.volumes_being_restored().find(|(_, source)| source.replaces == volume.number);
         match running_restore {

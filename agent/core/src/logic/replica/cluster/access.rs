@@ -56,14 +56,16 @@ impl Replica {
         self.trust.set_access(access, self.applied.index(), &mut self.outbox);
     }
 
-    /// Builds the list against which the drivers check certificates: each node with its key and
-    /// whether it is a Raft member, the removed nodes, the leader, and the trusted CAs. It combines
-    /// the state with the answers to this node's reports, because a worker has no state, and a
-    /// member's may be behind.
+    /// Builds the current list against which incoming certificates are checked: the nodes, the
+    /// removed nodes, the leader, and the trusted CAs.
+    ///
+    /// It has two sources: this node's copy of the cluster's state, and `self.contact`, which holds
+    /// what managers have answered to this node's status reports. The second is needed because a
+    /// worker has no copy of the state, and a manager's copy may be outdated.
     fn access_now(&self) -> AllowedCallers {
-        // A node counts as a member as soon as it is assigned a member id. Otherwise, a voter that
-        // is still unaware of the membership change would refuse messages from a candidate that
-        // needs its vote.
+        // Each entry is (node, public key, is a Raft member). A node counts as a member as soon as
+        // it is assigned a member id. Otherwise, a voter that is still unaware of the membership
+        // change would refuse messages from a candidate that needs its vote.
         let mut nodes: Vec<(NodeId, Vec<u8>, bool)> = self
             .state
             .nodes

@@ -506,12 +506,16 @@ fn plain_backup(
     applied: u64,
     now: u64,
 ) -> Option<PlainBackup> {
-    // The backup key is stored as an encrypted secret of the default project.
+    // `backup_key` encrypts the backup. It is stored as a secret of the default project (`FIRST`),
+    // and all secrets are encrypted with `secrets_key`. So decrypt (`open`) it, which also needs
+    // the secret's name.
     let name = SecretName::new(ProjectName::FIRST, BACKUP_KEY);
     let secrets_key = &config.keyring.as_ref()?.secrets_key;
     let encrypted_key = &state.secrets.as_ref()?.get(&name)?.sealed;
     let backup_key = SecretCipher::new(secrets_key).open(&codec::encode(&name), encrypted_key)?;
 
+    // The backup is dated with the cluster's time. It includes `secrets_key`, so that a restored
+    // cluster can read its secrets.
     let at_ms = time.reading(now);
     let backup =
         ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));

@@ -236,8 +236,11 @@ impl Replica {
     /// still needs the keys of the last rotation, or because the new keys come from an earlier
     /// leader.
     pub(super) fn accept_next_keys(&mut self, received: Keyring) -> bool {
+        // A node without a keyring has nowhere to add the new keys.
         let Some(keyring) = &self.config.keyring else { return false };
+        // `next` has the new CA's keys. If the leader has sent none, there is nothing to store.
         let Some(next) = received.next else { return true };
+        // Compare them with the new `keys` that this node has stored earlier, if any.
         match &keyring.next {
             Some(keys) if *keys == next => return true,
             Some(keys)

@@ -211,10 +211,10 @@ impl LeaderContact {
     }
 
     /// Returns the addresses to try for a report, in order, until a manager answers:
-    /// 1. Only after a restart: this node's former address, to detect whether this node is a clone.
-    /// 2. The last known leader, and the managers from the last answer.
-    /// 3. The Raft members in the state, at their newest addresses, which `moved` knows.
-    /// 4. The configured seed addresses.
+    /// - Only after a restart: the address that the state records for this node, if it differs.
+    /// - The last known leader, and the managers from the last answer.
+    /// - The Raft members in the state. `moved` has the new addresses of those that have moved.
+    /// - The configured seed addresses.
     ///
     /// Omits this node's current address, duplicates and removed nodes.
     pub(super) fn report_addresses(
@@ -224,8 +224,10 @@ impl LeaderContact {
         moved: &MovedManagers,
         stale_check: &StaleMemberCheck,
     ) -> Vec<ManagerAddress> {
-        // If this node runs from a copied data folder, the original node still answers at the
-        // address in the state. Find that out first, or the managers would switch to the clone.
+        // After a restart, a member asks its peers whether its data is outdated (`is_asking`). It
+        // may also be a clone that runs from a copied data folder. The original node then still
+        // answers at the recorded address, so try that first, before the managers switch to the
+        // clone.
         let is_checking_after_restart = stale_check.is_asking();
         let record = if is_checking_after_restart { state.nodes.get(&config.node) } else { None };
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
@@ -413,8 +415,8 @@ impl Replica {
 
     /// Returns whether this node needs to send regular reports about itself.
     fn wants_to_report(&self) -> bool {
-        // Raft is stopped while its data is replaced, so a report would wrongly say that this node
-        // is no member.
+        // Raft is stopped while a snapshot repairs this node's copy of the state. A report would
+        // then wrongly say that this node is no member.
         if self.raft.is_replacing_data() {
             return false;
         }
@@ -430,8 +432,8 @@ impl Replica {
         };
         let is_leader = self.leading.is_some();
         if is_leader {
-            // A leader reports to unreachable nodes that might be managers. An answer would reveal
-            // if they have elected another leader.
+            // A leader uses reports only as probes. If it does not hear from a node that could be a
+            // manager, that node may be following another leader. Its answer would reveal that.
             return possible_managers(&self.state, &self.config, is_leader).next().is_some();
         }
         self.follower_wants_to_report(consensus)
@@ -440,8 +442,9 @@ impl Replica {
     /// Returns whether a Raft member that does not lead needs to send reports. Normally it does
     /// not, because its Raft messages show that it is alive.
     fn follower_wants_to_report(&self, consensus: &RaftNode) -> bool {
-        // After a restart, a member uses reports to ask the other nodes where their logs end. It
-        // first applies its stored log, because only then does the state list those nodes.
+        // After a restart, a member checks whether its data is stale. While that check `is_asking`,
+        // it uses reports to ask the other nodes where their logs end. But it must first apply its
+        // whole stored log, because only then does the state list those nodes.
         let restart_check = &self.monitors.stale_data_check;
         if restart_check.is_asking() {
             return self.applied.index() >= consensus.commit_index();
@@ -451,6 +454,7 @@ impl Replica {
             return true;
         }
 
+        // Raft may have just elected this node, before the daemon has taken up the leader's duties.
         let is_only_node = self.state.nodes.len() == 1;
         if consensus.is_leader() || is_only_node {
             return false;
@@ -479,18 +483,21 @@ impl Replica {
         receives_nothing || cannot_send || elections_keep_failing
     }
 
-    /// Whether this Raft member needs a report to exchange something with the leader of `term`
-    /// that Raft messages do not carry.
+    /// Returns whether this Raft member must send a report to the leader of `term`, to pass on or
+    /// get information that Raft messages do not carry.
     fn has_news_for_leader(&self, term: u64) -> bool {
         // A new member has no copy of the state yet, and so may lack the leader's address. The
         // answer to a report has that address.
         let has_no_state = self.applied.index() == 0;
 
+        // This node has begun or ended a shutdown, and the state does not say so yet.
         let has_unrecorded_shutdown = || self.own_shutdown_change().is_some();
         let has_unrecorded_reboot =
             || self.state.boot_change(self.config.node, self.config.machine_boot).is_some();
 
-        // Findings are local problems that are not replicated, such as a failed self-test.
+        // `must_report_task_user`: the leader has yet to learn that tasks here run as the daemon's
+        // own Unix user, which it warns about. Findings are local problems, such as a failed
+        // self-test.
         has_no_state
             || self.must_report_task_user()
             || has_unrecorded_shutdown()
@@ -629,20 +636,23 @@ impl Replica {
     /// Returns when to send the next report, if one is needed: to stay in contact, to renew a
     /// lease, or because the state of a task has changed.
     fn report_due(&self) -> Option<u64> {
-        // A node with a dead disk falls silent. It is then lost, so that its volumes can fail over.
+        // If the disk counts as dead, stop reporting. The leader then declares this node lost, so
+        // that its volumes can fail over.
         if self.monitors.disks.is_dead(self.now.mono) {
             return None;
         }
         let routine_due = self.wants_to_report().then_some(self.contact.next_report);
 
         // While this node is joining or leaving the Raft group, a report would misstate its
-        // membership. So it reports only if its disk hangs, which `routine_due` covers.
+        // membership. So send none for leases or tasks. `wants_to_report` has already decided
+        // whether a routine one is needed, to show that a node with a slow disk is alive.
         if self.raft.is_membership_changing() {
             return routine_due;
         }
 
-        // A task whose volume can fail over runs only while the leader keeps renewing this node's
-        // lease. Reports request the renewal; the leader needs none for its own lease.
+        // A task whose volume can fail over runs only while this node has a lease, a time-limited
+        // permission from the leader. Other nodes renew it by sending reports. The leader renews
+        // its own lease internally.
         let lease_due = if self.leading.is_none() {
             self.tasks.supervisor().lease_due().map(|at| at.max(self.contact.next_report))
         } else {

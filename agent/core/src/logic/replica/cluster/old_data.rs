@@ -132,21 +132,23 @@ impl Replica {
     /// leader finds this out about a follower, and a follower about itself. Call this after
     /// processing Raft messages.
     pub(super) fn check_for_lost_entries(&mut self) {
+        // Raft remembers such a "forgetful" member until it is taken here.
         let Some(member) =
             self.raft.consensus_mut().and_then(|consensus| consensus.take_forgetful())
         else {
             return;
         };
         if let Some(leading) = &mut self.leading {
+            // Remember the member, so that the status can name it and tell when it has caught up.
             leading.old_data.forgetful = Some(MemberWithLostEntries {
                 member,
                 needed_index: self.applied.index(),
                 found_at: self.now.mono,
             });
         } else {
-            // This node has lost entries, so it must ask the others where their logs end before it
-            // votes again. A restart triggers that too, but a virtual machine can be reverted to a
-            // snapshot that includes its memory, without a restart.
+            // This node itself has lost entries, so it must ask the others where their logs end
+            // before it votes again. It does that after every restart anyway. But entries can also
+            // vanish without a restart, when a running virtual machine is reverted to a snapshot.
             self.monitors.stale_data_check.start_asking_peers(self.now.mono);
             self.outbox.log(
                 LogLevel::Warn,

@@ -67,8 +67,12 @@ impl Replica {
         let reason =
             "this node has no copy of the cluster's state, because it is a worker; ask a manager";
         let not_a_manager = || {
+            // `why` is the text for the user. The field `reason` is an optional structured form of
+            // it.
             Box::new(Answer::Refused { code: "not_a_manager", why: reason.into(), reason: None })
         };
+        // A node that has applied no entry, or is just joining or leaving the Raft group, has no
+        // usable state either. It gets the same answer as a worker.
         if self.applied.index() == 0 || self.raft.is_membership_changing() {
             return Err(not_a_manager());
         }
@@ -109,6 +113,8 @@ impl Replica {
         let mut state = self.state.clone();
         for entry in consensus.commands_after(self.applied.index()) {
             let index = entry.index;
+            // `config.build` has this release's functions for decoding and applying a log entry. No
+            // client waits for the entry's outcome, so that is dropped.
             match self.config.build.read(&entry.bytes) {
                 Ok(proposal) => {
                     drop((self.config.build.apply)(&mut state, index, entry.term, proposal))
@@ -122,6 +128,7 @@ impl Replica {
                 }
             }
         }
+        // Remove the lost nodes from the state, and get this node's member id in the new group.
         let member = state.recover(self.config.node, lost, last_index);
         self.outbox.log(
             LogLevel::Warn,
@@ -147,9 +154,11 @@ impl Replica {
         let Some(consensus) = self.raft.consensus() else { return };
         let term = consensus.term() + TERM_JUMP;
         let first_index = last_index + INDEX_JUMP;
+        // The new group's log starts with a snapshot of `state`.
         let initial_snapshot = originate(member, first_index, term, Arc::new(state.encode()));
 
-        // Copy this node's list of tasks out of the old state, so that they keep running.
+        // Save this node's list of tasks before the old state is cleared, so that they keep
+        // running.
         self.keep_orders();
 
         // Shut down the old group, and forget its managers.
@@ -166,7 +175,8 @@ impl Replica {
         // none.
         self.clear_cluster_state();
 
-        // The file with the cluster's private keys also records the epoch.
+        // The epoch counts the cluster's recoveries, and tells the new group from the old one. It
+        // is also stored in the keyring, the file with the cluster's private keys.
         if let Some(keyring) = &mut self.config.keyring {
             keyring.epoch = state.epoch;
             self.outbox.save_keyring(Some(keyring.clone()));

@@ -316,19 +316,19 @@ impl Replica {
             return Ok(());
         }
 
-        // This node's state may be too old to list the sender. Remember which node it is, so that
-        // Raft's answers can be addressed to it.
+        // This node's state may be too old to list the sender. So note in `contact`, the in-memory
+        // address book, which node has that member id. Raft's answers can then be addressed to it.
         if self.state.node_of_member(sender).is_none() {
             self.contact.record_sender(sender, from);
         }
         self.contact.heard_member(sender, self.now.mono);
         let Some(snapshot_data) = snapshot_data else { return consensus.step(sender, bytes) };
-        // Raft installs an ordinary snapshot itself. But the leader also compares hashes of the
-        // members' states (`state_comparison`), and repairs a wrong one with a special snapshot
-        // that replaces all stored data.
+        // Raft installs an ordinary snapshot itself. But the leader also uses snapshots to repair a
+        // member whose state is wrong. For those, `step_snapshot` returns data that replaces
+        // everything on this node's disk.
         //
-        // That snapshot names the `data_id` for which it is meant. The id changes with each restart
-        // and each repair, so `step_snapshot` ignores a late snapshot, whose id no longer matches.
+        // `data_id` identifies this node's present data, and changes with each restart or repair. A
+        // repair that was meant for an earlier id is ignored.
         let data_id = self.monitors.state_comparison.data_id(&self.config);
         let replacement = consensus.step_snapshot(sender, bytes, snapshot_data, data_id)?;
         if let Some(batch) = replacement {

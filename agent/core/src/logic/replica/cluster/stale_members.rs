@@ -116,7 +116,7 @@ impl StaleMemberCheck {
 
     /// A restarted member may have outdated data, so it asks the other nodes where their logs end
     /// before it takes part in elections. Returns whether it may stop asking: all members have
-    /// answered, it has waited long enough for the rest, or there is no node to ask.
+    /// answered, it has waited long enough for the rest, or it `knows_no_node` to ask.
     fn has_asked_enough(
         &self,
         knows_no_node: impl Fn() -> bool,
@@ -135,14 +135,14 @@ impl StaleMemberCheck {
         }
         let mut members =
             state.nodes.values().filter(|node| node.member.is_some() && node.id != config.node);
-        // The member asks in rounds. `tried_at` is the start of the last round that has tried all
-        // addresses. Give up on a silent member only if that round began after the timeout, because
-        // an earlier round may have come just before that member started.
+        // The member asks in rounds, and `tried_at` is when the last finished round began. Asking
+        // is complete once all members have answered. It is also complete once a round has begun
+        // after `SILENT_MEMBER_TIMEOUT_MS`, which gives members that boot slowly time to answer.
         let is_complete = asking.tried_at.is_some_and(|tried_at| {
             tried_at >= asking.since + SILENT_MEMBER_TIMEOUT_MS
                 || members.all(|node| asking.answered.contains(&node.id))
         });
-        // The total timeout ends the wait even if no round is ever completed.
+        // A round may never finish, so there is a second timeout for the whole wait.
         is_complete || waited_ms >= TOTAL_TIMEOUT_MS || knows_no_node()
     }
 
@@ -162,13 +162,14 @@ impl StaleMemberCheck {
         consensus: &mut RaftNode,
         now: u64,
     ) {
-        // An "outvoted" node has found that its state differs from that of most managers.
+        // That node knows that its state differs from most managers', so its log proves nothing.
         if log.is_outvoted {
             return self.disregard_log(node, log, consensus, now);
         }
 
-        // Normally only the answers right after a restart count. But if the cluster was rebuilt
-        // without this member, this member must never help the old group to elect a second leader.
+        // Require candidates to have what `node` has committed. Normally only the answers right
+        // after a restart count. An answer from a group that `disco recover` has rebuilt always
+        // counts: it keeps this member from electing a second leader in the old group.
         if self.is_asking() || is_from_rebuilt_group(log, state) {
             self.required_log = self.required_log.max(log.committed);
         }
@@ -176,7 +177,9 @@ impl StaleMemberCheck {
         let Some(asking) = &mut self.asking else { return };
         asking.answered.insert(node);
         if log.is_leader || is_voter(node, state, consensus) {
+            // Do not vote in that node's term or before, in case this member has forgotten a vote.
             self.record_term(log, state, consensus);
+            // For a while, also require candidates to have that node's uncommitted entries.
             self.prefer_uncommitted_entries(log, now);
         }
 
@@ -189,12 +192,14 @@ impl StaleMemberCheck {
     /// Handles the answer of a `node` whose state differs from that of most managers. Its log may
     /// be wrong, so candidates must not be required to have its entries.
     fn disregard_log(&mut self, node: NodeId, log: &LogFacts, consensus: &RaftNode, now: u64) {
-        // If this member lacks the entry that it requires of candidates, and `node` has committed
-        // that far, the requirement may have come from `node`. Drop it, and ask the others again.
+        // `required_log` is the log position that candidates must have, taken from earlier answers.
+        // If `node` has committed at least that far, it may be the one that gave this position.
+        // Unless this member has the entry itself, forget the position and ask everyone again.
         let lacks_required_entry = consensus.last_position() < self.required_log;
         let may_be_its_source = self.required_log <= log.committed;
         if lacks_required_entry && may_be_its_source {
             self.required_log = LogPosition::default();
+            // Also forget the temporary requirement of uncommitted entries.
             self.preferred_log = LogPosition::default();
             self.preferred_until = 0;
             self.start_asking_peers(now);

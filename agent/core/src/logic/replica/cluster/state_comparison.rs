@@ -72,20 +72,21 @@ pub(super) fn takes_part_in_comparison(state: &State, config: &Config) -> bool {
 
 impl Replica {
     /// Returns what this member tells the leader about its state, so that the leader can detect a
-    /// difference: its log position, a hash of the leaders that wrote its log, and a recent digest.
-    /// Returns `None` on the leader, and on a node that takes no part in comparisons.
+    /// difference. Returns `None` on the leader, and on a node that takes no part in comparisons.
     pub(super) fn state_facts(&self) -> Option<StateFacts> {
         let consensus = self.raft.consensus().filter(|consensus| {
             !consensus.is_leader() && takes_part_in_comparison(&self.state, &self.config)
         })?;
         Some(StateFacts {
-            // Changes when this node restarts or gets new data, so that the leader drops older
-            // results.
+            // An id that changes when this node restarts or is repaired. The leader then drops what
+            // it has concluded about the node before.
             incarnation: self.monitors.state_comparison.data_id(&self.config),
             // The number of runs of `disco recover`. Logs from different epochs cannot be compared.
             epoch: self.state.epoch,
             term: consensus.term(),
             applied: consensus.position_of(self.applied.index()).unwrap_or_default(),
+            // A hash of the sequence of leaders that wrote this log. It differs if logs have
+            // forked.
             lineage: self.state.lineage_digest(),
             digest: self.monitors.state_comparison.digests.newest(),
             is_in_group: consensus.membership().contains(consensus.member()),

@@ -1,7 +1,8 @@
 //! Makes the leader's calls to other nodes and to the cloud provider, and handles their answers.
 //!
-//! The leader decides on calls in its *plan*, which is one round of its reconciliation loop. An
-//! answer updates the leader's in-memory observations, which the next plan reads.
+//! An answer updates the leader's in-memory observations (`observed`), which the next round of its
+//! reconciliation loop (the next *plan*) reads. A machine is identified by the id of the
+//! `operation` that launched it.
 
 use super::LeaderState;
 use crate::logic::{
@@ -50,6 +51,7 @@ impl LeaderState {
     ) {
         let observed = &mut self.observed;
         match (key, outcome) {
+            // These answers say nothing about a machine's state.
             (_, ProviderResult::Disk(_) | ProviderResult::LaunchChecked(_)) => {}
             (key, ProviderResult::RefusedInAllZones { reason }) => {
                 if let CallKey::Launch(operation) = key {
@@ -66,6 +68,7 @@ impl LeaderState {
                     (Some(id), address, Some(InstanceState::Running));
                 instance.problem.clear();
             }
+            // The provider has listed all machines.
             (_, ProviderResult::Described(listed)) => {
                 observed.succeeded(key);
                 observed.described(&listed, recorded_instances, began);
@@ -74,14 +77,16 @@ impl LeaderState {
                 observed.find(operation).state = Some(InstanceState::Terminated)
             }
             (CallKey::Start(operation), ProviderResult::Done) => {
-                // Back off as after a failure, because the machine may not come up. `heard` clears
-                // the back-off when the node sends a message.
+                // The machine may not come up, so delay any further start as after a failure. The
+                // delay is lifted when its node sends a message.
                 observed.back_off(key, now);
                 let instance = observed.find(operation);
                 instance.state = Some(InstanceState::Pending);
                 instance.problem.clear();
             }
+            // Stopping takes time, so do not repeat the call at once.
             (CallKey::Stop(_), ProviderResult::Done) => observed.back_off(key, now),
+            // The call was about attaching the cluster's public IP address to a machine.
             (_, ProviderResult::Attached(attached)) => {
                 observed.succeeded(key);
                 observed.attachment.succeeded(attached, now);
@@ -96,6 +101,9 @@ impl LeaderState {
 
     /// Records and logs the `failure` of the provider call `key`, which was made at the time
     /// `began`. Delays the next attempt.
+    ///
+    /// A final failure is a definite refusal. After any other, such as a timeout, the call may
+    /// still have taken effect.
     fn record_provider_failure(
         &mut self,
         key: CallKey,
@@ -107,12 +115,12 @@ impl LeaderState {
         let ProviderFailure { reason, is_final } = failure;
         let observed = &mut self.observed;
         observed.back_off(key, now);
+        // `attachment` tracks which machine has the cluster's public IP address.
         if key == CallKey::AttachAddress {
             observed.attachment.failed(reason.clone());
         }
 
-        // If the call was about one machine, note the failure for that machine. `operation` is the
-        // id of the decision to launch the machine.
+        // If the call was about one machine, note the failure for that machine.
         if let CallKey::Launch(operation)
         | CallKey::Start(operation)
         | CallKey::Stop(operation)
@@ -124,6 +132,8 @@ impl LeaderState {
             match key {
                 // The failure is not final, so the machine may have been created.
                 CallKey::Launch(_) if !is_final => observed.launches.unanswered(operation, now),
+                // The launch was refused. It has failed for good only if no earlier call for the
+                // same launch can still arrive at the provider and create the machine.
                 CallKey::Launch(_) if is_last_call => {
                     instance.state = Some(InstanceState::Failed);
                     observed.launch_refused(reason.clone(), began, now);

@@ -184,14 +184,16 @@ impl LeaderState {
         self.planned_at = now;
         self.pause_ms = Self::pause_between_plans_ms(state);
 
+        // Update the timers that depend on the state, such as those of rolling updates.
         self.observed.watch(state, now);
         if let Some(consensus) = raft.consensus() {
             let group = consensus.membership();
-            // An upgrade finishes only after all nodes have supported the new log version for a
-            // while, so note when that version (the "kinds" of commands) changes.
+            // Note since when all nodes have supported this version of the log format. An upgrade
+            // finishes only after that has been so for a while.
             let supported_log_version = plan::common_log_version(state, &group);
             self.observed.watch_kinds(supported_log_version, now);
-            // Likewise, a voter is replaced only after the voters have been the same for a while.
+            // Note since when the voters have been the same. One is swapped only after a quiet
+            // period.
             self.observed.watch_voters(group.voters, now);
         }
         self.queued.drain(..).filter(|command| self.rate_limits.take(command, now)).collect()
@@ -275,17 +277,19 @@ impl Replica {
     /// Creates the leader's state after this node has won the election for `term`.
     fn start_leading(&mut self, term: u64) {
         self.outbox.log(LogLevel::Info, format!("this node is the leader in term {term}"));
-        // A leader measures how long the voters' clocks lag behind the cluster's time. Start at 0.
+        // The timestamps in the log define the cluster's time. A leader measures whether that time
+        // is ahead of the voters' clocks, in order to correct it. Begin that measurement afresh.
         self.time.restart_measurement();
 
-        // The timestamps in the log define the cluster's time. An earlier leader may have logged
-        // a command that sets this time back. New proposals must wait until that one is applied.
+        // An earlier leader may have logged such a correction. New proposals must wait until it has
+        // been applied.
         let is_clock_correction = |command: &Command| matches!(command, Command::ClockSetBack(_));
         let correction_index = self.raft.find_unapplied(is_clock_correction, self.applied.index());
         let mut leading = LeaderState::new(term, correction_index, &self.config, self.now.mono);
 
-        // The scheduler needs an estimate of each task's memory use. Start with the estimates that
-        // this node has kept from the previous leader.
+        // The scheduler needs an estimate of each task's memory use. Start with the previous
+        // leader's estimates, which are kept in `contact`, the record of this node's exchanges with
+        // leaders.
         let needs = std::mem::take(&mut self.contact.memory_needs);
         leading.observed.memory = plan::MemoryObservations::inheriting(needs);
 
@@ -545,9 +549,10 @@ impl Replica {
         }
     }
 
-    /// Records a failure to reach `node`, both for Raft and for this node's diagnoses. A leader
-    /// plans again if the node was reachable until now.
+    /// Records that a message to `node` could not be delivered. Tells Raft, and notes the node as
+    /// silent. A leader also reconciles the cluster soon if the node was reachable until now.
     pub(super) fn handle_unreachable(&mut self, node: NodeId) {
+        // This has one element if the node is a Raft member, and none otherwise.
         let members: Vec<MemberId> =
             self.state.nodes.get(&node).and_then(|n| n.member).into_iter().collect();
         if let Some(consensus) = self.raft.consensus_mut() {
@@ -607,9 +612,11 @@ impl Replica {
             now: self.now,
             clock: self.time.clock(),
             lost_after_ms: self.config.timings.lost_after_ms,
+            // How long the voters must be unchanged before one is swapped for a better node.
             swap_after_ms: self.config.timings.swap_after_ms,
             join_expires_ms: self.config.timings.join_expires_ms,
-            // An upgrade finishes once nodes may no longer return to the older program.
+            // After an upgrade, a downgrade stays possible for this long. Then the upgrade
+            // finishes.
             upgrade_finishes_after_ms: self.config.timings.older_programs_ms,
             has_provider: self.config.has_provider,
             // Where TLS certificates are ordered, and how long to wait after each failed order.

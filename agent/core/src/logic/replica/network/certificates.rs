@@ -288,9 +288,11 @@ fn associated_data(name: &str) -> Vec<u8> {
 }
 
 /// Builds the request that makes the daemon's ACME client carry out one `step` in obtaining a
-/// certificate, with the keys that it needs decrypted. `ignores_failed_check` lets an order begin
-/// even if the host name does not seem to lead to this cluster. Returns `None` if the state no
-/// longer has the data that the step needs.
+/// certificate, with the keys that it needs decrypted. Returns `None` if the state no longer has
+/// the data that the step needs.
+///
+/// Before placing an order, the client checks that the host name leads to this cluster.
+/// `ignores_failed_check` makes it place the order even if that check fails.
 fn certificate_call(
     step: &CertificateStep,
     state: &State,
@@ -308,6 +310,7 @@ fn certificate_call(
     let authority = authority(state, config)?.clone();
     let account = state.acme_account()?;
     let thumbprint = account.thumbprint.clone();
+    // Decrypt the account's private key. From here on, `account` is that key.
     let account = open_certificate_key(ACCOUNT, &account.key, config)?;
 
     // A wildcard name can be proved only with a DNS record.
@@ -325,8 +328,9 @@ fn certificate_call(
         });
     }
 
-    // Continue the existing order. `is_finalized` means that the cluster has decided to finalize
-    // it, which is ACME's step of submitting the signing request. Only that needs the private key.
+    // Continue the existing order. Its last step, which ACME calls finalizing, submits the signing
+    // request and needs the certificate's private key. `is_finalized` is set as soon as that step
+    // is due.
     let order = state.certificate(&name)?.order_at(&authority.url)?;
     let key = if order.is_finalized {
         Some(open_certificate_key(&name, &order.key, config)?)

@@ -194,15 +194,14 @@ fn visitor_problems(limits: &[NetworkLimit]) -> impl Iterator<Item = &VisitorPro
     })
 }
 
-/// Converts a network trouble that `node` has reported into a problem for the status. Despite its
-/// name, a `NetworkLimit` can be any such trouble. Returns `None` for the kinds that become events,
-/// or that are evaluated across all nodes.
+/// Converts a network trouble that `node` has reported into a problem for the status. Returns
+/// `None` for the kinds that become events, or that are evaluated across all nodes.
 fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
     Some(match limit {
         NetworkLimit::Table { max } => Problem::ConnectionTableFull { node, max },
         NetworkLimit::Proxy { max } => Problem::ProxyFull { node, max },
-        // The route from `service` to `target` has used up its share of the proxy's connections. An
-        // empty name stands for clients outside the cluster.
+        // The route from `service` to `target` has used up its share of the proxy's connections.
+        // `service` is empty if the connections come from outside the cluster.
         NetworkLimit::Link { service, target, max } => Problem::LinkFull {
             node,
             service: Some(service).filter(|name| !name.is_empty()),
@@ -216,9 +215,11 @@ fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
         NetworkLimit::Drain(service, DrainProblem::Dropped { bytes }) => {
             Problem::LogsDropped { node, service, bytes }
         }
+        // A public port could not be opened.
         NetworkLimit::PortClosed(reason) => Problem::NodePortClosed { node, why: reason },
         // The node could not set up the virtual network of its containers.
         NetworkLimit::NoSwitch { reason } => Problem::NodeNetworkFails { node, why: reason },
+        // A limit that concerns clients outside the cluster, which describes itself.
         NetworkLimit::Visitors(VisitorProblem::Limit(limit)) => limit.problem(node),
         NetworkLimit::Visitors(VisitorProblem::Restart)
         | NetworkLimit::FailingSite(_)

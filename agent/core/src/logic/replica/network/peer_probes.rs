@@ -1,9 +1,8 @@
-//! Finds the nodes that this node needs and cannot connect to.
+//! Finds the nodes that this node must be able to connect to, but cannot.
 //!
-//! The leader tests only its own connections. But two other managers need each other when it
-//! fails, and a node needs those to which it passes connections. Each round probes one more of
-//! these peers, so a node's work does not grow with the cluster. The result only becomes a problem
-//! in the status: no node is lost because of it, and no task moves.
+//! The leader tests only its own connections. So each node probes its other peers, one per round:
+//! its fellow managers, and the nodes to which it forwards service traffic. A failure only becomes
+//! a problem in the status: no node is declared lost because of it, and no task moves.
 
 use crate::logic::{
     replica::{Replica, reported_list::ReportedList},
@@ -131,7 +130,7 @@ impl Replica {
             }
 
             // If this node cannot accept connections, as behind NAT, it must itself dial the nodes
-            // that want to reach its tasks. `calls` lists them.
+            // that want to reach its tasks. `calls` maps those nodes to their addresses.
             peers.extend(links.calls.clone());
         }
         peers.remove(&leader);

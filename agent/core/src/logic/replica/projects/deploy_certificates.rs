@@ -1,11 +1,8 @@
 //! Gives each deploy task a client certificate with which it may deploy one project.
 //!
 //! A deploy task is what `cluster.deploy(...)` in `cluster.js` starts: a process that polls a Git
-//! repository, and applies new commits through the cluster's API.
-//!
-//! The certificate's private key is not in the replicated state. Managers derive it from
-//! `join_key`, the cluster's secret for making join tokens, which is in no backup and changes with
-//! the CA.
+//! repository, and applies new commits through the cluster's API. The certificate's private key is
+//! not stored in the replicated state. Managers derive it from a cluster secret, `join_key`.
 
 use crate::logic::{kinds, replica::Config, seal::derived_key, state::State, token::key_of_hash};
 use disco_model::{
@@ -74,6 +71,7 @@ pub(super) fn add_deploy_task_configs(
 
         // The name contains a space, so no user's script can refer to this secret.
         let name = format!("disco {}.{}", order.service, order.number.0);
+        // The task finds its configuration (its "briefing") in this environment variable.
         let env_secrets = order.spec.env_secrets.get_or_insert_default();
         env_secrets.insert(BRIEFING_VARIABLE.into(), name.clone());
 

@@ -1,12 +1,9 @@
-//! Authorizes the requests of a client with a deploy certificate: a login, as for a CI job, that is
-//! limited to one project. The certificate's `Permissions` allow risky options, such as access to
-//! the host. They are `None`, which restricts no options, if the certificate was issued before the
-//! cluster finished its upgrade to a release with permissions (`disco ca ls` marks it as `older`).
+//! Authorizes the requests of a client with a *deploy certificate*: a login, as for a CI job, that
+//! is limited to one project. The client may plan and apply that project, and read its status. It
+//! may also *operate* its services: pull their images, restart them, and run programs in them.
 //!
-//! Such a client may plan and apply that project, and read its status. It may also *operate* the
-//! project's services: pull their images, restart them, and run programs in them. This is limited
-//! to services whose options its permissions allow, so it gains nothing that a deploy would not
-//! give it.
+//! The certificate's `Permissions` say which risky options, such as host access, those services may
+//! have. Old certificates have no permissions (`None`), and may use all options.
 
 use crate::logic::{replica::Replica, state::State};
 use disco_model::{
@@ -139,8 +136,8 @@ impl Replica {
             remove_forbidden_oom_score(&mut run.spec, permissions);
         }
 
-        // Pass the write on like an administrator's: it is not tied to a Raft term, as a script's
-        // write would be, and its permissions need no second check.
+        // The write is authorized, so handle it like an administrator's. It may be applied in any
+        // Raft term, and needs no further check of permissions.
         let (required_term, permissions_to_check) = (None, None);
         self.handle_write(ticket, id, op, sender, required_term, permissions_to_check);
     }
@@ -211,7 +208,7 @@ fn check_operation(
             if project == allowed_project && run.spec.secrets().all(is_secret_name) =>
         {
             if let Some(permissions) = permissions {
-                // The last argument would exempt an outside address that is already deployed.
+                // The task is new, so it has no deployed `external` address to keep (`None`).
                 permissions.check_service(&run.service, &run.spec, None)?;
             }
             // If the task joins another service's network namespace, check that service too.
@@ -244,6 +241,7 @@ fn operated_services<'a>(
             }
             // The next apply gives the pulled digests to each service that uses one of these tags.
             ProjectChange::ImagesPulled(images) => {
+                // An image's name can mark it as belonging to one project. Refuse those of others.
                 let is_of_other_project = |name: &String| {
                     image::owner(name).is_some_and(|owner| owner != *allowed_project)
                 };

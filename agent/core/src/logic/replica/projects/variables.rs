@@ -1,12 +1,10 @@
 //! Substitutes Compose variables, such as `${PASSWORD}`, in the values of secrets. Managers do
 //! this, because only they can decrypt secrets.
 //!
-//! `disco apply` sends a value such as `postgres://app:${PASSWORD}@db` with the variable filled in,
-//! along with a `Composition`: the byte range of each variable. Splitting the value at these ranges
-//! gives `Piece`s, each either plain text or one variable's value. This makes two things possible:
-//! - A client that lacks a variable can ask for the value that an earlier apply has stored.
-//! - A separate secret, as from `disco secret set PASSWORD`, can *override* the variable. The
-//!   stored value then stays as it is, but tasks get the override in the variable's place.
+//! A secret such as `postgres://app:${PASSWORD}@db` is stored filled in, with a `Composition` that
+//! gives each variable's byte range. It can thus be split into `Piece`s: plain text, or a
+//! variable's value. `disco secret set PASSWORD` overrides the variable for tasks, but keeps the
+//! stored text.
 
 use crate::logic::{
     seal::SecretCipher,
@@ -91,7 +89,8 @@ impl Composer<'_> {
             // escaped so that it cannot end the quotes.
             let is_quoted =
                 piece.variable.as_ref().is_some_and(|variable_use| variable_use.is_quoted);
-            // A missing variable may be filled from a stored secret, which can have several pieces.
+            // `resolve` supplies the value of a variable that the client lacks. That value may
+            // itself contain variables, so one piece can become several.
             for Piece { bytes, variable } in self.resolve(secret, piece)? {
                 let start = result.len();
                 result.extend(shell_escape_if(bytes.clone(), is_quoted));
@@ -115,6 +114,7 @@ impl Composer<'_> {
                 template.extend([0xff, u8::from(is_quoted)]);
                 let fingerprint = self.variable_fingerprint(&variable_use, &bytes);
                 uses.push(VariableUse {
+                    // Here `bytes` is the variable's position in the result.
                     bytes: start..result.len(),
                     is_quoted,
                     fingerprint,
@@ -123,7 +123,8 @@ impl Composer<'_> {
             }
         }
 
-        // Encrypt before hashing, so that nobody without the key can test guesses of the text.
+        // The template's hash is stored as `frame`. Encrypt before hashing, so that nobody without
+        // the key can test guesses of the text.
         let template_hash = codec::fingerprint(&self.seal(secret, &template));
         Ok((result, Composition { uses, frame: template_hash }))
     }
@@ -148,8 +149,8 @@ impl Composer<'_> {
 
     /// Decides what to store for one `piece` of a `secret` that the client has sent.
     ///
-    /// Plain text stays as it is, and a variable such as `PASSWORD` normally gets the value that
-    /// was sent.
+    /// Plain text stays as it is, and a variable normally gets the value that was sent. The result
+    /// is a single piece, unless a missing value is taken from a stored secret that has several.
     ///
     /// # Errors
     /// The client lacks the variable's value, and so does the cluster.
@@ -157,11 +158,12 @@ impl Composer<'_> {
         let Some(mut variable) = piece.variable else { return Ok(vec![piece]) };
         let sent_value = piece.bytes;
 
-        // An automatic deploy from Git can take the variable from a secret. Record that secret's
-        // name, so that it overrides the variable from now on.
+        // A task that deploys from Git gets its variables from the cluster's secrets. If this value
+        // came from one, record which, so that later changes to it override the variable.
         variable.deploy_secret = self.matching_deploy_secret(&variable.name, &sent_value);
 
-        // A client that lacks the value sends a hint about where the cluster has kept it.
+        // `kept` is set if the client lacks the value. It says where an earlier apply has stored
+        // it.
         if let Some(hint) = variable.kept.take() {
             return self.resolve_missing(secret, variable, &hint);
         }
@@ -174,9 +176,11 @@ impl Composer<'_> {
         Ok(vec![Piece { bytes, variable: Some(variable) }])
     }
 
-    /// Finds the value for a `variable` in `secret` that the client lacks. `hint` says in which
-    /// secret an earlier apply has stored the value. That secret may contain further variables, so
-    /// the result can have several pieces.
+    /// Finds a value for `variable`, which is used in `secret` but is not set on the client's
+    /// machine. `hint` names the secret in which an earlier apply has stored the value.
+    ///
+    /// The result is normally one piece. It has several if the value is a whole stored secret that
+    /// is itself made of text and variables, such as `postgres://app:${PASSWORD}@db`.
     ///
     /// # Errors
     /// The cluster has no value either.
@@ -228,13 +232,13 @@ impl Composer<'_> {
     /// or `None` if it is not found. The client's `hint` says which secret to look in.
     fn find_requested_value(&self, hint: &KeptValue, variable: &VariableUse) -> Option<Vec<Piece>> {
         let secret = hint.secret.as_ref()?;
-        // Normally the stored secret marks which of its bytes are this variable.
+        // Normally the stored secret has a byte range for this variable.
         if let Some(piece) = self.previous_value(secret, &variable.name) {
             return Some(vec![piece]);
         }
 
-        // It has no such mark, for example because a user has set the secret by hand. If the client
-        // says that the variable makes up the whole secret, the secret's whole text is the value.
+        // It has none, for example because a user has set the secret by hand. But if the secret is
+        // declared as just `${VARIABLE}` (`is_whole`), its whole text is the value.
         if !hint.is_whole {
             return None;
         }
@@ -242,6 +246,8 @@ impl Composer<'_> {
         if self.state.override_of(self.project, variable).is_some() {
             return None;
         }
+        // If the secret has several pieces, it contains variables of its own. Return those
+        // unchanged.
         let mut pieces = self.pieces_of(secret)?;
         if let [plain_text] = &mut pieces[..] {
             // The secret has no other variables, so record all of its text as this variable.

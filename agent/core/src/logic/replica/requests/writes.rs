@@ -141,8 +141,12 @@ impl Replica {
         let command = match op {
             WriteOp::Command(command) => self.prepare_client_command(command)?,
             WriteOp::TokenCreate { role, ttl_ms, uses, labels } => {
+                // Create a join token for an administrator. A retry of the request gets the same
+                // one.
                 let new_token = token::person_token(keyring()?, &self.state.ca, id);
                 token = Some(new_token.text);
+                // The state stores either a hash or a key of the token, depending on the cluster's
+                // release.
                 let (hash, key) =
                     compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
                 // Older builds cannot restrict a token's labels. So until the upgrade is finished,
@@ -158,6 +162,8 @@ impl Replica {
             WriteOp::NodeDrain { node, drain } => {
                 Command::NodeDrain { node: self.resolve_node_name(node)?, drain }
             }
+            // `disco node promote` or `demote`. Refuse it if the voters cannot change that way, for
+            // example because no other node could swap roles with this one.
             WriteOp::NodePrefer { node, role } => {
                 let node = self.resolve_node_name(node)?;
                 let checked =
@@ -179,6 +185,7 @@ impl Replica {
                     .map_err(WriteError::invalid)?;
                 Command::Project { project, change: ProjectChange::Apply(Box::new(version)) }
             }
+            // `compositions` say where variables were substituted in the secrets.
             WriteOp::Run { project, mut run, secrets, compositions } => {
                 run.secrets = seal_run(keyring()?, &self.state, &project, secrets, &compositions)
                     .map_err(WriteError::invalid)?;
@@ -204,18 +211,22 @@ impl Replica {
     /// command, converts it to a form that they know.
     fn prepare_client_command(&self, command: Command) -> Result<Command, WriteError> {
         Ok(match command {
-            // Until the whole cluster is upgraded, fall back to the command that older builds know.
+            // A script rejects a service's update, which rolls it back and marks it as failed.
+            // Until the whole cluster is upgraded, use the plain rollback that older builds know.
             Command::Project { project, change: ProjectChange::ServiceReject(name) }
                 if !self.state.allows(kinds::REJECTIONS) && project.owns(&name) =>
             {
                 Command::ServiceRollback(name)
             }
-            // Older builds have separate commands for changes to the first project.
+            // For the default project, `within` returns the equivalent older command, if there is
+            // one.
             Command::Project { project, change } => Command::within(project, change),
             // Older builds do not know an image's CPU architectures.
             Command::ImageSet { name, digest, bytes, .. } if !self.state.allows(kinds::BUILDS) => {
                 Command::ImageSet { name, digest, bytes, architectures: None }
             }
+            // Refuse a request that is unsafe for a mirrored volume. `checked` is `None` on a node
+            // that does not lead.
             Command::Volume(change) => {
                 let checked =
                     self.with_plan_input(|input| plan::mirrors::check_request(input, &change));
@@ -232,13 +243,15 @@ impl Replica {
     /// in the Raft log. Fails unless the state records that all nodes can read those commands.
     fn finish_upgrade_command(&self) -> Result<Command, WriteError> {
         let too_old = |reason| WriteError::Refused { code: "too_old", reason };
+        // `with_plan_input` returns `None` if this node does not lead, so the client must ask
+        // again.
         let Some(supported) = self.with_plan_input(plan::log_version_to_allow) else {
             return Err(WriteError::AskAgain);
         };
         let log_version = supported.map_err(too_old)?;
 
-        // The state still records an older build for some node, or this build is still on trial.
-        // Allowing only the older commands would not finish the upgrade.
+        // Refuse a version below this build's, because allowing it would not finish the upgrade.
+        // That happens while the state has not yet recorded every node's new release.
         if log_version < self.config.build.newest_log_version {
             return Err(too_old(
                 "the cluster has not yet recorded that its nodes run the new release; try again in \
@@ -246,6 +259,7 @@ impl Replica {
                     .to_owned(),
             ));
         }
+        // Log versions are called "kinds" in the log.
         Ok(Command::KindsAllow(log_version))
     }
 
@@ -354,6 +368,7 @@ fn restrict_to_permissions(command: Command, permissions: Permissions) -> Option
     let apply = |version| {
         ProjectChange::Apply(Box::new(ProjectVersion { permissions: Some(permissions), ..version }))
     };
+    // In these commands, "return" means rollback. This variant carries permissions.
     let roll_back_to = |number| ProjectChange::LimitedReturn { number, permissions };
     let change = match change {
         // These need no restriction: a progress report of a deploy, a request from `disco deploy`,
@@ -369,7 +384,7 @@ fn restrict_to_permissions(command: Command, permissions: Permissions) -> Option
         // A rollback to the previous version (`None`), or to the one with the given number.
         ProjectChange::ModulesRollback => roll_back_to(None),
         ProjectChange::ReturnTo(number) => roll_back_to(Some(number)),
-        // A rollback that the user has previewed.
+        // A rollback that the user has previewed. `base` identifies what the preview was based on.
         ProjectChange::PlannedReturn { number, base, .. } => {
             ProjectChange::PlannedReturn { number, base, permissions: Some(permissions) }
         }

@@ -101,15 +101,15 @@ impl SavedOrders {
             outbox.log(LogLevel::Error, format!("cannot save this node's orders: {why}"));
         }
 
-        // Compare the tasks of this write with those of the write before it. The symmetric
-        // difference (`^`) is the tasks that were added or removed, about which the file may now be
-        // wrong.
+        // Find the tasks that are in this write but not the previous one, or the other way round.
+        // If an old file remains on disk, it may be wrong about them.
         let changed = &self.last_attempted ^ &attempted_tasks;
         // Work out what is on the disk now, given what any earlier failure left there.
         let file = match self.failure.take().map(|earlier| earlier.file) {
             // The file is gone, so earlier failures no longer matter.
             _ if is_file_deleted => FileAfterFailure::Deleted,
-            // The file has just become outdated.
+            // This is the first failure, or the first after which a file could not be deleted. So
+            // from now on, assume that an outdated file is on disk.
             None | Some(FileAfterFailure::Deleted) => {
                 FileAfterFailure::Outdated { tasks: changed, since: now }
             }

@@ -494,12 +494,15 @@ impl Replica {
         }
     }
 
-    /// Determines which tasks this node must run, and passes these orders on. A Raft member derives
-    /// them from its own state, once that lists this node and is as new as the leader's last
-    /// answer. Otherwise the orders in that answer apply.
+    /// Determines which tasks this node must run, and passes these orders on.
+    ///
+    /// Normally they come from the leader's last answer. A Raft member instead derives them from
+    /// its own copy of the state, provided that this copy lists the node and is no older than the
+    /// answer.
     fn refresh_orders(&mut self) {
-        // The leader sends no report, so it gets no answer. Store an empty answer with the current
-        // log index, which makes the code below use the leader's own state.
+        // The leader gets no answers, because it sends no reports. Give it a placeholder with its
+        // own log index. Its state is then never older than that "answer", so the state is used
+        // below.
         if self.is_caught_up_leader() && self.tasks.leader_orders.is_none() {
             self.tasks.leader_orders =
                 Some(NodeOrders { index: self.applied.index(), ..NodeOrders::default() });
@@ -518,7 +521,8 @@ impl Replica {
         };
         // Update which tasks have their logs sent to an external collector.
         self.tasks.update_log_forwarding(&orders, &self.config, &mut self.outbox);
-        // Tell the tasks that deploy from Git if they should poll their repository now.
+        // A deploy task watches a Git repository and applies new commits. Pass on any request that
+        // it should check the repository now.
         self.tasks.set_polls(&orders, &mut self.outbox);
         // Have the supervisor start and stop tasks to match the orders.
         self.tasks.follow(orders, &mut self.outbox);

@@ -105,6 +105,8 @@ fn cluster_change(
 ) -> Option<PlannedChange> {
     // Invalid settings are skipped here. They are reported when the declaration is applied.
     let new = state.with_settings(&declaration.settings).ok()?;
+    // `settings` compares the old and new values. For each changed option it returns the name and a
+    // description. Split these into two parallel lists.
     let (mut options, mut texts): (Vec<_>, Vec<_>) =
         settings(&state.settings, &new).into_iter().unzip();
 
@@ -115,7 +117,8 @@ fn cluster_change(
     {
         texts[index].push_str(" (the containers of all projects restart at once)");
     }
-    // Only the cluster's first project can set the option `builds`.
+    // The option `builds` concerns building images on the cluster's nodes, so a change is shown
+    // with a warning. Only the cluster's first project can set it.
     if project.is_first() && declaration.builds != state.script.builds {
         options.push("builds".into());
         texts.push(format!(
@@ -163,7 +166,7 @@ impl ServiceComparison<'_> {
                 continue;
             }
             // Warn if an empty volume would replace one with data, as when the user renames a
-            // volume.
+            // volume. A volume that is filled from another one (`merges`) does not start empty.
             let new_volumes = volumes_starting_empty(self.state, name, spec, self.merges);
             abandoned_volumes.extend(self.data_notes.abandoned_volumes(
                 name,
@@ -178,8 +181,8 @@ impl ServiceComparison<'_> {
             };
             match self.changed_service(name, &new_volumes, summary) {
                 Some(change) => changes.push(change),
-                // The service is unchanged. Still list the uploaded files that were not copied into
-                // its volumes, because they would overwrite the service's own changes.
+                // The service is unchanged. But some of its uploaded files may have been withheld
+                // from its volumes, so as not to overwrite what the service wrote. List those.
                 None => add_withheld_files(existing, changes),
             }
         }
@@ -270,9 +273,12 @@ impl ServiceComparison<'_> {
         let mut comparable = self.state.ignoring_default_hostname(name, new).into_owned();
         let Some(deployed_files) = self.deployed_files else { return comparable };
 
-        // The fields `written_*` record that the user wrote an option explicitly, instead of
-        // leaving the default. Ignore each of them if `old` was stored before that field existed.
+        // The fields `written_*` record that the user wrote an option explicitly. Old releases did
+        // not store them, so their appearance alone is no change. The format version in
+        // `deployed_files` tells whether the release that deployed `old` knew each field.
         let update = &mut comparable.update;
+        // If the value of `rollback` itself differs, that is a real change, which must stay
+        // visible.
         let has_same_rollback = update.written_rollback == Some(old.update.rollback);
         if !records_explicit_rollback(deployed_files) && has_same_rollback {
             update.written_rollback = None;
@@ -481,7 +487,8 @@ fn volumes_starting_empty<'a>(
 ) -> Vec<&'a str> {
     let mut prefilled: Vec<&str> = Vec::new();
     // If the update mounts a new volume at `/data`, it copies the running container's `/data` into
-    // that volume. But data that was in another volume is not copied.
+    // that volume. `mounts` are the new mounts at such paths. But if `/data` was in another volume
+    // before, nothing is copied.
     if let Some((_running_task, mounts)) = state.task_with_files_for_volumes(service, spec) {
         for mount in mounts {
             if !replaces_other_volume(state, service, spec, mount) {

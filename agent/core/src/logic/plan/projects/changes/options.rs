@@ -119,6 +119,8 @@ pub(super) fn differences(existing: &ServiceRecord, new: &ServiceSpec) -> Differ
     if existing.manual_stop.is_some() {
         changes.push(("stopped".into(), "starts again".into()));
     }
+    // A failed update may have changed the data, so its rollback is postponed. By applying the same
+    // image again, the user decides to keep that image.
     if keeps_image_of_failed_update(existing, new) {
         changes.push(("image".into(), "keeps its new image".into()));
     }
@@ -128,7 +130,8 @@ pub(super) fn differences(existing: &ServiceRecord, new: &ServiceSpec) -> Differ
         hide_arguments(new, &mut changes);
     }
     // The comparison above uses display texts, in which sizes such as a memory limit are rounded.
-    // So compare the specs themselves too.
+    // So compare the specs themselves too. Ignore their lists of the image's `VOLUME`s, because any
+    // effect of those shows in the mounts.
     if changes.is_empty() && old.without_image_volumes() != new.without_image_volumes() {
         changes.push(("spec".into(), "spec changes".into()));
     }

@@ -1,7 +1,8 @@
 //! Narrows the scheduler's choice of nodes by a service's placement constraints.
 //!
-//! A *constraint* (a "tie" in some method names) is something that a service needs and only some
-//! nodes have, such as a bind-mounted folder or a device. It is either required or only preferred.
+//! A *constraint* is something that a service needs and only some nodes have, such as a
+//! bind-mounted folder or a device. It is either required or only preferred. The `explain_tie`
+//! methods describe a constraint for the user.
 
 use super::{FreeCapacity, NodeCapacity};
 use crate::logic::state::State;
@@ -83,6 +84,8 @@ impl<'a> FreeCapacity<'a> {
         self.check_host_paths_are_known(service, spec, &candidates)?;
         let (required, preferences): (Vec<PlacementConstraint>, Vec<PlacementConstraint>) =
             self.constraints(service, spec).into_iter().partition(|it| it.is_required);
+        // Drop the candidates that miss a requirement. `error_suffix` tells the user why they were
+        // dropped, in case none of the remaining nodes fits.
         let error_suffix = self.apply_requirements(service, spec, required, &mut candidates)?;
         self.choose_by_preferences(service, version, spec, &preferences, candidates, &error_suffix)
     }
@@ -150,9 +153,11 @@ impl<'a> FreeCapacity<'a> {
         Err(format!("the leader is checking which nodes have {path}"))
     }
 
-    /// Removes the `candidates` that do not meet the `required` placement constraints. Returns a
-    /// text about the last constraint that removed any, to append to the error if none of the rest
-    /// fits.
+    /// Removes the `candidates` that do not meet the `required` placement constraints.
+    ///
+    /// The remaining nodes may later turn out to be full, and the user should then learn why the
+    /// others were ruled out. So on success, this returns a suffix for that error message. It
+    /// describes the last constraint that removed a node, and is empty if none did.
     ///
     /// # Errors
     /// No candidate meets one of the constraints.

@@ -211,6 +211,7 @@ impl<'a> FreeCapacity<'a> {
         if candidates.is_empty() {
             return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
         }
+        // A node gets the specs of all its tasks in one message (its "orders") of limited size.
         let spec_bytes = spec.order_size_bytes();
         let specs_bytes_max = self.state.capacity().orders_bytes;
         candidates.retain(|it| it.task_specs_bytes + spec_bytes <= specs_bytes_max);
@@ -220,6 +221,7 @@ impl<'a> FreeCapacity<'a> {
                 size(specs_bytes_max as u64)
             ));
         }
+        // A node's "offer" says how much of its machine Disco may use, and whether that is used up.
         candidates.retain(|it| !it.node.offer().problem.is_full);
         if candidates.is_empty() {
             return Err("each suitable node has used up its share of the disk".into());
@@ -293,8 +295,8 @@ impl<'a> FreeCapacity<'a> {
         Ok(())
     }
 
-    /// Removes the `candidates` on which one of the service's published host ports is taken. Fails
-    /// if none is left.
+    /// Removes the `candidates` on which a host port that the service needs is taken. Only ports
+    /// with a declared number (`fixed_ports`) can conflict. Fails if no candidate is left.
     fn filter_by_ports(
         &self,
         service: &str,
@@ -311,6 +313,8 @@ impl<'a> FreeCapacity<'a> {
 
         for port in fixed_ports(spec) {
             candidates.retain(|it| !it.is_port_taken(port, borrowable.get(&it.node.id)));
+            // In a local cluster, several nodes run on one machine. A port that is bound to an
+            // explicit address can be open only once there, so one use rules out all these nodes.
             if self.is_taken_on_shared_machine(port, &borrowable) {
                 candidates.retain(|it| !it.shares_machine());
             }
@@ -390,8 +394,9 @@ fn filter_by_reservations(
 ) -> Result<(), String> {
     let reserved = spec.reserved();
 
-    // It is not known which resources the tasks of some removed services hold. A task that needs a
-    // reservation or exclusive use must wait until they have ended.
+    // A node may still run tasks of a removed service whose spec is gone. Nobody knows which
+    // memory, CPUs or ports they hold. So avoid that node if the new task reserves resources, or if
+    // it needs something exclusively, so that it cannot even run beside its own replicas.
     if reserved != Reservation::default() || !spec.may_overlap() {
         candidates.retain(|it| !it.has_tasks_of_unknown_spec);
         if candidates.is_empty() {

@@ -200,11 +200,11 @@ impl<'a> FreeCapacity<'a> {
         self.check_may_start_anywhere(service, spec)?;
         let node = self.choose_near_volumes(service, version, spec, only_node)?;
 
+        // `choose_near_volumes` only returns nodes from `self.nodes`.
         let chosen = self.nodes.get_mut(&node).expect("it was chosen among the slots");
         self.task_count += 1;
         chosen.tasks += 1;
-        // A node gets the specs of all its tasks in one message (its "orders"), whose size is
-        // limited.
+        // Count the spec's encoded size, because all specs of a node must fit into one message.
         chosen.task_specs_bytes += spec.order_size_bytes();
         chosen.reserve_resources(service, spec);
         // Apart from declared reservations, subtract the task's expected use from the node's
@@ -212,8 +212,8 @@ impl<'a> FreeCapacity<'a> {
         self.measured_memory.take(service, spec, node);
         *chosen.replica_counts.entry((service, version)).or_default() += 1;
 
-        // The task's volumes will be on this node, and so will the bind-mounted folders that all
-        // its service's replicas write to. Record that, so that other tasks that use them are
+        // The task's volumes will now be on this node. The same goes for bind-mounted folders that
+        // its replicas share for writing. Record that, so that other tasks that use this data are
         // placed here too.
         self.volume_nodes.extend(self.state.node_bound_data(spec).map(|name| (name, node)));
         self.folder_nodes.extend(spec.folders_of_replicas().map(|path| (path, node)));
@@ -230,10 +230,12 @@ impl<'a> FreeCapacity<'a> {
         if let Some(message) = state.reason_volumes_are_not_ready(spec) {
             return Err(message);
         }
+        // The task may need an IP address in the cluster's network, and none may be left.
         if let Some(message) = state.lacks_address(service, spec) {
             return Err(message);
         }
-        // Another service may have to fill a new shared volume with its old container's files.
+        // Suppose that an update adds a shared volume at a path where another service (`donor`) has
+        // kept files in its container. Those files must be moved into the volume before it is used.
         if let Some(donor) = state.service_filling_shared_volume(service, spec) {
             return Err(format!("the files of {donor} must first move into their volume"));
         }

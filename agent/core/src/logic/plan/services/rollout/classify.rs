@@ -55,6 +55,12 @@ impl<'a> ServicePlan<'a> {
             }
 
             let needs_update = !is_update_stalled && task.version != self.service.version;
+            // A task stops without waiting for its turn in three cases:
+            // - It has failed, and another version will take its place.
+            // - It keeps failing to start here, and can try a better node.
+            // - It must move, is down anyway, and its replacement fits elsewhere. That room is then
+            //   reserved in `capacity_after_moves`, so that two tasks do not count on the same
+            //   room.
             let stops_now = self.is_failed_and_superseded(task, is_update_stalled)
                 || (!is_pinned && self.should_retry_on_another_node(task, capacity))
                 || (must_move && self.try_move_at_once(task, capacity, &mut capacity_after_moves));
@@ -255,9 +261,8 @@ impl<'a> ServicePlan<'a> {
     /// Returns whether `task` should move back to a node that has the current files of its
     /// bind-mounted folder.
     ///
-    /// Disco can copy such a folder to other nodes, so that the service survives the loss of its
-    /// node. If the task runs on a copy that is unfinished or outdated, it should return once a
-    /// node with the current files is back.
+    /// Suppose that the task's node was lost, and the task moved to a node with an incomplete or
+    /// outdated copy of the folder. It should return once the first node is back.
     fn returns_to_original(&self, task: &TaskRecord, capacity: &FreeCapacity<'a>) -> bool {
         let PlanInput { state, observed, now, .. } = *self.input;
         let name = &self.service.name;
@@ -274,7 +279,8 @@ impl<'a> ServicePlan<'a> {
         }
 
         let is_good_destination = |node: NodeId| {
-            // `since_ms` is when the node's state last changed, such as from lost to ready.
+            // The node must have come back after the task was placed (`since_ms` is its last change
+            // of state), have stayed up for a while, and have the current files.
             let has_returned_since_placement =
                 state.nodes.get(&node).is_some_and(|node| node.since_ms > task.placed_ms);
             has_returned_since_placement
@@ -282,14 +288,16 @@ impl<'a> ServicePlan<'a> {
                 && has_current_files(node)
         };
 
-        // Tasks are listed oldest first. If there is one more than desired, the move has begun, and
-        // that task is the replacement. Go on with the move unless the replacement has failed or is
+        // Tasks are listed oldest first. So a task beyond the desired number is the replacement,
+        // and shows that the move has begun. Go on with it unless the replacement has failed or is
         // late.
         let mut active_tasks = state.tasks_of(name).filter(|sibling| sibling.should_run);
         if let Some(replacement) = active_tasks.nth(self.desired) {
             return is_good_destination(replacement.node)
                 && (replacement.is_up() || self.may_still_come_up(replacement));
         }
+        // Begin a move if the scheduler would pick a good node, unless moves are paused because a
+        // new task has failed.
         observed.stability.may_rebalance(name)
             && self.node_for_new_task(capacity).is_ok_and(is_good_destination)
     }

@@ -23,15 +23,16 @@ impl<'a> ServicePlan<'a> {
             .collect();
         self.stop_tasks_outside(&eligible);
 
-        // The current tasks stay. The old ones still run, but are due for replacement.
+        // "Current" tasks are those that stay. "Old" tasks still run, but are due for replacement.
         let mut current_tasks = self.tasks_to_keep.clone();
         let mut old_tasks = self.tasks_to_replace.clone();
         current_tasks.sort_by_key(|task| task.node);
         old_tasks.sort_by_key(|task| task.node);
 
-        // Count the replacements in progress. Each passes through three stages: the old task has
-        // been told to stop (`stopping_predecessors`); it has ended, and may have files waiting for
-        // a new task (`ended_predecessors`); the new task is placed but not up yet.
+        // Count the replacements in progress. Each is in one of three stages:
+        // - The old task has been told to stop (`stopping_predecessors`).
+        // - It has exited, and its files await the new task (`ended_predecessors`).
+        // - The new task is placed, but is not up yet (`not_up`).
         let not_up = current_tasks.iter().filter(|task| !task.is_up()).count();
         let mut in_progress =
             not_up + self.stopping_predecessors.len() + self.ended_predecessors.len();

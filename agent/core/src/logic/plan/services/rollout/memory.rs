@@ -106,10 +106,14 @@ impl<'a> ServicePlan<'a> {
             return false;
         }
 
+        // Respect an explicit `start-first`. Earlier releases did not record whether the order was
+        // explicit, so for their projects assume that it was.
         if self.user_may_insist_on_start_first() {
             return false;
         }
 
+        // `target_version` is the version that new tasks get. It is an older one while the update
+        // has failed or must wait.
         let starts_newest_version = self.target_version == self.service.version;
         let is_updating = starts_newest_version && self.service.rollout == Rollout::InProgress;
         // Freed memory is useful only on a node that accepts new tasks, unlike a draining one.

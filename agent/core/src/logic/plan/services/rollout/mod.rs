@@ -178,6 +178,7 @@ fn plan_one_off(
     decisions: &mut Vec<Decision>,
     unplaced: &mut UnplacedReplicas,
 ) -> ControlFlow<()> {
+    // `migrated_by` returns the service whose migration this job runs, if it is such a job.
     let is_migration = migrated_by(&service.name).is_some();
     let can_be_removed = if is_migration {
         migrations::can_remove_job(input, service)
@@ -189,12 +190,14 @@ fn plan_one_off(
         return ControlFlow::Break(());
     }
 
-    // The task is never replaced or moved, because `disco run` is connected to it.
+    // The task runs only once: it is never replaced or moved. A migration that can no longer
+    // succeed does not get a task at all.
     let has_task = input.state.tasks_of(&service.name).next().is_some();
     if has_task || (is_migration && migrations::reason_job_cannot_succeed(input, service).is_some())
     {
         return ControlFlow::Break(());
     }
+    // If the image is still being built, show that as the reason for the wait.
     if let Some(reason) = input.state.waits_for_build(service) {
         unplaced.insert(service.name.clone(), vec![reason]);
         return ControlFlow::Break(());
@@ -297,22 +300,24 @@ fn cleanup_command(input: &PlanInput, task: &TaskRecord) -> Option<Command> {
 /// Suppose that the update from version 1 to 2 has failed, and then a node dies. Its replica should
 /// come back with version 1, which is known to work.
 ///
-/// `tasks` are the service's tasks that have not been told to stop.
+/// `tasks` are the service's tasks that have not been told to stop. `assessor` tells whether the
+/// service is a job, whose old version must not run again.
 fn fallback_version(
     state: &State,
     assessor: &Assessor,
     service: &ServiceRecord,
     tasks: &[&TaskRecord],
 ) -> Option<u64> {
-    // Prefer the newest old version that still has a task.
+    // Prefer the newest old version that still has a task. Without one, try the last version that
+    // was fully rolled out.
     let old_versions = tasks.iter().map(|task| task.version).filter(|it| *it != service.version);
     let version = match old_versions.max() {
         Some(version) => version,
         None => completed_version_to_revive(state, assessor, service)?,
     };
 
-    // A version may start only if its spec is still stored, and the user has not stopped and
-    // resumed the service since.
+    // The version's spec must still be stored. Also, once a user has stopped and resumed the
+    // service, versions from before that stop no longer start.
     service.may_start(version).then_some(version)
 }
 
@@ -331,8 +336,9 @@ fn completed_version_to_revive(
         return None;
     }
 
-    // A restart is an update that leaves the spec unchanged. If a restart has failed, the old
-    // version is no better, so keep trying the new one.
+    // If the service has been ready with its current spec before, this update is only a restart.
+    // The update has either failed or is waiting, so "not waiting" means failed. After a failed
+    // restart the old version is no better, so keep trying the new one.
     let is_restart = service.has_worked();
     let has_update_failed = || !state.is_update_waiting(service);
     if is_restart && has_update_failed() {
@@ -428,10 +434,9 @@ impl<'a> ServicePlan<'a> {
         } else {
             None
         };
-        // Choose the update order. The new task starts beside the old one (`start_first`) only if
-        // both checks allow it. `must_stop_first` covers the update's options and present
-        // circumstances. `can_run_twice` says that the spec has nothing exclusive, such as a host
-        // port.
+        // The new task starts beside the old one (`start_first`) on two conditions. Neither the
+        // update's options nor the circumstances demand stopping first. And two tasks can run at
+        // once, because the spec has nothing exclusive, such as a host port.
         let stops_first = must_stop_first(state, service);
         let can_run_twice = || service.spec().may_start_first();
 
@@ -447,11 +452,10 @@ impl<'a> ServicePlan<'a> {
             desired: state.desired_replicas(service) as usize,
             start_first: !stops_first && can_run_twice(),
             stopping_predecessors: vec![],
-            // After a restart, for example, the new container inherits the old container's files.
-            // These are the ended tasks whose files still wait for a new task.
+            // Tasks that have ended, but whose container files a new task has yet to inherit.
             ended_predecessors: state.predecessors(&service.name).collect(),
-            // The caller sets this if stopping a task now could break a quorum that it forms with
-            // other services, as when `etcd1` is down and `etcd2` is to be updated.
+            // The caller sets this if the update must wait for another service. For example,
+            // `etcd2` must not stop while `etcd1` is down, or etcd would lose its quorum.
             quorum_wait_reason: None,
         };
 
@@ -507,8 +511,8 @@ impl<'a> ServicePlan<'a> {
         }
 
         // The newest version may have to wait for a dependency, a backup or a database migration.
-        // Meanwhile, lost replicas are replaced with the previous version. If there is no usable
-        // one, new tasks would get the newest version, so none can start.
+        // `target_version`, which new tasks get, is then normally an older version. If it is still
+        // the newest, no older one is usable, so no task can start.
         let newest_version_must_wait = state.is_update_waiting(service);
         if newest_version_must_wait && self.target_version == service.version {
             return;

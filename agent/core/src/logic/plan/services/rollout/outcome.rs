@@ -60,9 +60,9 @@ impl<'a> ServicePlan<'a> {
         self.check_rollout();
     }
 
-    /// Decides whether the rollout of the newest version has succeeded or failed, and if so, adds
-    /// the command that records the result. A failed rollout can still succeed later, if all its
-    /// tasks come up.
+    /// Decides whether the rollout of the newest version has succeeded (`Done`) or failed
+    /// (`Stopped`), and if so, adds the command that records the result. A failed rollout can still
+    /// succeed later, if all its tasks come up.
     fn check_rollout(&mut self) {
         let service = self.service;
         let is_complete = self.is_rollout_complete();
@@ -72,6 +72,8 @@ impl<'a> ServicePlan<'a> {
             }
             Rollout::Done | Rollout::Stopped(_) => {}
             Rollout::InProgress => {
+                // An update can require a backup of its volumes and a database migration. It fails
+                // if one of those fails, or if its own tasks do.
                 let backup_failure = service.backups_before_update().required_backup_failure();
                 let failure = backup_failure
                     .or_else(|| migrations::failure(self.input, service))
@@ -91,8 +93,8 @@ impl<'a> ServicePlan<'a> {
     fn is_rollout_complete(&self) -> bool {
         let service = self.service;
 
-        // The cluster counts as full if replicas are waiting, this plan can do nothing for them,
-        // and none of the service's tasks is about to exit and free resources.
+        // The cluster counts as full if some replicas cannot be placed (each has a wait reason),
+        // this round of scheduling has found nothing to do, and no task is about to free resources.
         let has_waiting_replicas = !self.wait_reasons.is_empty();
         let is_plan_idle = self.commands.is_empty();
         let is_no_task_stopping =
@@ -124,6 +126,7 @@ impl<'a> ServicePlan<'a> {
         self.commands.retain(|command| {
             !matches!(command, Command::TaskPlace { .. } | Command::ServiceMigrate(_))
         });
+        // If volumes were backed up before the update, tell the user how to restore them.
         let restore_advice = service.backups_before_update().restore_advice();
         self.end_rollout(Rollout::Stopped(bounded(reason, EVENT_TEXT_BYTES_MAX) + &restore_advice));
 
@@ -131,8 +134,8 @@ impl<'a> ServicePlan<'a> {
         // upgraded to a release that does so, a separate command is needed.
         let rolls_back_by_itself = self.input.state.allows(kinds::FAILED_UPDATES);
 
-        // If the update only changed the size of a volume, the current spec is already known to
-        // work. A rollback to an older spec would not help.
+        // An update can leave the spec as it was at the last successful rollout, for example if it
+        // only resizes a volume. That spec is known to work, so a rollback would not help.
         let has_new_spec = service.completed_spec() != Some(service.spec());
         if !rolls_back_by_itself
             && service.spec().update.rollback

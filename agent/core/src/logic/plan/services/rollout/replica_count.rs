@@ -46,12 +46,14 @@ impl<'a> ServicePlan<'a> {
     /// at a time.
     pub(super) fn plan_count(&mut self, capacity: &mut FreeCapacity<'a>) {
         // Suppose that 5 replicas are desired, 2 tasks have the new version, and 2 have the old
-        // one. Then `kept` is 2, and `missing` is 1. `settled` counts the kept tasks that have
-        // finished starting.
+        // one. Then `kept` is 2 (the new ones), and `missing` is 1. `settled` is how many of the
+        // kept tasks have finished starting.
         let kept = self.tasks_to_keep.len();
         let settled = self.count_settled_tasks();
         let missing = self.desired.saturating_sub(kept + self.tasks_to_replace.len());
 
+        // Place the missing replicas. `under_way` is how many of them were placed now, or only wait
+        // for an old task to exit.
         let Some(MissingReplicas { under_way, all_fit }) = self.place_missing(missing, capacity)
         else {
             return;
@@ -103,12 +105,16 @@ impl<'a> ServicePlan<'a> {
                 let starts_max =
                     limits.replacements_max.min(old_tasks.len()).min(limits.new_tasks_max);
                 match self.start_beside_old_tasks(starts_max, capacity) {
+                    // Done, or waiting because the measured free memory is too low or still
+                    // unknown.
                     StartOutcome::AllStarted | StartOutcome::WaitsForMemory => return,
+                    // The scheduler found no node for the rest. Fall back to stopping old tasks.
                     StartOutcome::NodesFull { started } => stops_max -= started,
                 }
                 are_nodes_full = true;
             }
-            // Stop nothing if other tasks are stopping already, and will make room.
+            // Stop nothing more if room is about to become free: the caller has just stopped old
+            // tasks, or tasks that were stopped earlier will make enough room when they exit.
             if limits.has_stopped_old_tasks
                 || self.fits_once_stopping_tasks_exit(capacity, ANY_NODE)
             {
@@ -116,7 +122,8 @@ impl<'a> ServicePlan<'a> {
             }
         }
 
-        // Even at the limit, stopping a task that is down may free the room that the update needs.
+        // If the nodes are full and `update.parallel` allows no further stop, the update could be
+        // stuck. So still allow stopping one task that is down, which costs no availability.
         let limit = if are_nodes_full && stops_max == 0 {
             StopLimit::OneIfDown
         } else {

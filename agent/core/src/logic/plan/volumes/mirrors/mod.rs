@@ -1,6 +1,8 @@
 //! Plans mirrored volumes. DRBD replicates such a volume's disk image file from the node that uses
-//! it, the *writer*, to a second node, the *mirror*, which can take over. The leader polls both
-//! nodes, tells them what to do next, and keeps a record of each mirror in the Raft log.
+//! it, the *writer*, to a second node, the *mirror*, which can take over.
+//!
+//! A `MirroredVolume` (often `pair`) has the volume's `record` from the Raft log, which names the
+//! mirror's node, and the DRBD statuses that both nodes have last reported (`writer`, `mirror`).
 
 // A bug in an earlier release could damage either file. So the two files of a mirror from that
 // release are compared by checksums before one may overwrite the other. If they differ, the user
@@ -134,8 +136,10 @@ impl<'a> MirroredVolume<'a> {
             && !self.comparison.is_some_and(clears_writer)
     }
 
-    /// Returns whether the mirror must not resync yet. If the writer's file is the damaged one, a
-    /// resync could overwrite the only good copy of some blocks.
+    /// Returns whether the mirror must not resync yet.
+    ///
+    /// A bug in an earlier release could damage the writer's file. A resync overwrites the mirror,
+    /// which may have the only good copy of those blocks. So the two files are compared first.
     fn must_postpone_resync(&self, input: &PlanInput) -> bool {
         // If the two files are known to differ, the user must choose one.
         if self.files_differ() {
@@ -145,7 +149,9 @@ impl<'a> MirroredVolume<'a> {
             return false;
         }
 
-        // The files have yet to be compared, so the resync waits, with three exceptions.
+        // The comparison is not finished. Resync all the same if that would send only the writes
+        // that the mirror has missed, which is harmless; if it is too late to stop it; or if a node
+        // is too old to compute checksums, so that the wait would never end.
         let may_resync = self.would_resync_only_new_writes(input)
             || self.has_resync_begun()
             || self.is_comparison_impossible();
@@ -242,12 +248,15 @@ fn clean_up_former_mirrors(
     steps: &mut Steps,
     decisions: &mut Vec<Decision>,
 ) {
-    // Keep the old data until a new mirror is in sync, or mirroring has ended.
+    // Keep the old data until a new mirror is in sync (`synced_attachment` is set), or mirroring
+    // has ended.
     let may_delete = record.synced_attachment.is_some() || record.stage == MirrorStage::Off;
     for node in record.former_mirrors.iter().copied().filter(|node| input.is_node_alive(*node)) {
         let status = input.observed.mirrors.status(number, node, record.generation, input.now.mono);
         let step = match status {
+            // The file is still attached to DRBD.
             Some(status) if status.attachment.is_some() => MirrorStep::Detach,
+            // The file is gone. Record that, for this revision (`generation`) of the record.
             Some(status) if status.disk == MirrorDisk::Missing => {
                 decisions
                     .push(propose(vec![(number, record.generation)], MirrorChange::Deleted(node)));
@@ -261,8 +270,10 @@ fn clean_up_former_mirrors(
     }
 }
 
-/// Sends the nodes their planned `steps`. If a volume's two files are being compared by checksums,
-/// also advances that comparison.
+/// Sends the nodes their planned `steps`, which are keyed by volume number and node.
+///
+/// The leader may be comparing one volume's file on the writer with that on the mirror. If so, the
+/// messages for that volume also ask for checksums, and any result goes into the Raft log.
 fn send_steps(input: &PlanInput, steps: Steps, decisions: &mut Vec<Decision>) {
     let compared = due_comparison(input);
     if let Some((number, comparison)) = compared
@@ -357,15 +368,16 @@ fn plan_group(
             plan_takeover(group, steps, decisions);
             return;
         }
-        // For a planned handover, `Yield` makes the writer stop its services and step down.
+        // For a planned handover, `Yield` makes the writer stop its services and step down. Each
+        // proposal names the records' current revisions, so that it is void if they change first.
         if nodes::is_time_to_hand_over(input, group) {
             decisions.push(propose(current_revisions(group), MirrorChange::Yield));
             return;
         }
     }
 
-    // Assign a new mirror node if one is needed, but not while a user must choose between two files
-    // that differ.
+    // Assign a new mirror node if one is needed. But if a writer's file was found to differ from
+    // its mirror's, keep both until the user has chosen one.
     let awaits_user = group.iter().any(MirroredVolume::files_differ);
     if !awaits_user && let Some((volumes, node)) = nodes::new_mirror(input, group, steps) {
         decisions.push(propose(current_revisions(&volumes), MirrorChange::Assign(node)));
@@ -373,7 +385,8 @@ fn plan_group(
     }
 
     // Plan each volume's two nodes. A writer that has stepped down must not resume while the mirror
-    // is entitled to take over, even if the mirror does not answer at the moment.
+    // counts as in sync and so may take over. Unlike `is_ready_to_take_over` above, this does not
+    // require the mirror to answer.
     let is_mirror_entitled = may_take_over(group);
     for member in group {
         match member
@@ -502,16 +515,16 @@ fn next_step_for_mirror(
         return None;
     }
 
-    // A resync overwrites the mirror's file, so it is unsafe if the writer may lack writes or be
-    // damaged. In case of damage, the user chooses one node for the whole group, so none of the
-    // group's files may be overwritten.
+    // A resync overwrites the mirror's file. So hold it back if the writer may lack acknowledged
+    // writes, or if any file of the group may be damaged. The user may yet choose to keep the
+    // mirror's files, and that choice covers the whole group.
     if record.may_lack_writes || group.iter().any(|member| member.must_postpone_resync(input)) {
         return None;
     }
 
-    // The mirror listens only for a short time, so wait until the writer can connect: it writes
-    // without a link, is not busy with another step, and is not backing off after an earlier
-    // attempt.
+    // The mirror listens only for a short time, so wait until the writer can connect. The writer
+    // must be writing with no DRBD connection, have no other step in progress, and not be backing
+    // off after an earlier attempt.
     let writes_alone =
         |status: &MirrorStatus| status.may_write() && status.link == MirrorLink::StandAlone;
     let is_writer_busy =
@@ -552,13 +565,15 @@ fn order_if_due(
         _ => None,
     };
 
-    // A mirror that is behind may not catch up until the comparison has ended, so do not pause
-    // between the requests for checksums.
+    // `synced_attachment` is set only while the mirror is in sync. Otherwise its resync has to wait
+    // for the comparison, so request the checksums without pauses.
     let is_mirror_behind = record.synced_attachment.is_none();
     let is_urgent = checksum_offset.is_some() && is_mirror_behind;
     // While a failed step waits for its retry, only poll the status.
     let step =
         if answers.may_try(number, node, step, now) { step } else { MirrorStep::ReportStatus };
+    // A real step is sent at once. A poll is sent at intervals, or for a new revision of the
+    // record.
     let is_due = step != MirrorStep::ReportStatus
         || is_urgent
         || answers.is_poll_due(number, node, record.generation, now);
@@ -569,8 +584,9 @@ fn order_if_due(
     Some(new_order(number, record, step, last_status, checksum_offset))
 }
 
-/// Builds an order for the mirrored volume `number`. `last_status` is the receiving node's status
-/// on which `step` is based.
+/// Builds the message that tells a node to take `step` for the mirrored volume `number`.
+/// `last_status` is that node's status on which `step` is based. If `checksum_offset` is set, the
+/// node also returns the block checksums at that offset of its file.
 fn new_order(
     number: u64,
     record: &MirrorRecord,
@@ -591,8 +607,8 @@ fn new_order(
         // order to resume the writes cannot end a later freeze.
         stamp: last_status.map_or(0, |status| status.stamp),
         step,
-        // The code that sends the order fills in the other node's connection details and any
-        // container images.
+        // The sender fills these in: how to reach the other node, and which container images the
+        // mirror's node should fetch for the volume's services.
         peer: None,
         images: Vec::new(),
         checksums_at: checksum_offset,

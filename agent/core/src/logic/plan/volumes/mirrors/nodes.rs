@@ -1,7 +1,8 @@
 //! Chooses the node for a volume's mirror, and the moment for a planned handover to it.
 //!
 //! DRBD replicates a volume from the node that uses it, the *writer*, to its *mirror*. Volumes that
-//! services use together form a group, which has one writer and one mirror.
+//! services use together form a group, which has one writer and one mirror. A `MirroredVolume`
+//! (`pair`) has a volume's replicated `record`, and both nodes' DRBD statuses (`writer`, `mirror`).
 
 use super::{MirroredVolume, Steps};
 use crate::logic::{
@@ -43,11 +44,12 @@ pub(super) fn new_mirror<'a>(
         return None;
     }
 
+    // The group's volumes may have different mirror nodes so far. Follow the best one.
     let current_mirror = volume_with_best_mirror(group)?.record.mirror;
 
-    // Replace a mirror that makes no progress, unless it may have the only good copy of some
-    // blocks. That is possible because a bug in an earlier release could zero blocks on the writer,
-    // and lasts until the two nodes' files have been compared.
+    // Replace a mirror that makes no progress, with one exception. A bug in an earlier release
+    // could zero blocks on the writer. Until the two files have been compared, the mirror may
+    // therefore have the only good copy, and must stay.
     let should_replace = group.iter().any(|member| is_stalled(input, member))
         && !group.iter().any(|member| member.may_have_only_good_copy_on_mirror(input));
     let node = match current_mirror {
@@ -91,6 +93,7 @@ fn is_stalled(input: &PlanInput, pair: &MirroredVolume) -> bool {
         // it last connected, so a different one means that it has not connected since it was
         // assigned.
         let is_new_mirror = status.pairing != pair.record.pairing;
+        // The module is not loaded, and the node has recently answered with an error.
         let cannot_load_module =
             status.is_loaded == Some(false) && answers.failure(pair.number, node, now).is_some();
         if is_new_mirror && cannot_load_module {
@@ -100,8 +103,8 @@ fn is_stalled(input: &PlanInput, pair: &MirroredVolume) -> bool {
     answers.disconnected_ms(pair.number, pair.volume.node, now) >= REPLACED_AFTER_MS
 }
 
-/// Prepares to mirror the volumes of `group`, whose mirrors are postponed until two nodes have
-/// loaded the DRBD module. Adds the steps that load it, first on the volumes' node, and then on a
+/// Prepares to mirror the volumes of `group`. Mirroring waits until two nodes have loaded the DRBD
+/// kernel module. This adds the steps that load it, first on the volumes' node, and then on a
 /// candidate for the mirror. Returns whether mirroring can begin now.
 ///
 /// # Errors
@@ -119,8 +122,9 @@ pub(super) fn load_drbd_on_both_nodes(
         return Ok(false);
     }
 
-    // If the same services have other volumes that are mirrored already, begin at once. Otherwise
-    // those could fail over alone, which would split the services' data between two nodes.
+    // Do not wait for a second node if the same services have other volumes that are mirrored
+    // already. While this group has no mirror, those volumes could fail over without it, which
+    // would split the services' data between two nodes.
     let already_mirrored_volumes = state.mirror_group_of(first.number);
     if !already_mirrored_volumes.is_empty() {
         return Ok(true);
@@ -129,13 +133,13 @@ pub(super) fn load_drbd_on_both_nodes(
     Ok(mirror_with_module.is_some())
 }
 
-/// Adds the step that makes `node` load the DRBD module if it reports lacking it, or else a status
-/// poll. Returns whether the module is loaded. It is loaded only on demand, because it takes
-/// memory.
+/// Returns whether `node` has loaded the DRBD kernel module, and adds its next step for the volume
+/// `pair`. The step is `Load` if the node has reported that the module is missing, and a status
+/// poll otherwise. The module takes memory, so it is loaded only on demand.
 ///
 /// # Errors
-/// The last attempt has failed, or the node's runner (its process that manages containers and
-/// volumes) is too old. Attempts continue, because a user may fix the cause.
+/// The last attempt has failed, or the node runs too old a release. Attempts continue, because a
+/// user may fix the cause.
 fn request_drbd_module(
     input: &PlanInput,
     pair: &MirroredVolume,
@@ -270,9 +274,11 @@ pub(super) fn is_time_to_hand_over(input: &PlanInput, group: &[MirroredVolume]) 
     let state = input.state;
     let is_drained =
         state.nodes.get(&group[0].volume.node).is_some_and(|n| n.state == NodeState::Draining);
+    // A volume is ready if it is mirrored normally and its mirror is in sync.
     let is_ready = |pair: &MirroredVolume| {
         pair.record.stage == MirrorStage::Active && pair.attachment_if_in_sync().is_some()
     };
+    // `is_moving` records a user's request, and `is_switching_roles` that the handover has begun.
     let is_requested = is_drained || group.iter().any(|pair| pair.record.is_moving);
     let has_begun = group.iter().all(|pair| pair.record.is_switching_roles);
     if !is_requested || has_begun || !group.iter().all(is_ready) {

@@ -1,6 +1,9 @@
-//! Describes mirrored volumes for `disco status` and `disco plan`, and checks users' requests about
-//! them. DRBD replicates such a volume's disk image file from the node that uses it, the *writer*,
-//! to its *mirror* node. Volumes that services use together fail over together, as a group.
+//! Describes mirrored volumes for `disco status` and `disco plan`, and checks users' requests.
+//!
+//! DRBD replicates a volume's disk image file from the node that uses it, the *writer*, to its
+//! *mirror* node. A `MirroredVolume` (`pair`) has the volume's replicated `record`, and the nodes'
+//! DRBD statuses (`writer`, `mirror`), which are `None` if the node has not answered. Volumes that
+//! services use together fail over as a group.
 
 use super::{MirroredVolume, Steps, due_comparison, may_take_over, nodes, takes_over_in_ms};
 use crate::logic::{
@@ -58,9 +61,9 @@ pub(crate) fn view(
         is_moving: record.is_some_and(|record| record.is_moving || record.is_switching_roles),
         // A mirror is postponed until two nodes have loaded the DRBD module.
         is_postponed: state.is_mirror_postponed(volume.number),
-        // Whether the user must choose between the two nodes' files, for any volume of the group.
-        // The leader also knows of comparisons that have failed, and the others only of recorded
-        // differences.
+        // The two nodes' files are checked for damage by comparing checksums. If they differ for
+        // any volume of the group, the user must choose a node. The same applies if the check has
+        // failed, which only the leader knows.
         differs: match input {
             Some(input) => group(input, volume.number).iter().any(needs_user_to_choose_node),
             None => state.mirror_differs(volume.number),
@@ -169,6 +172,7 @@ fn describe_mirror(
     name: &str,
     number: u64,
 ) -> Option<(MirrorState, Option<u8>, String)> {
+    // For display, even answers from before the record's last change are good enough.
     let pair = last_seen(input, number)?;
     let group = group(input, number);
     if let Some((mirror_state, reason)) = describe_serious_fault(input, name, &pair, &group) {
@@ -178,7 +182,8 @@ fn describe_mirror(
         return Some(describe_replication(input, name, &pair, &group, mirror));
     }
 
-    // No node has the mirror yet. Try choosing one, to learn why that fails.
+    // No node has the mirror yet. Choose one as a dry run, to learn what prevents it. There is no
+    // current mirror to exclude (`None`), and the planned steps are discarded.
     let reason = match nodes::choose(input, &group, None, &mut Steps::new()) {
         Ok(_) => "its mirror begins".into(),
         Err(reason) => reason,
@@ -199,7 +204,8 @@ fn describe_serious_fault(
     let reason_writes_are_blocked = why_waiting(input, name, pair, group);
     let difference_in_this_volume = difference(input, name, pair, group);
 
-    // The mirror cannot take over if the files of any volume in the group differ.
+    // The mirror cannot take over if the two files differ for any volume in the group.
+    // `mirror_differs` checks the whole group.
     let has_difference_in_group = state.mirror_differs(pair.number);
     if reason_writes_are_blocked.is_some() && has_difference_in_group {
         let writer = name_of(state, writer_node);
@@ -214,6 +220,7 @@ fn describe_serious_fault(
         return Some((MirrorState::Differs, reason));
     }
 
+    // The files agree, but writes may be blocked. If the writer's node is online, add its error.
     let mut reason = reason_writes_are_blocked?;
     if state.is_present(writer_node)
         && let Some(error) = recent_error(input, pair, writer_node)
@@ -274,6 +281,7 @@ fn describe_missing_resync(
     mirror: NodeId,
 ) -> (MirrorState, Option<u8>, String) {
     let mirror_name = name_of(input.state, mirror);
+    // `Alone` means that no mirror protects the volume now.
     let unprotected = |reason: String| (MirrorState::Alone, None, reason);
     if !input.state.is_present(mirror) {
         let mut reason =
@@ -286,8 +294,8 @@ fn describe_missing_resync(
         }
         return unprotected(reason);
     }
-    // The files of a volume in the group differ or cannot be read, so the resync waits for the
-    // user.
+    // The user must choose a node, because the files of a volume in the group differ or cannot be
+    // read. That may be this volume, or another one that its services use.
     if group.iter().any(needs_user_to_choose_node) {
         let other_volume =
             "another volume of its services is waiting for you to run `disco volume promote`";
@@ -295,7 +303,8 @@ fn describe_missing_resync(
             comparison_failure(input.state, name, pair).unwrap_or_else(|| other_volume.into()),
         );
     }
-    // The resync waits for the comparison, which can run only if the mirror answers.
+    // The resync waits for the comparison, which can run only if the mirror answers. Users see this
+    // as the first part of catching up, at 0 %.
     let has_mirror_answered = pair.mirror.is_some();
     if has_mirror_answered && group.iter().any(|member| member.must_postpone_resync(input)) {
         let reason = format!("its mirror on {mirror_name} is compared before it catches up");
@@ -326,6 +335,7 @@ fn difference(
         [pair.volume.node, pair.record.mirror?].map(|node| name_of(input.state, node));
     let mut message =
         format!("its files on {writer} and {mirror} differ in {}", size(comparison.differing));
+    // If the comparison has not reached the end of the file, say how far it has got.
     if comparison.offset < pair.record.bytes {
         message += &format!(" of the first {}", size(comparison.offset));
     }
@@ -334,6 +344,7 @@ fn difference(
             message += &format!("; {node} has {} of zeros in place of data", size(zeros));
         }
     }
+    // The mirror is not recorded as in sync, so choosing it would also lose the newest writes.
     if pair.record.synced_attachment.is_none() {
         message += &format!("; {mirror} LACKS all writes since its link was lost");
     }
@@ -450,6 +461,7 @@ fn describe_silent_writer(
     pair: &MirroredVolume,
     group: &[MirroredVolume],
 ) -> Option<String> {
+    // There is no countdown to a takeover if the writer seems to work, or was never polled.
     let takeover_in_ms = takes_over_in_ms(input, pair)?;
     let (writer, mirror) = node_names(input.state, pair);
     let mirror_answers = pair.mirror.is_some();
@@ -603,7 +615,9 @@ pub(crate) fn check_request(input: &PlanInput, change: &VolumeChange) -> Result<
                 pair.volume.node != *node && pair.record.mirror != Some(*node)
             };
 
-            // A mirror must stay until a comparison has shown that the writer's file is intact.
+            // A bug in an earlier release could damage the writer's file. Until its checksums have
+            // been compared with the mirror's, the mirror may have the only good copy, and must
+            // stay.
             let risks_data = |pair: &MirroredVolume| {
                 replaces_mirror(pair) && pair.may_have_only_good_copy_on_mirror(input)
             };
@@ -637,6 +651,7 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
     let group = group_of(input, name);
     let is_writing_normally =
         group.iter().all(|pair| pair.writer.is_some_and(MirrorStatus::may_write));
+    // If the two nodes' files differ, promotion is how the user chooses one, even while all works.
     let differs = group.iter().any(needs_user_to_choose_node);
     for pair in group {
         let writer = pair.volume.node;
@@ -644,8 +659,9 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
         let silent_ms =
             now - input.observed.mirrors.silent_since(pair.number, writer).unwrap_or(now);
         let [writer_name, chosen_name] = [writer, node].map(|node| name_of(state, node));
-        // A writer that does not answer may still be running the volume's tasks, until its
-        // permission to do so (its lease) has expired.
+        // Match on the DRBD statuses of the current writer and the chosen node, where `None` means
+        // no answer. The first obstacle wins. A silent writer may still be running the volume's
+        // tasks, until its time-limited permission to do so (its lease) has expired.
         let reason = match (pair.writer, chosen) {
             _ if node != writer && !pair.record.has_file_on(node) => {
                 format!("{chosen_name} has neither the volume nor its mirror")
@@ -673,21 +689,23 @@ fn check_promotion(input: &PlanInput, name: &str, node: NodeId) -> Result<(), St
 }
 
 /// Returns a warning if a change to the mirror or the size of volume `number` is unsafe or must
-/// wait. `bytes` is the size that is about to be declared, or `None` if the new declaration has no
-/// mirror.
+/// wait. The caller puts "volume NAME" in front of the text. `bytes` is the size that is about to
+/// be declared, or `None` if the new declaration has no mirror.
+///
+/// Such a change can discard the mirror's file. So the cluster first compares that file with the
+/// writer's, in case only the mirror has good data.
 fn risk_of_change(state: &State, number: u64, bytes: Option<u64>) -> Option<&'static str> {
     let record = state.mirror(number);
     if record.map(|record| record.bytes) == bytes {
         None
     } else if !state.allows(kinds::COMPARED_MIRRORS) {
-        // Comparisons are off until the whole cluster has been upgraded to a release that has them.
-        // Until then, the change could discard the only good copy unnoticed.
+        // Files are compared only once the whole cluster has been upgraded.
         Some("changes its mirror without this release's checks: first run `disco upgrade --finish`")
     } else if state.mirror_differs(number) {
         // The writer's and the mirror's files differ, and the user must choose which one to keep.
         Some("keeps its mirror and its size until you choose a node: see `disco status`")
     } else if record?.comparison.is_some() {
-        // The record has a comparison until the files have proved to be identical.
+        // The comparison is still pending or running.
         Some("keeps its mirror and its size until the two files are compared")
     } else {
         None
@@ -703,6 +721,8 @@ pub(crate) fn warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, volume) in state.volumes().filter(|(name, _)| project.owns(name)) {
+        // `backups` has all the declared volume options, including mirrors and sizes. `bytes` is
+        // the volume's new size, or `None` if the declaration gives it no mirror.
         let settings = declared
             .backups
             .as_ref()
@@ -754,7 +774,7 @@ fn unmet_mirror_requirements(
 }
 
 /// Checks that `node` supports mirroring, and has room for `bytes` of the volume `name` beside its
-/// other volumes. If the new `settings` give one of those a size, that size counts.
+/// other volumes and mirrors. `settings` are the volume options that are about to be applied.
 fn check_can_hold_copy(
     state: &State,
     settings: &BackupOptions,
@@ -763,13 +783,14 @@ fn check_can_hold_copy(
     bytes: u64,
 ) -> Result<(), String> {
     check_support(node)?;
+    // Each other volume counts with its new size if `settings` has one. Add those up here.
     let volumes_on_node = state.volumes_on(node.id).chain(state.mirrors_on(node.id));
     let newly_declared_bytes: u64 = volumes_on_node
         .filter(|other| *other != name)
         .filter_map(|other| settings.sizes.get(other))
         .sum();
 
-    // `check_room_for_mirror` adds the present sizes of all volumes that are not counted yet.
+    // The rest count with their present sizes, which `check_room_for_mirror` adds.
     let is_already_counted = |other: &str| settings.sizes.contains_key(other);
     state.check_room_for_mirror(node, bytes + newly_declared_bytes, is_already_counted)
 }

@@ -31,9 +31,12 @@ pub(super) fn next_for_writer(
     if writer.disk == MirrorDisk::Failed {
         return Some(next_after_disk_failure(pair, writer));
     }
+    // Drop a DRBD link that does not replicate the writes to the current mirror.
     if has_useless_link(record, writer) {
         return Some(Next::Step(MirrorStep::Disconnect));
     }
+    // The record says that the writer may have lost acknowledged writes ("is doubted"), as after a
+    // disk failure. It must not continue until a user decides.
     if record.may_lack_writes {
         return next_for_doubted_writer(writer);
     }
@@ -44,8 +47,8 @@ pub(super) fn next_for_writer(
         return None;
     }
 
-    // If the writer's file is gone, the mirror may have the only copy. Recording the doubt keeps
-    // the mirror's data from being discarded.
+    // If the writer's file is gone, the mirror may have the only copy. `Doubt` sets
+    // `may_lack_writes` in the record, which keeps the mirror's data from being discarded.
     if writer.lacks_file && record.mirror.is_some() {
         return Some(Next::Change(MirrorChange::Doubt));
     }
@@ -133,7 +136,7 @@ fn next_for_sound_writer(
     let lacks_drbd_metadata = writer.disk == MirrorDisk::Missing;
 
     // Switching on: the node must first load the DRBD kernel module. If that has failed, postpone
-    // mirroring, provided that the whole cluster runs a release that can do so.
+    // mirroring. Older releases cannot postpone, so keep trying until the upgrade is finished.
     let is_about_to_start = record.stage == MirrorStage::Starting && lacks_drbd_metadata;
     if is_about_to_start && writer.is_loaded == Some(false) {
         let failure = input.observed.mirrors.failure(pair.number, pair.volume.node, input.now.mono);
@@ -160,8 +163,9 @@ fn next_for_sound_writer(
         };
     }
 
-    // Normal operation: if the writer cannot write, or has lost the link to a mirror that is still
-    // recorded as in sync, getting it to write again comes first.
+    // Normal operation, which also covers the unfinished parts of switching on or off. If the
+    // writer cannot write, or has lost the link to a mirror that is still recorded as in sync,
+    // getting it to write again comes first.
     let has_lost_mirror = pair.is_recorded_in_sync() && !is_linked;
     if !writer.may_write() || has_lost_mirror {
         next_to_enable_writes(input, pair, writer)
@@ -170,9 +174,10 @@ fn next_for_sound_writer(
     }
 }
 
-/// Returns what comes next for a writer that cannot write yet, or that has lost its mirror. The log
-/// must first record that it goes on alone, so that the outdated mirror can no longer take over.
-/// Only then may it write.
+/// Returns what comes next for a writer that cannot write yet, or that has lost its mirror.
+///
+/// There are two steps. First the Raft log records that the writer continues without its mirror, so
+/// that the outdated mirror can no longer take over. Then the writer is told to write.
 fn next_to_enable_writes(
     input: &PlanInput,
     pair: &MirroredVolume,
@@ -194,18 +199,20 @@ fn next_to_enable_writes(
         // Become DRBD's primary, and resume any frozen writes.
         MirrorStep::Write
     } else if has_data {
-        // The same for the first time, with the volume's existing data.
+        // Start mirroring a volume that has data: put that data under DRBD, and begin to write.
         MirrorStep::Adopt
     } else {
-        // The same for a new volume, whose file may have to be created.
+        // Start mirroring an empty volume: create its disk image if needed, and begin to write.
         MirrorStep::Create
     }))
 }
 
-/// Returns what comes next for a writer that is writing normally, or `None` to wait. `is_linked`
-/// says whether it has a link to its mirror.
+/// Returns what comes next for a writer that is writing normally: an instruction for the node
+/// (`Next::Step`), a change to the record in the Raft log (`Next::Change`), or `None` to wait.
+/// `is_linked` says whether the writer has a link to its mirror.
 fn next_while_writing(input: &PlanInput, pair: &MirroredVolume, is_linked: bool) -> Option<Next> {
     let record = pair.record;
+    // Mirroring was being switched on. The writer works now, so record that this stage is over.
     if record.stage == MirrorStage::Starting {
         return Some(Next::Change(MirrorChange::Started));
     }
@@ -222,7 +229,7 @@ fn next_while_writing(input: &PlanInput, pair: &MirroredVolume, is_linked: bool)
         return change_if_newly_in_sync(pair).map(Next::Change);
     }
 
-    // Connect as soon as the mirror is listening.
+    // Connect as soon as the mirror's node has reported a status (`pair.mirror`) and is listening.
     let mirror_node = record.mirror?;
     let is_listening = pair.mirror.is_some()
         && input.observed.mirrors.listens(pair.number, mirror_node, input.now.mono);

@@ -20,7 +20,7 @@ use disco_model::{
 impl Replica {
     /// Handles the services that `configure` has declared when this `version` of the script ran.
     /// Deploys them if the version is new or is being reloaded, and otherwise only checks them for
-    /// drift. `timetable` is the leader's in-memory record of this script.
+    /// drift. `timetable` tracks this project's script calls and their status.
     pub(super) fn declare(
         &mut self,
         timetable: &mut HookTimetable,
@@ -43,8 +43,9 @@ impl Replica {
 
         let is_new = script.applied != version;
         if is_new || timetable.is_reloading {
-            // Deploy. Also save this run's output (its "evaluation"), encrypted, so that a rollback
-            // can declare exactly the same.
+            // Deploy. The `evaluation` is a recording of this run's result. Store it too,
+            // encrypted, so that a rollback can declare exactly the same without relying on a new
+            // run.
             let evaluation = report
                 .evaluation
                 .and_then(|output| self.seal_evaluation(project, &stored.files, &output));
@@ -66,7 +67,8 @@ impl Replica {
             Some(_) => report.has_drifted,
             None => digest_differs && !has_lost_digest,
         };
-        // Proposing the declaration records its digest again.
+        // As an exception, propose the declaration if the digest was lost and so does not match.
+        // That stores the digest again.
         if has_lost_digest {
             self.propose_declaration(timetable, version, declaration, None, digest_differs);
         }
@@ -75,8 +77,8 @@ impl Replica {
     /// Proposes a script's `declaration` for the Raft log if it `has_changed`. That completes a
     /// pending reload, unless the proposal fails and the script must run again.
     ///
-    /// `encrypted_evaluation` is the output of this run of the script, which lets a rollback
-    /// reproduce the run. `timetable` is the leader's in-memory record of this script.
+    /// `encrypted_evaluation` is a recording of this run's result, which a rollback reuses.
+    /// `timetable` tracks this project's script calls and their status.
     fn propose_declaration(
         &mut self,
         timetable: &mut HookTimetable,
@@ -100,8 +102,9 @@ impl Replica {
             self.propose_for_script(timetable, ProjectChange::Declare { version, declaration });
         }
 
-        // If `propose_for_script` has failed, it has scheduled another run of `configure` by
-        // clearing `configured_version`. The reload must stay pending for that run.
+        // `configured_version` is the version for which `configure` has run. If the proposal has
+        // failed, `propose_for_script` has cleared it to make `configure` run again. The reload
+        // must then stay pending.
         let will_run_again = timetable.configured_version.is_none();
         if !will_run_again {
             timetable.is_reloading = false;

@@ -1,8 +1,9 @@
-//! Runs on the leader, and decides when the hooks of each project's script are called.
+//! Runs on the leader, and decides when the hooks of each project's script are called. The scripts
+//! run in child processes (executors).
 //!
 //! A *hook* is a function in a project's `cluster.js`: `configure`, which declares the services;
 //! `leader` and `follower`, which run when a node gains or loses the leadership; or a callback that
-//! `configure` has registered. The scripts run in child processes, called *executors*.
+//! `configure` has registered. Each project has a *timetable* of its running and pending hooks.
 
 mod declarations;
 mod hooks;
@@ -134,8 +135,8 @@ impl HookScheduler {
     }
 
     /// Called when this node stops leading. Abandons all running and waiting script calls, and
-    /// tells the users who wait for them. Only the hooks that react to the loss of leadership
-    /// remain to be called, with the term that has ended.
+    /// tells the users who wait for them. Then queues each script's `follower` hook, which will be
+    /// called with `ended_term`.
     fn end_term(&mut self, ended_term: u64, config: &Config, now: Now, outbox: &mut Outbox) {
         let mut previous = std::mem::take(self);
         self.last_call_id = previous.last_call_id;
@@ -174,6 +175,7 @@ impl HookScheduler {
             importance: None,
             author: None,
         };
+        // `after_term` leaves only the calls that react to this event in a timetable.
         let loaded = previous.timetables.into_iter().filter(|timetable| timetable.loaded.is_some());
         self.timetables =
             loaded.map(|timetable| timetable.after_term(ended_term, &event)).collect();
@@ -187,6 +189,7 @@ impl HookScheduler {
         }
         let mut previous = std::mem::take(&mut self.timetables);
         for project in state.projects() {
+            // A new timetable skips the cluster's events from before this leader's term.
             let new_timetable = || HookTimetable::new(project.clone(), self.last_event_before_term);
             let index = previous.iter().position(|timetable| timetable.project == *project);
             let timetable = index.map_or_else(new_timetable, |index| previous.swap_remove(index));
@@ -213,6 +216,7 @@ impl HookScheduler {
     /// But once the running ones have used up their time slice, another project's hook starts in
     /// parallel, so that a slow script cannot block the others.
     fn call_next_hook(&mut self, state: &State, config: &Config, now: u64, outbox: &mut Outbox) {
+        // The time slice has an end time only while a running hook is still within it.
         let is_within_time_slice = self.hooks_time_slice_end(now).is_some();
         if is_within_time_slice {
             return;
@@ -230,6 +234,7 @@ impl HookScheduler {
             let Some(hook) = setup_hook.or_else(|| timetable.next_call(state)) else { continue };
             self.last_project_index = index;
 
+            // A former leader takes its last hooks from a queue. If this is one of them, remove it.
             self.timetables[index].dequeue_call_after_leadership();
             return self.call_hook(index, hook, state, config, now, outbox);
         }
@@ -265,10 +270,10 @@ impl HookScheduler {
         }
 
         // `configure` runs again after each election, but that must not change the services. So
-        // pass the saved output of its first run (the `evaluation`), whose services the executor
-        // then reuses. Only a reload (SIGHUP) is meant to declare the services anew.
+        // pass `evaluation`, the services that it declared before, for the executor to reuse. Only
+        // a reload (SIGHUP) declares them anew.
         if hook == ScriptHook::Configure && !timetable.is_reloading {
-            // Read it from the state, because an earlier reload may have replaced it.
+            // The state has the newest evaluation. The one in `script_files` may predate a reload.
             let stored = state.script_of(&call.project).and_then(|script| script.current());
             call.evaluation =
                 stored.and_then(|version| decrypt_saved_output(config, &call.project, version));
@@ -430,14 +435,15 @@ fn script_call(
         ScriptHook::Configure => timetable::CONFIGURE,
         ScriptHook::Leader => timetable::LEADER,
         ScriptHook::Follower => "follower()",
-        // This is a fallback for callbacks that run after a loss of leadership. For all other
-        // callbacks, the caller sets the real name.
+        // The caller normally replaces this with the callback's own name. It does not for callbacks
+        // that react to a loss of leadership, which are logged as `follower()`.
         ScriptHook::Registered { .. } => "follower()",
         ScriptHook::Eval { .. } => "eval",
     };
 
     // Old releases let scripts coerce values, for example a secret to `[object Object]`. A script
-    // keeps the rules under which it was applied, so that an upgrade changes nothing.
+    // keeps the rules under which it was applied, so that an upgrade changes nothing. `kind` is the
+    // cluster's feature level at that time, and `PLAIN_VALUES` the first strict level.
     let log_version_when_applied = modules.kind;
     let predates_strict_values = log_version_when_applied < Some(kinds::PLAIN_VALUES);
     ScriptCall {
@@ -476,7 +482,8 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         digests.extend(state.images_of_services(project));
     }
 
-    // A script that only runs for `disco plan` is not stored, so its version is 0.
+    // A script that only runs for `disco plan` is not stored, so its version is 0. It previews a
+    // new version, and so follows the rules for new versions.
     let is_plan = modules.version == 0;
     // Projects that an old release has deployed get no automatic volumes, such as those for an
     // image's `VOLUME`s, so that an upgrade changes no service.
@@ -488,8 +495,9 @@ fn known_images(project: &ProjectName, modules: &ModuleSet, state: &State) -> Kn
         remembered_tags: state.kept_tags(project),
         // The digests that `disco plan` showed for this version, which its deployment must use.
         pinned: modules.images.clone().unwrap_or_default(),
-        // A deployed script must get the digests in `by_name` again. For a new script, `pinned`
-        // has priority, then `pushed`, and then the pull policy decides.
+        // How the executor resolves a tag. If this script is already deployed, it keeps the digest
+        // in `by_name`. Otherwise it tries `pinned`, then `pushed`, and then follows the pull
+        // policy.
         keeps_digests: is_deployed,
         // The `VOLUME` paths of the images that the project's services run.
         volumes: state.volumes_of_images(project),

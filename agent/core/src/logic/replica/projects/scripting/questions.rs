@@ -56,9 +56,9 @@ pub(super) struct ScriptQuery {
 }
 
 impl HookScheduler {
-    /// Passes the next waiting question to its project's script. A project answers one question at
-    /// a time. Another project's question starts once the running ones have ended or used up their
-    /// time slice.
+    /// Passes the next waiting user request (question) to its project's script. Questions normally
+    /// run one at a time. But if the running ones are slow, another project's question starts
+    /// beside them. One project never has two at once.
     pub(super) fn ask_next_question(
         &mut self,
         state: &State,
@@ -85,8 +85,8 @@ impl HookScheduler {
                 // script's saved output.
                 call.evaluation = decrypt_saved_output(config, &call.project, &call.modules);
             } else {
-                // This question runs new code, so use strict types. Only scripts that an old
-                // release has applied may convert values implicitly, such as a secret to a string.
+                // Forbid implicit conversions, such as of a secret to a string. They are tolerated
+                // only in scripts that an old release has deployed, and this is new code.
                 call.converts_values = false;
             }
             let id = self.call_script(call, outbox);
@@ -173,9 +173,11 @@ impl Replica {
         }
     }
 
-    /// Returns the version of the project for which a plan is requested: either a draft, which is
-    /// the files and secrets that the client has just sent, or the stored target of a rollback. The
-    /// result has the version number 0, which tells later steps that this is only a plan.
+    /// Returns the project's files and secrets for which a plan is requested. They are either a
+    /// draft that the client has just sent, or the stored version `number` that a rollback returns
+    /// to.
+    ///
+    /// The result's `version` is always 0, which tells later steps that this is only a plan.
     fn version_to_plan(
         &self,
         project: &ProjectName,
@@ -201,9 +203,10 @@ impl Replica {
             CommandOutcome::Refused { code: "invalid", why: reason, reason: None }
         })?;
         self.state.check_version(project, &version)?;
+        // Convert the validated request into a `ModuleSet`, the form in which versions are stored.
         let ProjectVersion { files, secrets, images, permissions, .. } = version;
-        // A version records the cluster's feature level, so that its script keeps the same rules
-        // after an upgrade of Disco.
+        // A version records the cluster's feature level (its `kind`), so that its script keeps the
+        // same rules after an upgrade of Disco.
         let feature_level = self.state.kind_of_new_versions();
         Ok(ModuleSet {
             pushed_ms: self.state.stamp_ms,
@@ -405,8 +408,8 @@ impl Replica {
         secrets: &SecretChanges,
         missing_files: &[RequiredUpload],
     ) -> Option<String> {
-        // The declaration may use options that the cluster allows only after its upgrade is
-        // finished.
+        // `kind()` is the feature level that the declaration's options need. Levels from `COMPOSE`
+        // on are available only once the cluster has finished upgrading to a release that has them.
         if declared.kind() >= kinds::COMPOSE && !self.state.allows(declared.kind()) {
             return Some(TOO_EARLY.into());
         }
@@ -567,8 +570,8 @@ fn chosen_services(modules: &ModuleSet, declared: &Declaration) -> BTreeMap<Stri
     chosen.map(|(name, spec)| (name.clone(), spec.clone())).collect()
 }
 
-/// Returns what the client must know to have the cluster's nodes build `local_images`. Returns
-/// `None` until the whole cluster runs a release that can build images.
+/// Returns the part of a plan that tells the client whether and how the cluster's nodes can build
+/// `local_images`. Returns `None` until the whole cluster runs a release that can build images.
 fn planned_builds(
     question: &ScriptQuery,
     modules: &ModuleSet,
@@ -580,6 +583,8 @@ fn planned_builds(
         return None;
     }
     Some(PlannedBuilds {
+        // A version from a deploy certificate carries that certificate's permissions. A version
+        // without any is unrestricted.
         may_build: modules.permissions.is_none_or(Permissions::may_build),
         is_admin: question.is_admin,
         ..state.planned_builds(&question.project, declared, local_images)
@@ -607,8 +612,8 @@ fn missing_files(
     state: &State,
 ) -> Vec<RequiredUpload> {
     let written_paths = local_files::written(declared.services.values());
-    // Nested mounts share a volume: `./data/db` is stored in the volume of its root, `./data`.
-    // Clusters with older releases do not do that.
+    // Nested mounts share one volume: `./data/db` is stored in the volume of `./data`. `roots`
+    // holds these outermost paths. It is `None` until the cluster's upgrade has enabled this.
     let roots = state
         .allows(kinds::LOCAL_VOLUMES)
         .then(|| VolumeRoots::new(declared.services.values(), &state.local_volumes(project)));
@@ -618,7 +623,7 @@ fn missing_files(
     let describe = |path: String| {
         let root = roots.as_ref().and_then(|roots| root_of(&path, roots));
         RequiredUpload {
-            // Any path inside a volume counts as written, because services can change it.
+            // Whether services may write here: the path is mounted writable, or is inside a volume.
             is_written: root.is_some() || written_paths.contains(&path),
             has_volume: volume_exists_for(&path) || root.as_deref().is_some_and(volume_exists_for),
             path,

@@ -209,13 +209,15 @@ impl HookScheduler {
         state: &State,
         now: u64,
     ) -> Option<u64> {
+        // A "setup" call is `configure` or `leader`. After a failure it is retried at `retry_at`.
         let awaits_retry = timetable.running.is_none()
             && timetable.retry_at > now
             && self.has_pending_setup(timetable, state);
         let retry_deadline = awaits_retry.then_some(timetable.retry_at);
 
-        // The callbacks' deadline is the next timer, once `configure` has registered the timers.
-        // It is also when to repeat a lost proposal that records a callback's call.
+        // Callbacks need a wake-up for two reasons. A timer may fire, once `configure` has
+        // registered it. Or the Raft entry that records a callback's run was lost, and must be
+        // proposed again.
         let is_configured = timetable.configured_version.is_some();
         let callbacks_deadline = timetable.hooks.deadline(is_configured);
         callbacks_deadline.into_iter().chain(retry_deadline).min()
@@ -326,8 +328,8 @@ impl Replica {
         }
     }
 
-    /// Handles the end of a callback that the script has registered, such as a timer's. Records the
-    /// result for that hook, and updates the script's error in the status.
+    /// Handles the end of a callback that the script has registered, such as a timer's. Records its
+    /// result, and updates the script's error in the status.
     fn handle_callback_end(
         &mut self,
         timetable: &mut HookTimetable,
@@ -339,12 +341,14 @@ impl Replica {
                 // The callback may have cancelled timers by calling their `stop()`.
                 timetable.hooks.stop_timers(&report.stopped);
 
-                // Each report also says whether the script still declares the deployed services.
+                // Note whether the script has "drifted": it now declares other services than the
+                // deployed ones.
                 self.note_drift(timetable, report.has_drifted);
 
                 // The callback has thrown no exception, so its next call need not be delayed.
                 timetable.hooks.reset_backoff_of_current_call();
-                // But if it has caught a "permission denied" from the cluster, show that error.
+                // It still counts as failed if it has caught a "permission denied" error from the
+                // cluster. `refusal` is that error, or `None`.
                 report.refusal
             }
             Err(error) => Some(error),
@@ -388,12 +392,14 @@ impl Replica {
             // perhaps because an outside API is down. Deploy the saved declaration now, and retry
             // later for the callbacks.
             self.declare(timetable, version, report);
+            // Mark `configure` as not yet run, so that the retry calls it again.
             timetable.configured_version = None;
             return self.retry_later(timetable, CONFIGURE, error);
         }
         (timetable.failures, timetable.retry_at) = (0, 0);
-        // Install the callbacks. This also reads the records that an earlier leader has saved about
-        // them, and returns the errors in those, so that the status keeps showing them.
+        // Install the callbacks. The state records how their last runs ended, even under an earlier
+        // leader. `register` returns the errors of those runs, so that the status keeps showing
+        // them.
         let stored_errors = timetable.hooks.register(
             mem::take(&mut report.registrations),
             &timetable.project,

@@ -113,11 +113,15 @@ fn move_order(
     state: &State,
     config: &Config,
 ) -> Option<BackupOrder> {
+    // Identify the move by the new volume's number and the stage, so that the outcome can be
+    // recorded for it.
     let step = Some((part.new, moving.step));
     Some(match moving.step {
         MoveStep::Early | MoveStep::Last => {
-            // During the early backup, the target node can already pull the services' images.
+            // During the early backup, the target node can already pull the services' images. This
+            // is off until the whole cluster runs a release that supports it.
             let pulls_images = moving.step == MoveStep::Early && state.allows(kinds::LOCAL_COPIES);
+            // The backup reads from the old volume's node, so look up its address.
             let volume_node = with_address(moving.from, state)?;
             let images = if pulls_images {
                 images_for(moving.to, |name| moving.has(name), state, config)
@@ -134,6 +138,8 @@ fn move_order(
 
 /// Completes `base_order` for restoring a backup into the new volume `arriving`. Returns `None` if
 /// that volume is no longer to be restored from the order's repository.
+///
+/// Until it is complete, a new volume is kept in the trash's list, hence its type.
 fn restore_order(
     base_order: BackupOrder,
     arriving: &TrashedVolume,
@@ -144,14 +150,16 @@ fn restore_order(
     let source =
         arriving.restore_source.as_ref().filter(|source| source.repository == repository)?;
 
-    // An incomplete backup never takes the place of its volume. It is restored only under another
-    // name, and as the last resort.
+    // Allow restoring only the readable files of a damaged backup if all of these hold:
+    // - The cluster can record damage (`reports_damage`).
+    // - The restore goes to another name, so that partial data never replaces the volume.
+    // - The restore cannot fall back to an older backup (`began_with` is unset).
     let may_lack_files = base_order.reports_damage
         && state.repository(repository)?.volume_name() != arriving.name.as_str()
         && source.began_with.is_none();
 
-    // A failover fails if it cannot fetch the images. So it discards no recent writes for a service
-    // that could not start anyway.
+    // A failover replaces the volume with older data, which is pointless if its services cannot
+    // start. So the node must also fetch their images, and the failover fails if it cannot.
     let images = if source.is_failover.is_some() {
         failover_images(&base_order, state, config)
     } else {
@@ -177,6 +185,8 @@ fn standby_order(
     if source_repository != base_order.repository {
         return None;
     }
+    // Have the node also fetch the images of the volume's services, so that they start quickly in a
+    // failover. This is off until the whole cluster runs a release that supports it.
     let images = if state.allows(kinds::STACK_FAILOVER) {
         failover_images(&base_order, state, config)
     } else {
@@ -212,24 +222,27 @@ fn backup_order(
     let target = state.repository(repository)?;
     let options = state.volume_backup_options(name).clone();
     let verify_ms = state.verify_period_ms(target);
+    // An update of a service may be waiting for this backup, in which case less is verified.
     let is_awaited_by_update = state.awaited_volumes().contains(name);
 
     // Each of these features is off until the whole cluster runs the release that introduced it.
+    // The constants name releases, after other features that came with them.
     let supports_unverified_backups = state.allows(kinds::PLACES);
     let supports_verifying_packs = state.allows(kinds::HISTORY);
 
     let has_pre_backup_command = !options.pre_backup_command.is_empty();
     Some(BackupOrder {
         is_automatic: target.is_automatic,
-        // Only a schedule that runs more often than hourly sets `due_round_ms`. Its backups are
-        // later thinned out to one per hour or day.
+        // Backups that run more often than hourly are later thinned out to one per hour or day.
+        // Only such a schedule sets `due_round_ms`.
         is_thinnable: target.due_round_ms.is_some(),
         verifies: needs_full_verification(target, at_ms, verify_ms, is_awaited_by_update),
         // In a bucket, the backup counts even if reading it back fails.
         may_stay_unverified: target.is_in_bucket() && supports_unverified_backups,
+        // Also read back some of the repository's older data files (restic's "packs").
         packs_to_verify: supports_verifying_packs
             .then(|| older_packs_to_verify(target, at_ms, verify_ms, is_awaited_by_update)),
-        // This incremental backup builds on the newest snapshot, which `None` selects.
+        // The backup is incremental. Without a snapshot id, `snapshot` returns the newest one.
         parent: target.snapshot(None),
         is_first: state.repositories_of(volume).all(|(_, sibling)| sibling.newest.is_none()),
         task: if has_pre_backup_command { pre_backup_task(name, node, state) } else { None },
@@ -293,13 +306,15 @@ fn needs_full_verification(
     // A repository's first backup is always read back.
     let Some(previous_backup) = &repository.newest else { return true };
 
-    // If earlier backups could not be read back, a manual backup makes up for that.
+    // If earlier backups could not be read back, a manual backup makes up for that. `is_automatic`
+    // describes the repository's pending backup request.
     let is_manual = !repository.is_automatic;
     if is_manual && repository.unverified_ms.is_some() {
         return true;
     }
 
-    // The default period is a week. A longer one is chosen to save downloads, so add none.
+    // A user who sets a period above the default of a week wants to save downloads. So do not read
+    // the whole backup.
     let saves_downloads = verify_ms > COPIES_READ_WITHIN_MS;
     if saves_downloads {
         return false;

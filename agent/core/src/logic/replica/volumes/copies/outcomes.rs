@@ -70,8 +70,9 @@ impl Replica {
         self.propose_soon(Command::Volume(change));
     }
 
-    /// Marks the order for `volume` as finished, and delays the next one. Returns what the leader
-    /// has remembered about the order, or `None` if no such order is in progress.
+    /// Marks the backup, restore or move order for `volume` as finished, and delays the next one.
+    /// The leader tracks such an order as a call with the key `CopyVolume`. Returns what the leader
+    /// has remembered about the order, or `None` if none is in progress.
     fn end_copy_call(&mut self, volume: u64, outcome: &BackupOutcome) -> Option<PendingCopyOrder> {
         let key = CallKey::CopyVolume(volume);
         let leading = self.leading.as_mut()?;
@@ -81,8 +82,8 @@ impl Replica {
         leading.observed.end_call(key);
         let pending = leading.backup_orders.remove(&volume).unwrap_or_default();
 
-        // Only these outcomes make the delay grow. Damaged data does not, because the next attempt
-        // uses another repository or another snapshot.
+        // The delay grows with each failure, and any other outcome resets it. Damaged data is no
+        // failure here, because the next attempt uses another repository or snapshot.
         let has_failed = matches!(
             outcome,
             BackupOutcome::Failed(_) | BackupOutcome::Full(_) | BackupOutcome::Busy
@@ -90,8 +91,8 @@ impl Replica {
         if !has_failed {
             leading.observed.succeeded(key);
         }
-        // Back off even after a success, so that the same work does not start again before its
-        // outcome is applied to the state.
+        // Always wait at least the shortest delay, so that the same work does not start again
+        // before its outcome is applied to the state.
         leading.observed.back_off(key, self.now.mono);
         Some(pending)
     }
@@ -218,15 +219,17 @@ fn move_outcome_change(
         BackupOutcome::BackedUp(backup) if !is_snapshot_id(&backup.snapshot) => {
             retry(INVALID_SNAPSHOT)
         }
+        // `Moved` records that one step is done, not the whole move.
         BackupOutcome::BackedUp(backup) => {
             VolumeChange::Moved { repository, step, snapshot: backup.snapshot }
         }
         BackupOutcome::Restored => {
             VolumeChange::Moved { repository, step, snapshot: String::new() }
         }
-        // Another attempt would use the same repository.
+        // A move always uses the same repository. If that is damaged or full, a retry cannot help.
         BackupOutcome::Damaged { reason, .. } | BackupOutcome::Full(reason) => give_up(&reason),
         BackupOutcome::Failed(reason) => retry(&reason),
+        // `Ready` answers only orders for standbys, so it is unexpected here.
         BackupOutcome::Ready => retry(UNEXPECTED_ANSWER),
         BackupOutcome::Busy => return None,
     })
@@ -237,12 +240,9 @@ fn is_snapshot_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Prepares a finished backup's details for the Raft log. Every manager must be able to read the
-/// entry, so each detail is left out until the whole cluster runs a release that knows it.
-///
-/// With each backup, the node also reads back some older pack files, to detect damage. The
-/// repository tracks its progress through these files as a timestamp, `read_until_ms`. If the node
-/// has read its files, the progress advances to `new_read_until_ms`.
+/// Prepares the details (`facts`) of a finished backup for the Raft log. Every manager must be able
+/// to read the entry, so each detail is left out until the whole cluster runs a release that knows
+/// it.
 fn facts_to_record(
     facts: BackupDetails,
     new_read_until_ms: Option<u64>,
@@ -253,8 +253,12 @@ fn facts_to_record(
         return None;
     }
     Some(BackupDetails {
+        // Each backup also reads back a share of the repository's older files, to detect damage.
+        // The time of the backup determines which share, so progress is stored as a time. Advance
+        // it only if the node has read its share.
         read_until_ms: if facts.has_verified_packs { new_read_until_ms } else { None },
         is_file: if state.allows(kinds::FILE_BACKUPS) { facts.is_file } else { None },
+        // Whether the backup has skipped device files.
         lacks_devices: if state.allows(kinds::SKIPPED_DEVICES) {
             facts.lacks_devices
         } else {
@@ -284,10 +288,11 @@ fn standby_outcome_change(
         BackupOutcome::Damaged { reason, .. } => {
             return Some(VolumeChange::Damaged {
                 repository,
+                // A standby is a volume too, and `number` is its volume number.
                 volume: Some(number),
                 reason: bounded(&reason, EVENT_TEXT_BYTES_MAX),
-                // An ordinary restore can fill a volume with the files that are still readable, and
-                // then sets this flag. A standby never counts as filled in that way.
+                // Nothing usable was unpacked. Unlike a restore, a standby never settles for the
+                // readable files of a damaged backup.
                 is_filled: false,
             });
         }
