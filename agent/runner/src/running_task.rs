@@ -104,13 +104,13 @@ impl RunningTask {
     }
 
     /// Builds the event that reports the task's current state to the daemon. The task is ready once
-    /// its program has started and its health check has passed. `default` applies to a task that
-    /// has no health check.
+    /// its program has started and its health check has passed. For a task without a health check,
+    /// `default` says whether to report it as ready.
     pub(crate) fn status_event(&self, default: WithoutHealthCheck) -> TaskEvent {
-        // `Building` tells the daemon that the task is neither up nor ended yet. Use it for a task
-        // whose process was lost, as in a power cut, until the runner has cleaned up and reports
-        // the end. If it were reported as up, the daemon would restart it without first waiting for
-        // the services that it depends on.
+        // `Building` is the only event that means "neither up nor ended". So it also stands for a
+        // task whose process was lost, as in a power cut, until the runner has cleaned up and
+        // reports the end. `Up` would be wrong here: the daemon restarts a task that was up at
+        // once, without waiting for the services that it depends on.
         if self.is_found_dead {
             return TaskEvent::Building;
         }
@@ -129,6 +129,7 @@ impl RunningTask {
             // The settings by which the daemon judges the results of the health check, if there is
             // one.
             limits: self.checks.as_ref().map(Checks::limits),
+            // How the task is connected to the network.
             attachment: self.network_attachment,
         }
     }
@@ -251,10 +252,13 @@ pub(super) async fn resume_after_backup(
         }
         task.is_paused_for_backup = false;
 
-        // If the daemon has paused the task for another reason, the task stays paused.
+        // Thaw the task (`freeze` with `false`), unless the daemon has paused it for another
+        // reason.
         if !task.is_paused {
             is_success &= task.freeze(*number, false).await;
         }
+        // Programs of `disco exec` have their own cgroups, which the backup has frozen too. Thaw
+        // them in any case.
         if let Some(group) = task.cgroup.clone() {
             helpers::unblock(move || pause::thaw_exec_programs(Path::new(&group))).await;
         }

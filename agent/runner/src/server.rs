@@ -1,8 +1,8 @@
 //! Serves the Unix socket of the runner, the process that starts and stops this node's tasks.
 //! Disco's daemon sends its requests there.
 //!
-//! Each connection is served concurrently. To reach the running tasks, it sends a `Message` to the
-//! runner's main loop, the supervisor.
+//! Each connection is served concurrently. The runner's main loop, the supervisor, owns the running
+//! tasks, so a handler that needs them sends it a `Message`.
 
 use crate::{
     container::{self, network::switch::SharedSwitch},
@@ -308,8 +308,8 @@ async fn written_mounts(messages: &Sender<Message>) -> Vec<storage::disk_report:
     mounts.recv().await.unwrap_or_default()
 }
 
-/// Tells the daemon which other programs on the machine, such as Docker's containers, write to the
-/// folders of bind mounts.
+/// Tells the daemon about "neighbours": other containers on the machine, such as Docker's, that
+/// write to the same folders as the bind mounts of Disco's tasks.
 ///
 /// The daemon either asks once about given paths, or regularly about the mounts of all running
 /// tasks (`of_running_tasks`).
@@ -321,7 +321,8 @@ async fn serve_neighbours(
     messages: &Sender<Message>,
 ) -> io::Result<()> {
     // The regular query must be cheap, because even an idle node sends it. So answer at once if no
-    // task writes to a bind mount, and the query names no Docker Compose projects (`stacks`).
+    // task writes to a bind mount. That shortcut does not work if the query also asks for the
+    // containers of some Docker Compose projects (`stacks`), which always needs a search.
     let is_only_about_running_tasks = query.of_running_tasks && query.stacks.is_empty();
     if is_only_about_running_tasks && !does_any_task_write_to_bind_mount(messages).await {
         return disco_os::frame::send(&mut &*stream, &NeighbourReport::default()).await;

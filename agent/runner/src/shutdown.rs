@@ -83,13 +83,14 @@ fn mark_running_tasks(tasks: &TaskRecords) {
     }
 }
 
-/// Finds the tasks of an earlier boot that still have their marker file, and writes into their
-/// records that a shutdown has stopped them. They then start again, whatever their restart policy.
+/// Finds the tasks that a shutdown of the machine has ended, and writes that reason into the
+/// `failure` of their records. They then start again, whatever their restart policy.
 ///
-/// Normally systemd stops the runner first, and the runner stops the tasks as `disco stop` does.
-/// But an init system may also signal all processes at once. A server then exits with 0, like a
-/// finished job. So a task that exits unasked gets a marker file too. That file is deleted if
-/// Disco's daemon keeps running, because there was no shutdown then.
+/// During a shutdown, a server may be signalled and exit with 0, just like a finished job. So the
+/// runner writes a marker file for each running task when it notices a shutdown, and also for a
+/// task that exits unexpectedly. It deletes the file when the machine turns out to keep running. A
+/// marker that is left from an earlier boot therefore means a shutdown. `is_maybe_shut_down` and
+/// `set_maybe_shut_down` read and change that marker.
 pub(crate) fn record_tasks_ended_by_shutdown(tasks: &TaskRecords) {
     let Ok(boot) = process::boot() else { return };
     for mut task in record::all_in(tasks.runner_folder()).unwrap_or_default() {

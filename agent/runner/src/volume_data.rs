@@ -112,7 +112,10 @@ fn answer_without_data(result: Result<(), impl ToString>) -> VolumeAnswer {
 }
 
 /// Lets a child process serve a backup or restore request on `stream`, for the volume `number` at
-/// `path`. If `host_folder` is set, the data is in that folder of the node instead.
+/// `path`. For a bind mount, `host_folder` is the node's folder that has the data.
+///
+/// `runner` is the path of the runner's own folder. `messages` leads to the runner's main loop,
+/// which pauses the volume's services when the child asks for that.
 async fn serve_backup(
     runner: &Path,
     stream: &Async<UnixStream>,
@@ -121,6 +124,8 @@ async fn serve_backup(
     number: u64,
     messages: &Sender<Message>,
 ) -> io::Result<()> {
+    // On a helper thread, create the parent folder of `path`. For a bind mount, also record which
+    // user id mapping the child must use. The closure needs owned copies of the arguments.
     let (runner_folder, volume) = (runner.to_owned(), path.clone());
     let node_folder = host_folder.map(str::to_owned);
     helpers::unblock(move || prepare_backup(&runner_folder, &volume, node_folder.as_deref()))

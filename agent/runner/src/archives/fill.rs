@@ -59,8 +59,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 /// size limit `size`. The archive may be hostile, so a confined child process reads it. The files
 /// get the volume's name only once all are on the disk, and are deleted if unpacking fails.
 fn import_volume(volume: &Path, size: Option<u64>, daemon: &UnixStream) -> io::Result<()> {
-    // The child needs a descriptor on the node's disk to check the free space. A folder's
-    // descriptor would give it access to the other volumes, so use a plain file: the volume's lock
+    // The child checks the free space through `disk`, which can be any open file on the node's
+    // disk. A folder would give the child access to the other volumes, so use the volume's lock
     // file. Create that file, and then reopen it read-only.
     let disk = File::create(auxiliary_path(volume, BACKUP_LOCK))
         .and_then(|_| File::open(auxiliary_path(volume, BACKUP_LOCK)))?;
@@ -86,8 +86,9 @@ fn import_volume(volume: &Path, size: Option<u64>, daemon: &UnixStream) -> io::R
     };
     drop(sender);
 
-    // The child sends one message: `None` for success, or an error. On success, the temporary
-    // folder becomes the volume.
+    // The child sends one message with its error, if any. So `Some(None)` is a message without an
+    // error, and the temporary folder becomes the volume. `None` means that the child exited
+    // without sending a message.
     let message = receive::<Option<String>>(&mut messages);
     let status = syscall::wait_for(child);
     let result = match message? {

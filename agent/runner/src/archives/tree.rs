@@ -377,11 +377,12 @@ impl<'a> TarExtractor<'a> {
             }
         }
 
-        // Only a volume keeps access control lists. A folder's default ACL is set at the end of the
-        // unpacking, so that the new files do not inherit it.
+        // A volume must keep its access control lists (ACLs), so fail if the archive has one in a
+        // form that cannot be restored. For an image layer, `set_attribute` ignores ACLs.
         if !self.is_layer {
             entry.check_acl()?;
         }
+        // A folder's default ACL is set after the unpacking, so that new files do not inherit it.
         for (name, value) in entry.xattrs.iter().filter(|(name, _)| name != DEFAULT_ACL) {
             self.set_attribute(file, name, value)?;
         }

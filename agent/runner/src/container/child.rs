@@ -59,8 +59,9 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
     // If no command arrives, the runner has died.
     let Ok(command) = channel::receive(&control) else { return ExitCode::FAILURE };
 
-    // AppArmor attaches profiles by a program's path, so the node's profiles would also confine
-    // unrelated programs of the image. Opting out needs real root, which rootless containers lack.
+    // AppArmor chooses a profile by a program's path. So the node's profile for a path would also
+    // confine the image's program at the same path. Turn that off if this node runs as root,
+    // because nobody else may. `Enter` is sent only on such nodes.
     let is_root_container = match &command {
         ChildCommand::Build(plan) => !plan.root.is_rootless,
         ChildCommand::Enter { .. } => true,
@@ -75,10 +76,12 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
 
     let result = match command {
         ChildCommand::Build(plan) => build(&plan, &control),
-        // Run `process` in an existing container. `first` is the pid of its first process.
+        // Run `process` in an existing container. `first` is the pid of the container's first
+        // process. `exec_confined` returns only if it fails.
         ChildCommand::Enter { first, process } => {
             enter(first, ENTERABLE_NAMESPACES).and_then(|()| Err(exec_confined(&process)))
         }
+        // The same, on a node that runs without root.
         ChildCommand::EnterAsUser { first, process } => {
             enter_as_user(first).and_then(|()| Err(exec_confined(&process)))
         }
@@ -195,9 +198,9 @@ fn configure_network(plan: &ContainerPlan) -> Result<(), RunnerError> {
         veth::configure(address.into(), veth::Subnet::None, address_6.map(Into::into))
             .map_err(cannot("set up its network"))?;
     }
-    // Links are the services that a container may call. A container without an address in the
-    // cluster's network reaches them through a proxy, so firewall rules must redirect its
-    // connections. `RootlessSpare` is what a rootless node uses in place of `Veth`.
+    // A container outside the cluster's network reaches other services (its "links") through a
+    // proxy, so firewall rules must redirect those connections. There are two such modes: `Veth`,
+    // and `RootlessSpare` on a node without root, whose interface is set up from outside.
     let lacks_cluster_address = matches!(network, Network::Veth { .. } | Network::RootlessSpare(_));
     if plan.root.has_links && lacks_cluster_address {
         link_rules::make().map_err(cannot("create the firewall rules for its links (nftables)"))?;

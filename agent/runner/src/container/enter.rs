@@ -49,8 +49,9 @@ pub(crate) fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((ours, theirs))
 }
 
-/// Plans the process for the command of `order`, with the settings of the main program of `task`.
-/// `container` and `image` are the task's. `terminal` is the value for `TERM`, if any.
+/// Plans the process that runs an exec request (`order`) in the container of `task`. The process
+/// gets the same settings as the container's main program, such as its user and its variables.
+/// `terminal` is the value for `TERM`, if any.
 fn plan_exec_process(
     node: &NodeInfo,
     task: &TaskFile,
@@ -59,23 +60,27 @@ fn plan_exec_process(
     image: &ImageConfig,
     terminal: Option<&str>,
 ) -> Result<Box<ProcessPlan>, RunnerError> {
-    // Plan the container again, to get the settings of its main program.
+    // Plan the container again, to get the settings of its main program. `task.order` is the
+    // specification with which the task was started.
     let machine = rustix::system::uname();
     let host_name = machine.nodename().to_string_lossy();
     let mut process =
         ContainerPlan::new(image, &task.order, &order.secrets, container, node, &host_name)?
             .process;
-    // A running container keeps its devices, even if their CDI file has become outdated.
+    // Add the settings for the container's CDI devices, such as GPUs. If the node's CDI files no
+    // longer describe these devices, go on without the settings: the running container still has
+    // the devices.
     if let Ok(edits) = cdi::resolve(&Vec::from_iter(task.order.spec.cdi_devices())) {
         process.add_cdi_edits(&edits);
     }
 
-    // The container of `disco run` has no main program, so the image's entrypoint applies to this
-    // command. `disco exec` runs its command as given.
+    // `awaits_program` is true for the container of `disco run`. It has no main program, so the
+    // image's entrypoint applies to this command. `disco exec` runs its command as given.
     let command = match awaits_program(&task.order.service) {
         true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
         false => order.command.clone(),
     };
+    // `EXEC_VARIABLE` is an environment variable that tells this process apart from the task's own.
     Ok(Box::new(process.for_exec(&command, terminal, EXEC_VARIABLE)))
 }
 

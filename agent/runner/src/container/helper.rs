@@ -43,8 +43,9 @@ pub(super) fn program_outside_container() -> Result<(Program, UnixStream), Runne
     start(Arc::new(file.into()), 0, false)
 }
 
-/// Describes how to run `executable` as `discod __container FD`, where `FD` is the helper's end of
-/// a new socket pair. Returns the description and the runner's end. Nothing is forked yet.
+/// Prepares the start of the helper: creates a socket pair, and builds the command `discod
+/// __container FD`, where `FD` is the helper's end of the pair. Returns the command, which the
+/// caller then forks, and the runner's end.
 fn start(
     executable: Arc<OwnedFd>,
     namespaces: u32,
@@ -56,7 +57,7 @@ fn start(
     let descriptor_number =
         std::ffi::CString::new(control.as_raw_fd().to_string()).expect("digits only");
     let program = Program {
-        // A placeholder. What is executed is the open file in `isolation.file`.
+        // This path is not used. The child executes the open file `executable`, passed below.
         path: c"/".into(),
         arguments: vec![c"discod".into(), SUBCOMMAND.into(), descriptor_number],
         environment: Vec::new(),

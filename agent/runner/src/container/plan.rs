@@ -421,7 +421,8 @@ fn plan_network(order: &TaskOrder, container: &ContainerSpec) -> Network {
 }
 
 /// Returns the container's host name: the declared one, or `machine_name` if the container uses the
-/// node's network, or else a name derived from the service and its task `order`.
+/// node's network, or else the service's name with a number. `order` is the specification of the
+/// task that the container runs.
 fn choose_host_name(
     order: &TaskOrder,
     container: &ContainerSpec,
@@ -431,6 +432,7 @@ fn choose_host_name(
         Some(name) => name.clone(),
         None if container.host_network => machine_name.to_owned(),
         None => {
+            // The number is the task's own, unless the specification sets another. 0 omits it.
             let number = order.hostname_suffix.unwrap_or(order.number.0);
             service_network::host_name(&order.service, number, &order.spec)
         }

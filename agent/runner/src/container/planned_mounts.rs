@@ -182,8 +182,10 @@ pub(super) fn mounts(
 }
 
 /// Adds a mount that gives a container the /etc/resolv.conf of `owner`, the task whose network it
-/// shares, as Docker does. A VPN client writes its name server into that file, so that no DNS query
-/// bypasses the tunnel. Does nothing if one of the container's `mounts` already covers the file.
+/// shares, as Docker does. Does nothing if one of the container's `mounts` already covers the file.
+///
+/// For example, `owner` may be a VPN client that writes its name server into that file. The
+/// container must use the same name server, or its DNS queries would bypass the VPN.
 pub(super) fn share_resolver(
     mounts: &mut Vec<PlannedMount>,
     owner: &TaskOrder,
@@ -195,7 +197,9 @@ pub(super) fn share_resolver(
     }
     let mut owner_mounts = owner.spec.container.iter().flat_map(|container| &container.mounts);
     mounts.push(match owner_mounts.find(|mount| mount.path == PATH) {
+        // The owner mounts the file from somewhere else. Mount the same source, read-only.
         Some(mount) => PlannedMount { read_only: true, ..plan_mount(mount, owner)? },
+        // Otherwise mount the file from the writable layer of the owner's container.
         None => PlannedMount {
             read_only,
             ..PlannedMount::new(MountOrigin::Task(owner.number.0), PATH.into())
@@ -229,16 +233,19 @@ fn plan_upload(
     let layer = files.packed.map(|packed| packed.layer.hex());
     let Some(full_name) = &files.volume else {
         let layer = layer.ok_or_else(|| format!("the content of {} is missing", files.path))?;
+        // The layer is mounted directly, so there is no volume to fill.
         return Ok((MountOrigin::Layer(layer), VolumeContent::Nothing));
     };
     let Some(location) = &files.location_in_volume else {
-        // Earlier releases declare that the files fill a whole new volume, once.
+        // A mount without a location was deployed by an earlier release. Its volume is filled only
+        // once, when it is created: with the uploaded files (`Once`), or with the image's files if
+        // nothing was uploaded (`ImageOnce`).
         let content = layer.map_or(VolumeContent::ImageOnce, VolumeContent::Once);
         return Ok((task_volume(order, full_name)?, content));
     };
 
-    // The user's consent to overwrite files does not extend to a volume that was created
-    // afterwards, which has a higher number.
+    // The user may have agreed that this upload overwrites files that the service has changed. That
+    // consent covers only volumes that existed at the time. Later volumes have higher numbers.
     let overwrite = location
         .overwrite
         .filter(|consent| volume_number(order, full_name) <= Some(consent.newest_volume));
@@ -246,6 +253,7 @@ fn plan_upload(
     let subpath = check_volume_path(&location.subpath)?;
     let part = LocationInVolume { subpath, overwrite, ..(**location).clone() };
     let source = task_volume(order, full_name)?;
+    // The path as the user has written it in cluster.js, such as `./config`.
     let written = files.declared_path().to_owned();
     Ok((source, VolumeContent::UploadedFiles { part, written, layer, service }))
 }
@@ -261,6 +269,7 @@ fn plan_mount(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> 
             (task_volume(order, full_name)?, VolumeContent::Nothing)
         }
         MountSource::Volume(full_name) => (task_volume(order, full_name)?, VolumeContent::Image),
+        // A bind mount of a path on the node.
         MountSource::Node(path) if path.starts_with('/') => {
             (MountOrigin::Node(path.clone()), VolumeContent::Nothing)
         }
@@ -268,6 +277,7 @@ fn plan_mount(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> 
             return Err(format!("`{path}` is not a path on the node: it must begin with `/`"));
         }
         MountSource::Nfs(share) => (MountOrigin::Nfs(share.clone()), VolumeContent::Nothing),
+        // Files that were uploaded from the user's project folder.
         MountSource::Local(files) => plan_upload(files, order)?,
     };
 
@@ -289,6 +299,7 @@ fn plan_mount(mount: &Mount, order: &TaskOrder) -> Result<PlannedMount, String> 
         content,
         merges,
         subpath: mount.subpath.as_deref().map(check_volume_path).transpose()?,
+        // `tmpfs` is filled in later, if the mount has options that make it an in-memory volume.
         tmpfs: None,
         tmpfs_options: mount.tmpfs.clone(),
     })

@@ -170,8 +170,11 @@ impl PendingContainer {
     ///
     /// The checks keep a service from starting on an empty folder when its disk is not mounted.
     async fn prepare_volumes(&mut self) -> Result<(), RunnerError> {
+        // The child waits for this command, which is sent on the socket `control` at the end.
         let Some(build_command) = self.build_command.take() else { return Ok(()) };
+        // Fail if a bind mount is missing or empty, although its last backup had data.
         check_bind_mounts_against_backups(&self.task.order).await?;
+        // Fail if a bind mount has gone missing, or was replaced by an empty folder, in a reboot.
         let folder = self.context.tasks.folder(self.task.number());
         check_bind_mounts_after_reboot(&self.task, &folder).await?;
         // Check that no other container on this machine writes to the task's bind mounts.
@@ -242,7 +245,9 @@ async fn prepare_volume(
     }
     // A volume that is known to have content must not be silently recreated empty.
     if order.filled_volumes.contains(&number) {
-        // Whether the last backup had much data or little. `None` if no backup shows any data.
+        // The last backup decides whether an empty folder is suspicious. If it had only a little
+        // data (`false`), the service may have deleted that itself. If it had much (`true`), the
+        // data was lost. `None` means that no backup shows any data.
         let had_much_data = order.had_data.get(&number).copied();
         storage::check_present(name.to_owned(), path.clone(), had_much_data).await?;
     }
@@ -275,11 +280,12 @@ async fn wait_and_start_program(
     network_ready: Receiver<()>,
     must_stop: impl Fn() -> bool,
 ) -> Result<(), RunnerError> {
+    // Make the connection asynchronous, for the waits below.
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
 
-    // An NFS server that stops answering would block the child for ever. So with an NFS mount,
-    // check every second whether the task must stop. Without one, the loop is skipped, and this
-    // future never completes.
+    // An NFS server that stops answering would block the child for ever. So if the container mounts
+    // NFS, `stopped` checks every second whether the task must stop. The loop's condition never
+    // changes: without NFS, `stopped` simply never completes.
     let stopped = async {
         while task.order.spec.container.as_ref().is_some_and(|container| container.has_nfs()) {
             async_io::Timer::after(Duration::from_secs(1)).await;
@@ -290,13 +296,13 @@ async fn wait_and_start_program(
         std::future::pending().await
     };
     channel::wait_until_built(&control).or(stopped).await?;
-    // While it is built, a container may copy files from the container that it replaces. A marker
-    // file tells a restarted runner that this is still in progress, so remove it now.
+    // The container is built, so it has finished copying any files from the container that it
+    // replaces. Remove the marker file which says that the copying is in progress.
     let marker = folder.join(COPYING_FILES_MARKER);
     let _ = disco_os::helpers::unblock(move || std::fs::remove_file(marker)).await;
     until_open(task, network_ready).await;
-    // Save a summary of the files in any new volumes. A later difference shows that the program has
-    // begun to initialize them, as a database does, which the daemon is then told.
+    // Save a summary of the files in any new volumes. By comparing with it, the runner later
+    // notices when the program begins to initialize a volume, as a database does.
     first_start::save_baseline(task, folder).await;
     // This byte lets the program start. If the child has failed already, its answer says why.
     let _ = (&control).write_all(&[1]).await;
@@ -417,8 +423,8 @@ fn limit_processes(
     }
 }
 
-/// Plans the container of `request`, as far as that needs no network and no folders of the node.
-/// `ports` has the node's port for each declared port.
+/// Computes the configuration of the container for `request`, except for the parts that need its
+/// network or the node's folders. `ports` maps each declared port to the node's port.
 fn plan_container(
     node: &NodeInfo,
     request: &StartRequest,
@@ -428,7 +434,9 @@ fn plan_container(
 ) -> Result<ContainerPlan, RunnerError> {
     let order = &request.order;
     let machine = rustix::system::uname();
-    // The tasks of several deploys share the node's network, so each is told a free port.
+    // `spec.deploy` is set for a helper service that deploys from a git repository
+    // (`cluster.deploy`). Several of these share the node's network, so replace their declared
+    // ports with free ones.
     let with_free_ports = order.spec.deploy.as_ref().map(|_| {
         let mut order = order.clone();
         order.spec.ports.iter_mut().for_each(|spec| spec.port = ports[&spec.port]);
@@ -442,9 +450,11 @@ fn plan_container(
         node,
         &machine.nodename().to_string_lossy(),
     )?;
+    // `plan.root` has the settings for the container's file system and namespaces.
     plan.root.cdi = cdi::resolve(&Vec::from_iter(order.spec.cdi_devices()))?;
     plan.process.add_cdi_edits(&plan.root.cdi);
     plan.root.is_rootless = is_rootless();
+    // This label lets a search of the machine's containers see which service this one belongs to.
     plan.root.service_label =
         storage::neighbours::container_label(node.cluster, &order.service, &container.image.name);
     Ok(plan)
@@ -530,24 +540,32 @@ fn record_and_connect(
     let TaskSetup { request, plan, ports, volumes, host, switched } = setup;
     let mut build_command = Some(ChildCommand::Build(Box::new(plan)));
 
-    // The child may build at once only if there is no data to check, and none to take over.
+    // The child builds the container when it gets `build_command`. Send that now, unless the task
+    // has volumes or bind mounts, which must be checked first, or takes over another task's files.
+    // `had_data` lists the task's mounts whose last backup was not empty.
     let order = &request.order;
     let has_data = !volumes.is_empty()
         || !order.had_data.is_empty()
         || order.spec.host_paths().next().is_some();
     let is_ready = !has_data && order.inherits_files_from.is_empty();
-    // Inspect the child before it gets its command, because it exits at once if that fails.
+    // Read the details of the child's process first. Once the child has its command, it may fail
+    // and exit at any moment.
     let (mut task, process) = resources.build_record(node, request, child.pid(), ports)?;
     if is_ready && let Some(build_command) = build_command.take() {
         send_command(&control, &build_command)?;
     }
 
+    // Record how the container is connected: to the namespace that routes between containers
+    // (`switched`), or by a veth pair to the machine. `host` is the node's address, and `own` is
+    // the container's.
     task.switch_attachment = switched;
     task.network = interface.as_ref().map(|interface| TaskNetwork {
         link: interface.number,
         address: host.to_string(),
         own: Some(interface.address.to_string()),
     });
+    // If files will be copied from another task or volume, write a marker file. It tells a
+    // restarted runner that the copying has not finished.
     if task.order.inherits_data() {
         std::fs::write(resources.folder.join(COPYING_FILES_MARKER), [])
             .map_err(record_write_error)?;
@@ -651,7 +669,8 @@ fn fork_builder(
     if tty {
         terminal::connect(resources)?;
     }
-    // The child runs a new instance of this executable.
+    // `program` is the command that the child will execute, a new instance of this executable. It
+    // also holds the child's end of a socket pair. `control` is our end.
     let (mut program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
     let child = if plan.root.is_rootless {
         fork_rootless(resources, &mut program, plan.root.id_map(), shared_network.as_ref())?
@@ -676,7 +695,8 @@ fn fork_builder(
     drop(program);
 
     let interface = match &mut plan.root.network {
-        // These kinds of network need no interface on the machine.
+        // These kinds of network need no veth pair to the machine. `Cluster` and `RootlessSpare`
+        // are connected to the namespace that routes between the node's containers instead.
         Network::Host | Network::Off | Network::Cluster(_) | Network::RootlessSpare(_) => None,
         Network::Veth { address, address_6 } => {
             let interface = HostInterface::connect_container(
@@ -706,6 +726,8 @@ fn fork_rootless(
     shared_network: Option<&File>,
 ) -> Result<HeldChild, RunnerError> {
     let ranges = IdRanges::find()?;
+    // Forks the child, with `flags` added to the clone(2) flags that the caller has put in
+    // `program`.
     let mut fork = |flags: i32| {
         let isolation = program.isolation.as_mut().expect("`helper::program` sets it");
         isolation.namespaces |= flags.cast_unsigned();
@@ -717,12 +739,12 @@ fn fork_rootless(
         return Ok(child);
     };
     let cannot_enter = || cannot("enter the network that it shares");
-    // `inside` runs a closure in the other container's user and network namespaces. The uid that we
-    // have there shows which id mapping that container has.
+    // `inside` runs a closure in a temporary process that has entered the other container's user
+    // and network namespaces. Our uid in there shows which id mapping that container has.
     let uid_in_other = inside(network, || Ok(syscall::effective_uid())).map_err(cannot_enter())?;
     let other_map = if uid_in_other == 0 { IdMap::Root } else { IdMap::KeepId };
-    // Here `inside` runs its closure in a temporary child process, and hands the result back.
-    // `CLONE_PARENT` makes the container a child of the runner, and not of that process.
+    // Fork from such a temporary process. `CLONE_PARENT` makes the container a child of the runner
+    // instead. The two `?` are for entering the namespaces and for the fork.
     let flags = libc::CLONE_PARENT | if map == other_map { 0 } else { NEW_USER };
     let child = inside(network, || Ok(fork(flags))).map_err(cannot_enter())??;
     if map != other_map {

@@ -28,6 +28,8 @@ use std::{convert::Infallible, fs::File, io, process::exit};
 /// terminal's output to the task's log.
 pub(super) fn connect(resources: &mut TaskResources) -> Result<(), RunnerError> {
     let (master, slave) = open().map_err(cannot("make its terminal"))?;
+    // `helper_program` is the helper's command line, together with the helper's end of a socket
+    // pair. `control` is our end.
     let (helper_program, control) = helper::program_outside_container()?;
     let child = resources.fork_helper(&helper_program, Some(&master))?;
     let pid = child.pid;
@@ -36,7 +38,7 @@ pub(super) fn connect(resources: &mut TaskResources) -> Result<(), RunnerError> 
     child
         .release()
         .map_err(|failure| cannot("start the reader of its terminal")(failure.source))?;
-    // This closes our copy of the child's end of the `control` socket.
+    // The child has inherited its end of the socket pair, so close our copy of that end.
     drop(helper_program);
     let sent = channel::send(&control, &ChildCommand::Terminal)
         .map_err(cannot("start the reader of its terminal"));

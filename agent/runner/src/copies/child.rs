@@ -106,12 +106,13 @@ fn classify_failure(
     repository: &RemoteRepository,
 ) -> BackupOutcome {
     if repository.is_asked_to_stop() {
-        // The backup was interrupted so that the volume can be resized or moved. That is not a real
-        // failure.
+        // The runner has asked the backup to stop, because the volume must be resized or moved. So
+        // report that the volume is busy, which does not count as a failure.
         BackupOutcome::Busy
     } else if repository.is_damaged && order.reports_damage {
-        // `reports_damage` is off until the cluster has been upgraded to a release that knows this
-        // outcome. The work has failed, so no volume was filled with restored data.
+        // A file of the repository is missing or corrupt. Older releases do not know this outcome,
+        // so `reports_damage` says whether it may be used. `is_filled` would be true for a restore
+        // that has finished despite the damage.
         BackupOutcome::Damaged { reason, is_filled: false }
     } else if repository.is_full {
         // The repository's storage has too little free space.
@@ -196,6 +197,8 @@ impl BackupSource {
             .map_err(cannot("get access to the files of containers"))?;
 
         let mut single_file = None;
+        // `enter` makes a bind mount's folder the current directory. It returns the path to back
+        // up, and the paths below it that must be left out because they hold Disco's own files.
         let (folder, excluded_paths) = match bind_mount {
             Some(mounted) => match mounted.split_if_single_file() {
                 Some((parent_folder, name)) => {
@@ -204,7 +207,8 @@ impl BackupSource {
                 }
                 None => mounted.enter()?,
             },
-            // This mounts the volume if it has its own file system.
+            // Mount the volume if it has its own file system. `None` is the size for a new volume:
+            // none is to be created here.
             None => (loop_volume::mount_if_needed(path, None)?, Vec::new()),
         };
         if !folder.exists() {
@@ -295,7 +299,7 @@ fn back_up(
 }
 
 /// Measures `source` before a backup, if its size must be checked or is needed for progress
-/// reports. Fails if the data is too large to back up.
+/// reports. Fails if the data is too large to back up. `order` has the options of this backup.
 fn measure_if_needed(
     order: &BackupProcessRequest,
     source: &BackupSource,
@@ -303,8 +307,9 @@ fn measure_if_needed(
 ) -> Result<(), RunnerError> {
     let is_scheduled = order.is_scheduled;
     let has_earlier_snapshot = order.parent_snapshot.is_some();
-    // A first backup stores all the data, and could fill the repository's disk. Check its size
-    // unless a user has explicitly asked for this backup.
+    // A first backup stores all the data, and could fill the repository's disk. So check the size
+    // for a scheduled backup, and for one that is a step of moving the volume. A backup that the
+    // user has started with `disco volume backup` is not checked.
     if (is_scheduled || order.is_move) && !has_earlier_snapshot {
         check_size(order, || source.measure(), repository)?;
     }
@@ -360,10 +365,11 @@ fn verify_backup(
     repository: &mut RemoteRepository,
     secret: &RepositorySecret,
 ) -> Result<bool, RunnerError> {
+    // The journal records what has been verified, for the next attempt after an interruption.
     let mut journal = std::mem::take(&mut repository.journal);
     let snapshot_to_read = order.verifies_whole_snapshot.then_some(snapshot);
-    // The sample consists of the repository's files in a range of `count` id prefixes that begins
-    // at `first`, plus all files that this backup has written.
+    // The repository's files are named by their hash. The sample has the files whose hash begins
+    // with a 16-bit number in `first..first + count`, and all files that this backup has written.
     let sample = order.sample_to_verify.map(|(first, count)| CheckSample {
         first,
         count,
@@ -378,8 +384,9 @@ fn verify_backup(
         &mut journal,
     ) {
         Ok(_) => Ok(true),
-        // `Place` is an error of the storage itself, not of the data. For example, a bucket that
-        // has reached its daily download limit still accepts uploads.
+        // `Error::Place` means that the storage has failed, not that the data is damaged. For
+        // example, a bucket may refuse downloads after a daily limit. `record_error` returns the
+        // error's text, and also remembers whether it was about damage.
         Err(error @ disco_copies::Error::Place { .. }) if order.may_stay_unverified => {
             log::warn!(
                 "the backup of {} is not verified: {}",

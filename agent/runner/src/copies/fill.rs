@@ -48,8 +48,8 @@ const FINISHED_MARKER_SUFFIX: &str = "new";
 /// Returns `Restored` on success, or `Damaged` if `order` allows unreadable files to be skipped and
 /// some were.
 ///
-/// A standby is a replica of a volume that is kept up to date so that it can take over quickly. Its
-/// files stay in the staging folder until it is needed, and the result is `Ready`.
+/// With `order.is_standby`, this prepares a spare copy that can take over quickly if the volume's
+/// node fails. The files then stay in the staging folder, and the result is `Ready`.
 pub(super) fn restore_volume(
     order: &BackupProcessRequest,
     snapshot: &str,
@@ -62,7 +62,9 @@ pub(super) fn restore_volume(
     let skipped_list = may_skip_damaged_files.then(|| auxiliary_path(path, SKIPPED_FILES_LIST));
 
     let new_file_system_size = size_of_file_system_to_create(order, path);
-    // If the volume already has a file system of its own, mount that and restore into it.
+    // A volume with a size limit has its own file system, which may exist before it has any data.
+    // Mount that, if so. `data_path` is the folder for the volume's files: a folder in that file
+    // system, or else `path`. It exists only once the volume has been filled.
     let data_path = &loop_volume::mount_if_needed(path, None)?;
     let staging = StagingFolder {
         folder: auxiliary_path(data_path, "new"),

@@ -105,15 +105,20 @@ impl BackupProcessRequest {
             is_move: order.step.is_some(),
             pause_ms: order.options.pause_ms,
             skip: order.options.skip.clone(),
+            // The volume's size limit, if it has one.
             size: order.size,
+            // Whether the process may report a damaged repository as such. Old releases lack that.
             reports_damage: order.reports_damage,
             // Whether a restore may skip files that cannot be read.
             may_lack_files: order.may_lack_files,
+            // Whether a backup counts even if the storage refuses to let us read it back.
             may_stay_unverified: order.may_stay_unverified,
             // Whether the snapshot may be deleted before it expires, to thin out frequent backups.
             is_thinnable: order.is_thinnable,
+            // Which of the repository's data files (restic's "packs") to read back as a spot check.
             sample_to_verify: order.packs_to_verify,
             parent_snapshot: order.parent.clone(),
+            // Whether a restore only updates a spare copy of the volume, a "standby replica".
             is_standby: order.is_standby,
             // Progress costs one more walk through the volume, so report it only if a user may be
             // waiting. Nobody waits for a scheduled backup, or for the update of a standby replica.

@@ -234,14 +234,17 @@ fn choose_plan(
         return Some(Plan::Health { plan, headers, delay: None });
     }
     if let Some(ports) = &task.order.awaited_ports {
-        // During an update, the new task must also answer a first request.
+        // During an update, the new task must also answer a first request once its ports are open.
+        // `response_watch` has the requests to try and a time limit. Keep the current time with it,
+        // as the start of the wait.
         let first_request = task.order.response_watch.clone().map(|watch| (watch, Instant::now()));
         return Some(Plan::Ports(ports.clone(), first_request));
     }
     if hooks.is_empty() {
         return None;
     }
-    // Wait for an empty set of ports. That check passes as soon as the hooks have succeeded.
+    // There are only hooks to run. Wait for all ports of an empty set, which is a check that passes
+    // as soon as the hooks have succeeded.
     Some(Plan::Ports(AwaitedPorts::All(Default::default()), None))
 }
 
@@ -482,8 +485,8 @@ impl FailureLog {
     }
 }
 
-/// Checks whether the task listens on all or any of the `awaited` ports. Returns a message for the
-/// user as the error, or `None` if the check could not run.
+/// Checks whether the task listens on all or any of the `awaited` ports. Returns `Some(Ok(()))` if
+/// it does, and `Some(Err(message))` if it does not. `None` means that the check could not run.
 ///
 /// If the task has its own network, `pid` is one of its processes, and the listening sockets there
 /// are listed. Otherwise each port is tested with a connection.
@@ -498,6 +501,7 @@ async fn check_ports_open(
         listening = helpers::unblock(move || open_ports::ports_of(pid)).await.ok()?;
     } else {
         for port in ports {
+            // `?` returns if the test could not run. `is_ok` says whether it has connected.
             if probe::tcp(target.clone(), *port, CONNECT_TIMEOUT).await?.is_ok() {
                 listening.push(*port);
             }
@@ -514,7 +518,9 @@ async fn check_ports_open(
         (Some(open_port), _) => {
             format!("nothing listens on port {closed}, but port {open_port} is open")
         }
+        // Ports on a loopback address were not listed, so name the address that is needed.
         (None, Some(_)) => format!("nothing listens on port {closed} of 0.0.0.0"),
+        // The task shares the node's network, where its port may have another number.
         (None, None) => format!("nothing listens on the node's port for {closed}"),
     }))
 }
@@ -541,6 +547,7 @@ async fn run(
     timeout: Duration,
     is_awaited: impl FnOnce() -> bool,
 ) -> Option<Result<(), FailedProgram>> {
+    // This channel closes when the runner is being upgraded.
     let runner_ending = target.cancellation.clone();
     let program = match helpers::unblock(move || exec::start(&target, &order)).await {
         Ok(program) => program,
@@ -548,12 +555,14 @@ async fn run(
     };
     let limit = async move {
         async_io::Timer::after(timeout).await;
-        // A backup's pause freezes this program too. Do not kill the program for that lost time.
+        // If the caller has stopped waiting, the task may have been paused for a backup, which
+        // freezes this program too. So extend the timeout by the longest possible pause.
         let may_have_been_frozen = !is_awaited();
         if may_have_been_frozen {
             async_io::Timer::after(BACKUP_PAUSE_MAX).await;
         }
     };
+    // `?` returns if the run was aborted. `exit` is `None` if the program has timed out.
     let (exit, output) = program.until_ended(limit, exec::LOGGED_BYTES, &runner_ending).await?;
     let reason = match exit {
         Some(ProcessExit::Code(0)) => return Some(Ok(())),

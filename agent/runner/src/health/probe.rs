@@ -179,12 +179,9 @@ enum HostHeader {
 
 /// Sends one GET request to the task, and reads the status line.
 ///
-/// `Some(Ok((status, text)))` means that the task answered. `status` is `None` if the answer is not
-/// HTTP, and `text` describes it for the user.
-///
-/// `Some(Err(text))` means that the connection failed or timed out.
-///
-/// `None` means that there is no result, because this process is being upgraded.
+/// Returns the HTTP status (`None` if the answer is not HTTP), and a description for the user. A
+/// failed connection or a timeout gives `Some(Err(message))`. The whole result is `None` if the
+/// request was aborted because this process is being upgraded.
 async fn get(
     target: ExecTarget,
     request: &HttpCheck,
@@ -193,6 +190,7 @@ async fn get(
     timeout: Duration,
 ) -> Option<Result<(Option<u16>, String), String>> {
     let path = &request.path;
+    // `connect_with_timeout` calls this closure once it has connected.
     let get = async |mut stream: Async<TcpStream>, address: SocketAddr| {
         let request = headers.request(path, address, host == HostHeader::PublicName);
         let failed = |error: io::Error| format!("{address} does not answer: {error}");

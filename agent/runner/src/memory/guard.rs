@@ -134,11 +134,13 @@ impl Guard {
     /// Waits until the next measurement is due: after the regular pause, or sooner if the tasks
     /// reach their shared `memory.high` limit. Never returns if there is nothing to watch.
     async fn until_due(&self) {
-        // A disabled guard still follows a stall to its end, in order to report it.
+        // A stall is a period in which programs wait for memory. Even a disabled guard keeps
+        // measuring until a stall is over, so that it can report the stall.
         let is_idle = !self.is_on && self.stall.is_over();
         if self.workloads.is_empty() || is_idle {
             return pending().await;
         }
+        // A timer that fires `ms` after the last measurement, whose `at_ms` counts from `began`.
         let after_last_sample =
             |ms| Timer::at(self.began + Duration::from_millis(self.sample.at_ms + ms));
         let limit_reached = async {
@@ -351,7 +353,8 @@ impl Guard {
     fn report(&mut self) -> MemoryReport {
         let mut used_by_task = BTreeMap::new();
         // Leave out programs of `disco exec`, which say nothing about what the service's next task
-        // will need. But count the program of `disco run`, because its task runs nothing else.
+        // will need. The exception is `disco run`: it starts an empty container that awaits its
+        // program (`awaits_program`), so that extra program is the task's real work.
         let is_from_disco_run = |workload: &Workload| awaits_program(&workload.service);
         let is_counted =
             |workload: &&Workload| !workload.is_extra_program || is_from_disco_run(workload);

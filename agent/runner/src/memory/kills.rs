@@ -33,9 +33,10 @@ impl Kills {
         if self.recent.len() == KILLS_MAX {
             self.recent.remove(0);
         }
-        // Each record gets a later time than the one before it.
+        // The time also serves as the record's id, so it must be later than the previous record's.
         let earliest_ms = self.recent.last().map_or(0, |last| last.at_ms + 1);
-        // The record counts the killed child processes. It has 0 if the whole task was killed.
+        // `workers` is the number of processes that were killed while the task itself survived. The
+        // value 0 is reserved for a kill of the whole task.
         let workers = match killed {
             Killed::WholeWorkload => 0,
             Killed::Children(count) => count,

@@ -49,9 +49,9 @@ pub(super) enum Resync {
 }
 
 impl MirrorStateFile {
-    /// Opens, locks and reads the state file of the mirrored volume `number`. It is the hidden file
-    /// `.NUMBER.turn` beside the path `volume`, and a new one reads as zeros. Fails if this node is
-    /// still carrying out an earlier order, which holds the lock.
+    /// Opens, locks and reads the state file of the mirrored volume `number`, which lies beside the
+    /// path `volume`. A new file reads as zeros. Fails if this node is still carrying out an
+    /// earlier order, because that holds the lock. Each order tells the node to take one step.
     pub(super) fn open(volume: &Path, number: u64) -> io::Result<MirrorStateFile> {
         let file = owner_only_options().open(volume.with_file_name(format!(".{number}.turn")))?;
         file.try_lock().map_err(|_| io::Error::other("an earlier step has not finished yet"))?;
@@ -60,18 +60,21 @@ impl MirrorStateFile {
         let mut words = [[0; 8]; 5];
         file.read_at(words.as_flattened_mut(), 0)?;
         let [
+            // The leader numbers its orders. This is the highest number that has arrived.
             highest_sequence_number,
             // An id for the pair of nodes that DRBD last connected.
             pairing,
-            // How many orders this node has carried out.
+            // How many steps this node has taken.
             step_count,
-            // The version of the data that was flushed last, or 0 if no resync is pending.
+            // 0 if no resync needs flushing. Otherwise DRBD's id for the last version of the data
+            // that is known to be on the disk.
             flushed_generation,
             step_count_copy,
         ] = words.map(u64::from_le_bytes);
 
-        // An older release (88f832cc) updates only the first three words. If it has carried out an
-        // order since, the two counts differ, and `flushed_generation` is outdated.
+        // The last word is a copy of `step_count`. An older release (88f832cc) writes only the
+        // first three words. So if the two counts differ, that release has run in between, and
+        // `flushed_generation` is outdated.
         let resync = if flushed_generation != 0 && step_count_copy == step_count {
             Resync::Pending { flushed_generation }
         } else {
@@ -81,11 +84,17 @@ impl MirrorStateFile {
     }
 
     /// Saves the state by overwriting its file in place, which also works on a full disk.
+    ///
+    /// `step_count` is stored twice. An older release updates only the first copy, which lets
+    /// `open` notice that such a release has left the fourth word outdated.
     pub(super) fn write(&self) -> io::Result<()> {
         let words = [
             self.highest_sequence_number,
+            // An id for the pair of nodes that DRBD last connected.
             self.pairing,
             self.step_count,
+            // While a resync may have unflushed blocks, store the id of the last version of the
+            // data that is known to be on the disk. 0 means that everything is flushed.
             match self.resync {
                 Resync::Flushed => 0,
                 Resync::Pending { flushed_generation } => flushed_generation,
@@ -184,9 +193,10 @@ pub(super) fn detached_disk_state(
         metadata => metadata?,
     };
 
-    // DRBD may have recorded the end of a resync whose blocks were then lost in a power cut. So
-    // while a resync is pending, trust the data only if it is still the version (`generation`) that
-    // was flushed last.
+    // `Pending` means that a resync may have written blocks that were never flushed. A power cut
+    // can lose them, although DRBD's metadata says that the file is consistent. `generation` reads
+    // DRBD's id for the version of the data. If that is still the id that we saved at the last
+    // flush, no resync has finished since, and the metadata can be trusted.
     let is_flushed = match state_file.resync {
         Resync::Flushed => true,
         Resync::Pending { flushed_generation } => flushed_generation == generation(volume)?,

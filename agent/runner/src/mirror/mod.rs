@@ -87,9 +87,9 @@ struct MirroredVolume<'a> {
 /// and the error if the step has failed. Blocks for seconds, or longer if the volume must be
 /// resized.
 ///
-/// This runs in the runner, the node's privileged process, whose folder is `runner`. `data_dir`,
-/// `uid` and `gid` are those of Disco's daemon. `kill` kills the volume's tasks if the step
-/// requires that.
+/// `runner` is the folder of the calling process, the node's privileged "runner". A step may start
+/// a tunnel to the other node. That tunnel runs as the user of Disco's daemon (`uid`, `gid`), and
+/// uses the daemon's `data_dir`. `kill` kills the volume's tasks if the step requires that.
 ///
 /// # Errors
 /// The volume's state could not be read, so there is no status to answer with. The message is meant
@@ -210,8 +210,9 @@ impl MirroredVolume<'_> {
         let state_after_flush = match resource.status.link {
             MirrorLink::Syncing => return Ok(()),
             MirrorLink::Connected => Resync::Flushed,
-            // Without a connection, a resync may be over or still to come, so it stays pending. But
-            // the writer may be dead, so record the present data as usable after a reboot.
+            // Without a connection to the writer, a resync may still be to come, so the state stays
+            // `Pending`. But if the writer has died, this node has the only copy. So flush the data
+            // and save its version, which lets this node trust that version after a reboot.
             MirrorLink::StandAlone | MirrorLink::Unconnected => {
                 Resync::Pending { flushed_generation: generation? }
             }
@@ -258,8 +259,9 @@ impl MirroredVolume<'_> {
             // that is mirrored already (`Write`).
             Adopt | Create | Write => self.become_writer(status),
             Listen => {
-                // Become the mirror, and wait for the writer. The resync will overwrite the data,
-                // so first record which version of it is safely on the disk.
+                // Become the mirror, and wait for the writer to connect. DRBD then copies the
+                // writer's blocks over ours (a resync). First flush our data and save DRBD's id for
+                // its version, so that after a power cut we can tell whether it has changed.
                 self.prepare_as_mirror(status)?;
                 let flushed_generation = files::generation(&self.path)?;
                 self.flush_and_record(Resync::Pending { flushed_generation })?;
@@ -270,7 +272,7 @@ impl MirroredVolume<'_> {
                 if let Some(resource) = resource {
                     resource.disconnect()?;
                 }
-                // The writer's flushes do not all reach a mirror's disk, so a mirror flushes now.
+                // A mirror may have received writes that are still only in its cache. Flush them.
                 if status.is_primary { Ok(()) } else { File::open(path)?.sync_all() }
             }
             Demote => self.demote(),
@@ -290,6 +292,7 @@ impl MirroredVolume<'_> {
     /// step, so that no older order can run afterwards.
     fn record_order(&mut self) -> io::Result<()> {
         let order = self.order;
+        // The leader numbers its orders, in the field `generation`.
         let sequence_number = order.generation;
         let is_status_query = order.step == MirrorStep::ReportStatus;
         if is_status_query && sequence_number <= self.state_file.highest_sequence_number {
@@ -298,8 +301,9 @@ impl MirroredVolume<'_> {
 
         self.state_file.highest_sequence_number =
             self.state_file.highest_sequence_number.max(sequence_number);
-        // Counting the step changes the status that this node reports. Orders that the leader has
-        // based on the previous status are then ignored.
+        // `step_count` is part of the status that this node reports. An order is carried out only
+        // if the leader has based it on the current status. So raising the count makes this node
+        // ignore any other orders that are still on their way.
         if !is_status_query {
             self.state_file.step_count += 1;
         }
@@ -344,11 +348,14 @@ impl MirroredVolume<'_> {
         )
     }
 
-    /// Makes this node the volume's writer: attaches the data file to DRBD if necessary, becomes
-    /// primary, and resumes frozen writes. `status` is the status before this step.
+    /// Makes this node the volume's writer: attaches the data file to DRBD if necessary, and
+    /// becomes primary. DRBD freezes all writes when it loses the connection to the mirror, so this
+    /// also resumes them. `status` is the status before this step.
     fn become_writer(&mut self, status: MirrorStatus) -> io::Result<()> {
         self.check_data_for_writer(&status)?;
         if status.attachment.is_none() {
+            // The leader sends `Write` for a volume that is mirrored already. The other steps that
+            // get here, `Adopt` and `Create`, are for an ordinary volume and for a new one.
             let is_mirrored_already = self.order.step == MirrorStep::Write;
             if !is_mirrored_already {
                 self.convert_to_mirrored()?;
@@ -401,16 +408,18 @@ impl MirroredVolume<'_> {
     /// If DRBD's record of the blocks that this node lacks is still valid for this pair of nodes,
     /// it is kept, so that only those blocks are sent. Otherwise the metadata is reset.
     fn prepare_as_mirror(&self, status: MirrorStatus) -> io::Result<()> {
-        // `pairing` is an id for the pair of nodes that the leader wants to connect.
+        // Check whether DRBD's record is still valid. `pairing` is an id for the pair of nodes that
+        // the leader wants to connect.
         let can_resume = status.knows_missing_blocks(self.order.pairing);
         match self.resource()? {
             Some(resource) if can_resume => return resource.disconnect(),
-            // If this node was the writer, this also kills the tasks that use the volume.
+            // Detach the old resource. If this node was the writer, `detach` uses the callback
+            // `kill` to end the tasks that use the volume.
             Some(resource) => detach(self.runner, &resource, self.kill)?,
             None => {}
         }
-        // Also reset the metadata if the file is missing or has another size. The old metadata
-        // would hide that its blocks are missing.
+        // Also reset the metadata if the data file is missing or has the wrong size. Otherwise DRBD
+        // would believe that this node still has the data, and would not send it.
         let has_full_file =
             || fs::metadata(&self.path).is_ok_and(|file| file.len() == self.order.bytes);
         if !can_resume || !has_full_file() {
@@ -433,11 +442,12 @@ impl MirroredVolume<'_> {
         self.state_file.write()?;
         // The leader sends the step `Connect` to the writer, and `Listen` to the mirror.
         let is_writer = order.step == MirrorStep::Connect;
-        // DRBD listens at `local` and dials `remote`. Both depend on the number of steps taken so
-        // far, so that a tunnel left from an earlier attempt cannot interfere.
+        // This node's DRBD listens at `local`, and dials `remote`. Both are loopback addresses.
+        // They change with every step that this node takes, so that a tunnel left from an earlier
+        // attempt cannot interfere.
         let (local, remote) = tunnel::addresses(resource.minor, self.state_file.step_count);
-        // The tunnel meets the kernel's DRBD at one of these addresses. The writer's DRBD dials the
-        // tunnel at `remote`, and the mirror's tunnel dials DRBD at `local`.
+        // The connection runs: writer's DRBD -> writer's tunnel -> mirror's tunnel -> mirror's
+        // DRBD. So the writer's tunnel listens at `remote`, and the mirror's tunnel dials `local`.
         let kernel_address = if is_writer { remote } else { local }.to_string();
         let tunnel = TunnelOrder {
             folder: daemon.data_dir,

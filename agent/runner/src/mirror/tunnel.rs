@@ -57,9 +57,10 @@ pub(super) fn start(order: &TunnelOrder) -> io::Result<()> {
     let setup = ChildSetup { descriptor_3: Some(theirs.into()), own_session: false };
     syscall::prepare_child(&mut command, setup);
 
-    // The tunnel goes on in the background, and reports on the socket: it closes the socket when it
-    // is ready, or writes an error. Dropping `command` closes our copy of its end.
+    // The child forks into the background and exits, so `status` returns at once. The background
+    // process closes the socket when it is ready, or writes an error to it first.
     command.status()?;
+    // `command` still holds `theirs`. Close that, or the read below would never reach EOF.
     drop(command);
     let mut reason = String::new();
     match ours.read_to_string(&mut reason)? {

@@ -143,8 +143,9 @@ async fn report_links_open(
 ) {
     match answer {
         LinkAnswer::Refused(_) => return,
-        // For a task on the node's network, the requester opens the links itself, and then closes
-        // the connection. Wait for that.
+        // The task shares the node's network. The process that sent the request, `discod links`,
+        // still has to open the sockets through which the task reaches other services. It closes
+        // `stream` when it is done, so wait for that.
         LinkAnswer::NodeNetwork { .. } => {
             let _ = stream.read(&mut [0]).await;
         }
@@ -231,8 +232,9 @@ async fn connect(
     Ok(socket_answer(socket.into()))
 }
 
-/// Starts the long-lived `process`, which is `discod links` or `discod ingress`, from the runner's
-/// own binary. `succession` says whether it is to replace a running one.
+/// Starts `discod links` or `discod ingress`, as chosen by `process`, from the runner's own binary.
+/// Such a process is called resident because it keeps running when the daemon restarts.
+/// `succession` says whether it starts as the active process, or as the successor of a running one.
 async fn start_resident_process(
     process: ResidentProcess,
     succession: ProcessRole,
@@ -241,6 +243,7 @@ async fn start_resident_process(
     daemon_uid: u32,
 ) -> io::Result<AnswerWithSocket> {
     let start = move || {
+        // The process's files in the data folder. Here `role` says which of the two programs it is.
         let files = ProcessFiles { folder: Path::new(&data_dir), role: process };
         let binary = Path::new("/proc/self/exe");
         let binary_sha256 = resident::own_program()?.as_str();

@@ -63,9 +63,9 @@ pub(crate) async fn serve(
     result
 }
 
-/// Creates the switch, the network namespace that routes the containers' packets, unless it exists.
-/// Sends its descriptors to `discod links` on `stream`, and then applies and answers each routing
-/// order until the connection closes.
+/// Serves a connection (`stream`) from `discod links`. First creates the switch unless it exists,
+/// and sends the descriptors of its sockets and devices. Then receives routing tables
+/// (`SwitchOrder`) until the connection closes, and applies and answers each one.
 ///
 /// `switch_address` is this node's address in the containers' network, and `host` is its address
 /// outside.
@@ -77,6 +77,7 @@ async fn apply_routing_updates(
     messages: &Sender<Message>,
 ) -> io::Result<()> {
     let open = move |switch: &mut Switch| {
+        // `descriptors` also creates the switch if necessary.
         let descriptors = switch.descriptors(switch_address, own_address(&host))?;
         io::Result::Ok((LinkAnswer::Switch { has_tun: switch.has_tun() }, descriptors))
     };
@@ -99,7 +100,8 @@ async fn apply_routing_updates(
 
     while let Some(order) = frame::receive::<SwitchOrder>(&mut stream).await? {
         // A new task's program starts only once the switch can route its packets. So tell the main
-        // loop which of this node's tasks are in the routing table.
+        // loop which of this node's tasks are in the routing table. `order.node` is this node's id,
+        // and each `member` is one service.
         let entries = order.table.services.values().flat_map(|member| &member.task_addresses);
         let local_tasks =
             entries.filter(|entry| entry.node == order.node).map(|entry| entry.task).collect();

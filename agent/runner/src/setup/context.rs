@@ -299,12 +299,11 @@ pub(crate) fn set_oom_score(pid: u32, declared: Option<i16>) -> bool {
 }
 
 /// Returns the lines for a task's log that say which limits of `spec` this node cannot enforce.
-/// `limits` says what its cgroups can limit.
-///
-/// There is no substitute for a memory limit: RLIMIT_DATA counts memory that is only reserved, such
-/// as the stacks of threads, and so breaks programs that use little.
+/// `limits` says which cgroup controllers (memory, CPU) the node has available.
 fn unenforced_limit_warnings(spec: &ServiceSpec, limits: Controllers) -> String {
     let mut text = String::new();
+    // Disco does not fall back on RLIMIT_DATA here. That limit also counts memory that is only
+    // reserved, such as the stacks of threads, so it would break programs that use little.
     if spec.memory.is_some() && !limits.memory {
         text.push_str(
             "disco: this node has no cgroup that limits memory: `memory` is not enforced; run \

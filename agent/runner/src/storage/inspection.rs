@@ -20,11 +20,12 @@ const COUNT_FOR: Duration = Duration::from_secs(10);
 /// Checks that this node still has a volume that was filled earlier, so that its service does not
 /// silently start without its data. `name` is the volume's full name.
 ///
-/// `backup_had_much_data` decides whether an empty folder is an error:
-/// - `None`: no backup shows any data, so an empty folder is fine.
-/// - `Some(true)`: an empty folder is always an error.
-/// - `Some(false)`: it is an error only if the folder has not changed since its creation. Otherwise
-///   the service may have deleted its few files itself.
+/// An empty folder may mean that the data was lost. `backup_had_much_data` describes the last
+/// backup:
+/// - `None`: it had no data, or there is none. An empty folder is fine.
+/// - `Some(true)`: it had much data. An empty folder is an error.
+/// - `Some(false)`: it had a few files, which the service may have deleted itself. An empty folder
+///   is an error only if it has never contained a file (`is_untouched`).
 ///
 /// # Errors
 /// The volume is missing, or is wrongly empty. The message is meant for the user. The path comes

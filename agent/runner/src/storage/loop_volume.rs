@@ -235,24 +235,25 @@ pub(crate) fn needs_mount(path: &Path) -> bool {
     path.is_file() || path.is_symlink()
 }
 
-/// Mounts the volume at `path` for this process only, without a mount point. The volume is a file
-/// that contains a file system, or a symbolic link that records which cloud disk holds the data and
-/// whether this node may use that disk.
+/// Mounts the volume at `path` for this process only, without a mount point. There are three kinds:
+/// - A plain file with a file system, which is mounted through a loop device.
+/// - Such a file that is replicated to a second node, which is mounted through DRBD.
+/// - A cloud disk. `path` is then a symbolic link whose text is not a path but a small record.
 ///
 /// # Errors
 /// This process is not root, the node has no loop devices or lacks the volume's disk, or the file
 /// system is damaged.
 pub fn mount(path: &Path) -> io::Result<DetachedMount> {
     need_root()?;
-    // For a cloud disk, read the link. This fails unless the disk is "open", which means that the
-    // leader lets this node mount it.
+    // The record names the cloud disk, and says whether the cluster's leader currently lets this
+    // node use it. `read_if_open` fails if the leader does not.
     let disk_record =
         if path.is_symlink() { Some(DiskOrderRecord::read_if_open(path)?) } else { None };
     let device = match &disk_record {
         Some(record) => File::open(record.device()?)?,
         None if paths::is_mirrored(path) => {
-            // A volume that is replicated to a second node is mounted through DRBD. The lock waits
-            // for a running file system check.
+            // A file system check locks the DRBD device exclusively. Take a shared lock, to wait
+            // until any such check has finished.
             let device = mirror_device(path)?;
             device.lock_shared()?;
             device

@@ -54,9 +54,10 @@ pub fn namespaces() -> io::Result<BTreeMap<u64, u32>> {
     Ok(all)
 }
 
-/// Answers the node's periodic `query` about other containers that write to its bind mounts. To
-/// save starting a child process, it returns an empty report if the last two searches found no
-/// conflict and the machine still has the same containers.
+/// Answers the node's periodic `query` about conflicts with other containers: whether one writes to
+/// a task's bind mount, and whether one of the Docker Compose projects in `query.stacks` is
+/// running. To save starting a child process, it returns an empty report if the last two searches
+/// found no conflict and the machine still has the same containers.
 ///
 /// One search is not enough. A starting container already has its mounts for a moment before Docker
 /// reports it as running, so the first search may miss it.
@@ -65,9 +66,9 @@ pub(crate) async fn search_if_changed(
     cluster: ClusterId,
     query: &NeighbourQuery,
 ) -> io::Result<NeighbourReport> {
-    // The `state_hash` of the last search if it found no conflict, and otherwise 0.
+    // The `state_hash` at which the last search came out clear, with no conflict. Otherwise 0.
     static CLEAR_ONCE: AtomicU64 = AtomicU64::new(0);
-    // The same hash if the last two searches both had it and found no conflict, and otherwise 0.
+    // The `state_hash` at which the last two searches both came out clear. Otherwise 0.
     static CLEAR_TWICE: AtomicU64 = AtomicU64::new(0);
 
     // Hash what the result depends on: the Docker Compose projects that the query asks about
@@ -80,7 +81,9 @@ pub(crate) async fn search_if_changed(
         return Ok(NeighbourReport::default());
     }
     let report = search_other_writers(runner, cluster, query).await?;
-    // `is_running` says that one of the queried Compose projects is running.
+    // There is something to report if one of the queried Compose projects is running
+    // (`is_running`), or if another instance of a service writes to that service's folder
+    // (`is_second_writer`).
     let has_conflict =
         report.is_running || report.shared.iter().any(|shared| shared.is_second_writer);
     if has_conflict {
@@ -127,8 +130,9 @@ pub(crate) async fn check(
 ) -> Result<(), RunnerError> {
     let mut folders = WrittenFolder::all_for_service(&task.order.service, &task.order.spec);
     folders.retain(|folder| !folder.allows_others);
-    // A service that was deployed before the option `other_writers` existed may share a folder on
-    // purpose, and an upgrade must not keep it from starting.
+    // `is_only_writer` turns this check on. It is off for a service that was deployed before the
+    // check existed. Such a service may share a folder on purpose, and an upgrade must not keep it
+    // from starting.
     let predates_check = !task.order.is_only_writer;
     if folders.is_empty() || predates_check {
         return Ok(());
@@ -140,7 +144,9 @@ pub(crate) async fn check(
         NeighbourReport::default()
     });
 
-    // A stopped container blocks the task's first start, but not its restart after a crash.
+    // The report also has stopped containers that Docker would start again. They could write later,
+    // so they block the task's first start. A restart after a crash is blocked only by a container
+    // that is running now.
     let is_first_start = task.restarts == 0;
     // Of the containers that share a folder, a "second writer" is an instance of the same service.
     let mut other_writers = report.shared.iter().filter(|shared| shared.is_second_writer);

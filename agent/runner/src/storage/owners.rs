@@ -74,12 +74,15 @@ pub(crate) fn is_converted(folder: &Path) -> bool {
 /// user keeps its own id inside containers. Call this as the node's user, in a user namespace with
 /// that map.
 ///
-/// The conversion has two steps, each of which gives all files of one owner to another. The
-/// folder's marker file must exist, and grows by one byte after each step. So a conversion
+/// The conversion has two steps. The first gives the files of the node's user to the container's
+/// root. The second gives the node's user the files that containers have written under that user's
+/// uid.
+///
+/// The folder's marker file must exist, and grows by one byte after each step. So a conversion
 /// continues after a crash, and a finished one is not repeated.
 pub(crate) fn convert(folder: &Path) -> io::Result<()> {
-    // Under `KeepId`, this process would not be root. So it has entered its namespace with the map
-    // `Root`, and a starting container has marked the folder only afterwards.
+    // If we are root, our namespace has the wrong map, `Root`. That happens in a race: this process
+    // found no marker and chose `Root`, and then a starting container created the marker.
     if Owner::current().uid == 0 {
         return Err(io::Error::other(
             "a container has just begun to change the owners of these files; try again",

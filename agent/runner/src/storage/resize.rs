@@ -91,10 +91,12 @@ pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<(
     prepare_blocking(path, size, None)
 }
 
-/// Gives the volume at `path` this `size`, blocking the thread. Fails with `ResourceBusy` if the
-/// volume stays busy for `BUSY_TIMEOUT`.
+/// Prepares the volume at `path` for use by giving it this `size`, or no size limit for `None`.
+/// Blocks the thread, and retries while the volume is busy. Fails with `ResourceBusy` after
+/// `BUSY_TIMEOUT`.
 ///
-/// Pass `task_lookup` if a running task may be using the volume.
+/// A volume must not be resized while a running task uses it. `task_lookup` says where to find the
+/// records of such tasks. Pass `None` only if there cannot be any.
 pub(crate) fn prepare_blocking(
     path: &Path,
     size: Option<u64>,
@@ -121,15 +123,17 @@ pub(crate) fn is_stop_requested(copy_lock: &File) -> bool {
 /// Makes one attempt to create or resize the volume at `path`, or to remove its size limit if
 /// `size` is `None`. Does not wait if the volume is busy, but says so in the result.
 ///
-/// `task_lookup` is needed if a running task may be using the volume.
+/// `task_lookup` says where to find the running tasks that may be using the volume.
 fn try_resize(
     path: &Path,
     size: Option<u64>,
     task_lookup: Option<TaskLookup>,
 ) -> io::Result<Attempt> {
-    // A plain folder that stays a plain folder needs no work, but the calling task must not start
-    // during a resize for another task. Without a lock file, no resize has begun. One that begins
-    // later creates that file first, then finds the calling task's record, and waits.
+    // Shortcut: a plain folder that stays a plain folder needs no work. Take it only if there is no
+    // lock file, because otherwise a resize for another task may be in progress.
+    //
+    // A resize that begins after this check is no danger. The task that we prepare for already has
+    // its record on disk, so that resize sees that the volume is in use, and waits.
     let is_plain_folder = || !path.is_file();
     if size.is_none() && !auxiliary_path(path, SIZE_LOCK).exists() && is_plain_folder() {
         return Ok(Attempt::Done);
@@ -149,7 +153,7 @@ fn try_resize(
 /// Gives the volume at `path` the requested `size`, unless a task or a backup is using it. The
 /// caller must hold the volume's resize lock.
 ///
-/// `task_lookup` is needed if a running task may be using the volume.
+/// `task_lookup` says where to find the running tasks that may be using the volume.
 fn resize_while_locked(
     path: &Path,
     size: Option<u64>,

@@ -60,6 +60,8 @@ impl Supervisor {
         let process = self.find_process_and_reconnect(&task).await;
         let is_dead = process.is_none();
 
+        // Recover the pipe with the task's output, whether its health check has passed, and whether
+        // its program has been started yet (`has_begun`).
         let records = self.context.tasks.clone();
         let SavedState { output_pipe, has_passed_check, has_begun } =
             helpers::unblock(move || SavedState::read(&records, number)).await;
@@ -70,9 +72,11 @@ impl Supervisor {
         // Bind the container's ports on the node again, so that no other program takes them.
         let reserved_ports = container::reserve(&task);
         let is_stopping = task.stopping.is_some();
-        // Secrets are not stored on disk. Checks that need them wait until the daemon sends them.
+        // Set up the health checks without the task's secrets (`None`), which are not stored on
+        // disk. Checks that need them wait until the daemon sends them.
         let checks = Checks::of(&task, None, has_passed_check, &self.messages, &self.spawner);
 
+        // `None`: this runner has no setup work to finish for the task.
         self.register_and_watch(task, process, output, reserved_ports, is_child, None);
         if let Some(running) = self.running.get_mut(&number) {
             running.is_found_dead = is_dead;
@@ -80,7 +84,9 @@ impl Supervisor {
             running.has_begun = has_begun;
         }
         if !is_dead {
-            // If the task was started on empty volumes, watch for its first write to them.
+            // If the task was started on empty volumes, watch for its first write to them. From
+            // then on it may be initializing a database, so the daemon must know before it stops
+            // the task.
             self.watch_first_start(number).await;
         }
         if !is_stopping && let Some(running) = self.running.get_mut(&number) {

@@ -1,5 +1,6 @@
-//! Handles a new connection from Disco's daemon to the runner, the process that starts and stops
-//! this node's tasks. The runner applies the daemon's settings, and tells it about every task.
+//! Handles the runner's connection to Disco's daemon. The runner is the process that starts and
+//! stops this node's tasks. It applies the daemon's settings, such as the node's resource limits,
+//! and tells the daemon about every task.
 
 use super::{Daemon, Supervisor};
 use crate::{
@@ -22,6 +23,7 @@ impl Supervisor {
     /// that a new runner can take over.
     pub(super) async fn accept_daemon(&mut self, daemon: Daemon) {
         let recorded_tasks = self.read_task_records().await;
+        // `share` is how much of the machine's resources this node may use.
         let NodeInfo { node: daemon_node_id, share: node_limits, .. } = *daemon.node;
         if self.node.is_none() {
             self.node = Some(recorded_tasks.first().map_or(daemon_node_id, |task| task.node));
@@ -42,11 +44,15 @@ impl Supervisor {
         self.daemon = Some(daemon);
         self.apply_node_limits(node_limits, connection);
         self.configure_memory_guard();
+        // A task that has exited may have a marker file which says that a shutdown of the machine
+        // could be the cause. A connecting daemon shows that the machine is still up, so delete
+        // them.
         self.clear_shutdown_marks_unless_shutting_down(&recorded_tasks).await;
 
         // The new daemon has missed all earlier reports, so repeat them.
         self.report_all_tasks(recorded_tasks);
         self.repeat_ports_and_health();
+        // Also repeat which uploaded files each container has started without.
         for number in Vec::from_iter(self.running.keys().copied()) {
             self.report_withheld_files(number).await;
         }
@@ -162,7 +168,8 @@ impl Supervisor {
             return;
         }
         self.limit_problems.is_full = is_full;
-        // The limits are called the node's "share" of the machine, so this reply reports on them.
+        // `Reply::Share` tells the daemon about all current problems with the node's resource
+        // limits.
         self.reply(Reply::Share(self.limit_problems));
         for task in self.read_task_records().await {
             if is_full && self.running.contains_key(&task.number()) {

@@ -414,14 +414,17 @@ impl Supervisor {
     /// the machine down may signal all processes, so the exit may not be the task's own doing.
     /// During a shutdown, returns an event that names the shutdown as the cause. Otherwise returns
     /// `event`.
+    ///
+    /// After such an exit, the task has a marker file that says "maybe ended by a shutdown", which
+    /// makes it start again after a reboot. This function deletes the marker if there is no
+    /// shutdown.
     async fn final_exit_event(&self, number: TaskNumber, event: TaskEvent) -> TaskEvent {
         if self.shutdown.is_some() {
             return TaskEvent::Failed { exit: ProcessExit::Unknown, reason: SHUT_DOWN.into() };
         }
 
-        // When the task exited, the runner wrote a marker file that makes the task start again
-        // after a reboot. No shutdown has been noticed, so delete the file. But keep it if the
-        // daemon has only just disconnected, which may be the first sign of a shutdown.
+        // Keep the marker if the daemon has only just disconnected, which may be the first sign of
+        // a shutdown. Otherwise delete it, by setting it to `false`.
         let has_daemon_just_left = self.daemon.is_none()
             && self
                 .daemon_disconnected_at
@@ -503,17 +506,19 @@ impl Supervisor {
     }
 
     /// If the task is starting on new, empty volumes, watches for its first write to them, and
-    /// tells the daemon. A program such as a database initializes its files during this first
-    /// start.
+    /// tells the daemon. Until that write, stopping the task loses nothing. Afterwards the program
+    /// may be in the middle of initializing its data, as a database does.
     async fn watch_first_start(&mut self, number: TaskNumber) {
         let folder = self.context.tasks.folder(number);
         let Some(running) = self.running.get_mut(&number) else { return };
         let messages = self.messages.clone();
         let on_write = async move { _ = messages.send(Message::VolumeWritten(number)).await };
+        // Keep the watcher with the task. It is `None` if the task has no new volumes.
         running.first_start = NewVolumeWatch::open(&folder, on_write, &self.spawner).await;
 
         // Database images initialize a new volume with a temporary server. A health check could
-        // pass on that server too early, so delay the first check.
+        // pass on that server too early, so delay the first check. `check_delay` returns the length
+        // of that delay, if one is needed.
         if let Some(watch) = &running.first_start
             && let Some((delay, started_at)) = watch.check_delay()
             && let Some(checks) = &mut running.checks
@@ -550,21 +555,24 @@ impl Supervisor {
         }
     }
 
-    /// Carries out the daemon's queued calls. Permits limit how many containers are set up at once,
-    /// so a start that has to wait for one stays queued.
+    /// Carries out the daemon's queued calls. Only a few containers may be set up at once, and each
+    /// such setup holds a permit. `calls.poll()` returns a call that starts a container only while
+    /// a permit is free, and otherwise leaves it in the queue.
     async fn carry_out_queued_calls(&mut self) {
         while let Some(QueuedCall { connection, id, call, image }) = self.calls.poll() {
             // Ignore the calls of an earlier connection. A daemon that reconnects repeats them.
             if !self.is_current_connection(connection) {
                 continue;
             }
+            // Only a call that starts a container comes with an image's configuration.
             let starts_container = image.is_some();
             let is_complete = self.carry_out(id, call, image).await;
             if is_complete {
                 self.reply(Reply::Done(id));
             } else if starts_container {
-                // The setup continues in the background. Its permit expires, so that a setup that
-                // hangs does not delay other services.
+                // The setup continues in the background, so take the permit that `poll` has found
+                // free. The permit expires, so that a setup that hangs does not delay other
+                // services.
                 self.calls.acquire_permit(id);
                 self.send_later(PERMIT_DURATION, Message::PermitExpired { call: id });
             }
@@ -601,9 +609,13 @@ impl Supervisor {
                     running.pause(number, on).await;
                 }
             }
+            // Health checks may need secrets, which a restarted runner no longer has.
             TaskCall::Secrets { number, secrets } => self.give_secrets_to_checks(number, secrets),
+            // The task has finished initializing its new volumes, so they need no more watching.
             TaskCall::EndFirstStart { number } => self.stop_watching_new_volumes(number).await,
             TaskCall::Forget { number } => self.forget(number).await,
+            // The lease is the tasks' time-limited permission to run. The connection's handler has
+            // already renewed it in memory from this call's data.
             TaskCall::Lease { .. } => self.save_lease_to_disk(),
             // The daemon uses the same type for its calls to fetch images, but carries those out
             // itself.

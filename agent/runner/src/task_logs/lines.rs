@@ -84,9 +84,9 @@ impl LogReader {
             if log.service == self.filter.service && is_selected {
                 match Cursor::open(id, &log, &self.filter) {
                     Ok(cursor) => self.cursors.push(cursor),
-                    // The task was forgotten after its log was listed, has not written anything
-                    // yet, or has put something else in the place of its log. The next listing may
-                    // find the log.
+                    // `NotFound`: the log was deleted after it was listed, or does not exist yet.
+                    // `InvalidInput`: the path is not a regular file. Skip the task for now,
+                    // because the next call may find its log.
                     Err(error)
                         if matches!(
                             error.kind(),
@@ -185,6 +185,8 @@ impl Cursor {
         let source = LogFile::in_folder(&log.folder);
         let file = plain_file::open(&source.log)?;
         let bytes_max = source.bytes_max();
+        // The oldest part of a long log is deleted by punching a hole, so its data may begin later
+        // than at offset 0.
         let begin = file::begin(&file, bytes_max)?;
         let mut offset = if filter.tail == 0 {
             begin
@@ -192,11 +194,14 @@ impl Cursor {
             start_of_last_lines(&file, begin, file.metadata()?.len(), filter.tail)?
         };
 
-        // Skip lines that ended before `since_ms`.
+        // Skip lines that ended before `since_ms`. The lines contain no times. Instead, a separate
+        // file has marks that say "at this time, the log was this long".
         if filter.since_ms > 0
             && let Some(marks) = TimeMarks::open(&source.times)?
         {
-            // Find the start of the line that contains the first byte written after that time.
+            // The log's length just before `since_ms` is the offset of the first newer byte. Find
+            // the start of that byte's line: it is the last line of the text up to and including
+            // that byte.
             let first_new_byte = marks.length_before(filter.since_ms)?;
             let line_count = 1;
             offset = offset.max(start_of_last_lines(&file, begin, first_new_byte + 1, line_count)?);

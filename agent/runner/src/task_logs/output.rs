@@ -108,11 +108,13 @@ impl TaskOutput {
 }
 
 impl LogWriterHandle {
-    /// Creates the handle, and the future that keeps the log writer process running.
-    /// That process writes the tasks' output into the folder `logs`.
+    /// Returns a handle through which the runner adds the pipes of tasks, and the future that keeps
+    /// the log writer process running. That process writes the tasks' output into the folder
+    /// `logs`.
     ///
-    /// If `scope` is set, the log writer also creates the systemd scope in which the tasks run.
-    /// `report_lost` is called when some of a task's output is missing from its log.
+    /// If `scope` is set, the log writer has a second job: it asks systemd for the scope (a cgroup)
+    /// in which the tasks run. `report_lost` is called when some of a task's output is missing from
+    /// its log.
     pub fn new(
         logs: PathBuf,
         users: &Users,
@@ -120,6 +122,8 @@ impl LogWriterHandle {
         report_lost: ReportLost,
     ) -> (Arc<LogWriterHandle>, impl Future<Output = ()> + Send + 'static) {
         let (wake, woken) = async_channel::bounded(1);
+        // Choose the log writer's user. It is normally that of this process (`None`). If each
+        // service runs as its own user, the log writer runs as the daemon's user.
         let user = match users {
             Users::Ours => None,
             Users::OnePerService { daemon } => Some(daemon.identity.clone()),
@@ -502,10 +506,13 @@ async fn next_event(
     message.or(new_pipe).or(disk_stalled).await
 }
 
-/// Waits for a message on `woken`, and then creates what successive log writers share: the
-/// in-memory file that keeps output safe if one dies before writing it, and the timer that detects
-/// a hanging disk. If creating them fails, tries again at the next message. `None` means that no
-/// log writer can run.
+/// Creates what successive log writers share: the in-memory file that keeps output safe if one dies
+/// before writing it, and the timer that detects a hanging disk. `None` means that no log writer
+/// can run.
+///
+/// They are not needed before the first log writer starts. So this first waits for a message on
+/// `woken`, which the runner sends when it adds a task's pipe. After a failure, it tries again at
+/// the next message.
 async fn create_shared_descriptors(woken: &Receiver<()>) -> Option<(OwnedFd, Async<StallAlarm>)> {
     let log_error =
         |error: io::Error| log::error!("cannot write the tasks' output to their logs: {error}");

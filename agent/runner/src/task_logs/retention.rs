@@ -117,20 +117,23 @@ struct LogGroup {
 /// The key is whether the tasks have succeeded, and their `EndedLog::owner`.
 type LogGroups<'a> = BTreeMap<(bool, (&'a str, bool)), LogGroup>;
 
-/// Selects each service's newest few logs for each way in which a task can end, except logs that
-/// are too old.
+/// Selects the logs to keep: each service's newest few successes, stops and failures, except logs
+/// that are too old.
 ///
-/// Returns them in two groups for each service: the logs of successful tasks, and all others. They
-/// are separate because the logs of successful tasks are deleted first when space is short.
+/// The three endings are counted separately, but returned in two groups for each service: one for
+/// successes, and one for both stops and failures. When space is short, the logs of successful
+/// tasks are deleted first.
 fn retain_newest<'a>(logs: &[EndedLog<'a>]) -> LogGroups<'a> {
     let mut groups = LogGroups::new();
     for index in indexes_newest_first(logs) {
         let log = &logs[index];
         let is_success = log.ending == Ending::Succeeded;
+        // `owner` is the log's service. All runs of `disco run` for one service count as one owner.
         let group = groups.entry((is_success, log.owner())).or_default();
         let newer_with_same_ending =
             group.indexes.iter().filter(|newer| logs[**newer].ending == log.ending).count();
         if log.age_ms <= TASK_LOGS_KEPT_MS && newer_with_same_ending < TASK_LOGS_KEPT {
+            // This is the log's size, but at least a minimum for its folder and files.
             group.bytes += log.charged_bytes();
             group.indexes.push(index);
         }

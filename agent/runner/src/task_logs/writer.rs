@@ -157,7 +157,7 @@ impl LogWriter {
     }
 
     /// Moves output from the tasks' pipes into their logs, and handles the runner's messages.
-    /// Returns when the runner is gone, which several of the steps can find out.
+    /// Returns when the runner has exited.
     fn work(&mut self) -> io::Result<()> {
         loop {
             // `ready` has one flag for the runner's socket, and then one for each pipe.
@@ -167,6 +167,9 @@ impl LogWriter {
             let mut moved_bytes = 0;
             for index in (0..self.sources.len()).filter(|index| has_output[*index]) {
                 moved_bytes += self.move_from(index)?;
+                // `move_from` has started the stall alarm for its disk access. If the alarm has
+                // fired, stopping it involves a message to the runner, which shows whether that is
+                // alive.
                 let is_runner_alive = self.stop_stall_alarm()?;
                 if !is_runner_alive {
                     return Ok(());
@@ -235,6 +238,7 @@ impl LogWriter {
                 ToLogWriter::AddPipe { pipe, log, bytes_max } => {
                     self.add_pipe(pipe, &log, bytes_max, descriptors)?
                 }
+                // The runner has discarded output of this pipe, and `lost` says how much.
                 ToLogWriter::Lost { pipe, lost } => {
                     if let Some(source) =
                         self.sources.iter_mut().find(|source| source.number == pipe)
@@ -243,10 +247,12 @@ impl LogWriter {
                         source.write_loss_notice();
                     }
                 }
-                // These matter only as the answers that `begin` and `report_ready` wait for.
+                // These are replies to our own requests. The functions that send those requests
+                // handle them, so nothing is left to do here.
                 ToLogWriter::Begin { .. } | ToLogWriter::Resume => {}
             }
-            // This returns false if the alarm had expired, and the runner has exited since.
+            // If the alarm has fired, stopping it involves telling the runner that the disk works
+            // again. The result is `false` if the runner has exited in the meantime.
             if !self.stop_stall_alarm()? {
                 return Ok(false);
             }
@@ -323,11 +329,12 @@ impl LogWriter {
         for source in self.sources.iter_mut().filter(|source| is_due(source)) {
             source.timestamp_and_trim_log();
             if let Some(loss_report) = source.take_loss_report() {
-                // Ignore a full or closed socket here: sending the next message finds the same
-                // error.
+                // This report is best effort. If the runner has exited, the main loop will notice.
                 let _ = self.runner.send(&loss_report, &[]);
             }
         }
+        // If the alarm has fired, this tells the runner that the disk works again. It returns
+        // `false` if the runner turns out to have exited.
         self.stop_stall_alarm()
     }
 

@@ -160,7 +160,8 @@ impl WatchedTask {
                 Ok(process) => {
                     self.wait_for_first_process(&process, &mut stop).await;
                     on_exit();
-                    // The exit status of the runner's own child is read later, when it is reaped.
+                    // Normally the task is our child, and `finish` reads its exit status below. But
+                    // after a crash of the runner, the new runner is not the task's parent.
                     if !self.is_child {
                         exit = exit_of_non_child(process.get_ref()).await;
                     }
@@ -169,7 +170,9 @@ impl WatchedTask {
             }
         }
 
-        // If nobody has asked the task to stop, a shutdown of the machine may have ended it.
+        // If nobody has asked the task to stop, a shutdown of the machine may have ended it. It
+        // should then start again after the boot. Write a marker file that makes it do so, unless
+        // the task needs none, for example because its policy always restarts it.
         let has_exited_unasked = was_alive_at_start && self.task.stopping.is_none();
         let may_be_shutdown = has_exited_unasked && self.task.needs_shutdown_marker();
         if may_be_shutdown {
@@ -205,13 +208,15 @@ impl WatchedTask {
     /// for clients to disconnect if a request asks for draining, sends the stop signal, and kills
     /// the task at the deadline. `stop` tracks that progress.
     ///
-    /// If a container's first process handles the stop signal, only that process gets it here.
+    /// As with Docker, a container's stop signal normally goes only to its first process. Any
+    /// processes that outlive the first one are left to the caller.
     async fn wait_for_first_process(
         &mut self,
         process: &Async<ProcessHandle>,
         stop: &mut StopProgress,
     ) {
-        // Continue a drain that an earlier runner has begun.
+        // If the record has a stop but no signal was sent yet, an earlier runner was still waiting
+        // for the task's clients to disconnect (draining). Continue with that.
         let mut pending_event = None;
         if self.task.stopping.is_some_and(|record| record.signal == NO_SIGNAL_YET) {
             pending_event = Some(Event::StopRequested(StopRequest {

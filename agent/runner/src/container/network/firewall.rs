@@ -180,12 +180,12 @@ fn ask_firewalld(chain: &Chain, interface: &str) -> Option<String> {
         // Ignore the command's result, because its effect is checked in firewalld's table below.
         let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     }
-    // `firewall-cmd` writes the wildcard as `+`. The advice is shown as part of a warning about
-    // containers, hence "their".
+    // In `firewall-cmd`, `+` is a wildcard, so this command covers all of Disco's interfaces.
     let remedy = format!(
         "firewall-cmd --permanent --zone=trusted --add-interface='{INTERFACE_PREFIX}+' && firewall-cmd \
          --reload"
     );
+    // The message is about the connections of containers.
     (!is_trusted()).then(|| format!("firewalld refuses their connections: run `{remedy}`"))
 }
 

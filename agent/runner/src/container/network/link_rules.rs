@@ -1,6 +1,6 @@
-//! Redirects a container's connections to its linked services (those that it may call) to the proxy
-//! process `discod links`. This is only for containers without an address in the cluster's network:
-//! those that an older release has started, or that start before the upgrade from it is finished.
+//! Redirects a container's connections to its linked services (those that it may call) to Disco's
+//! proxy. Only containers without an address in the cluster's network need this. Such containers
+//! come from an older release, or start while the cluster is being upgraded from it.
 //!
 //! The name of each linked service resolves to a loopback address. nftables rules in the
 //! container's network namespace redirect all of these to one socket, and the proxy asks the kernel
@@ -59,8 +59,10 @@ pub(crate) fn make() -> io::Result<()> {
     let output_chain = |name, kind, priority, rule| {
         nft::chain(IPV4, TABLE, name, kind, nft::OUTPUT, priority, None, vec![rule])
     };
-    // Create the table, the empty set, and one chain per rule. The chains' names are only labels.
+    // Create the table and the set `OPEN`, which starts out empty.
     let mut changes = [vec![nft::table(IPV4, TABLE)], OPEN.make([])].concat();
+    // Give each rule a chain: "lead" leads connections to the proxy, "shut" blocks closed ports,
+    // and "missing" covers the time in which the proxy is missing.
     changes.extend(output_chain("lead", "nat", -100, redirect_open));
     changes.extend(output_chain("shut", "filter", 0, drop_closed));
     changes.extend(output_chain("missing", "filter", 0, drop_reset));

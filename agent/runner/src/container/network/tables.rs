@@ -192,12 +192,14 @@ impl RuleBuilder<'_> {
         self.dnat_rules(&|mapping| mapping.callers == callers && !mapping.address.is_loopback())
     }
 
-    /// Adds the rules that send packets from private addresses and from other `nodes` to the chain
-    /// `private`, which forwards the ports that are not public.
+    /// Adds the rules that decide who may use the node's non-public ports: callers with a private
+    /// IP address such as 10.0.0.1, and the cluster's other `nodes`. Their packets go to the chain
+    /// named `private`, which forwards those ports.
     fn add_private_caller_rules(&self, rules: &mut Vec<Rule>, nodes: &[AddressRange]) {
         let rule = || Rule::new(self.family);
-        // Containers have private addresses too, but may not use private ports. Here `accept` only
-        // means that the packet is not redirected.
+        // Containers have private IP addresses too, but may not use those ports. Recognize them by
+        // the prefix of their interface's name, or by an address in the cluster's /16 network. Here
+        // `accept` only ends the chain, so that the packet is not forwarded to the port.
         rules.push(rule().interface_in().is(INTERFACE_PREFIX.as_bytes()).accept());
         if let Some(range) = self.cluster_range
             && self.inner_ip.is_ipv4()

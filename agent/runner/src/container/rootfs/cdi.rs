@@ -108,10 +108,10 @@ impl PreparedHooks<'_> {
     /// makes the container's files the root again. Call this after /proc is mounted. After an
     /// error, the files of the node may still be visible, so the container must not start.
     pub(super) fn run(self) -> Result<(), RunnerError> {
-        // `pivot_root` needs the node's files to be mounted somewhere in the container. Mount them
-        // on top of /proc for a moment, because no symbolic link of the image can redirect that
-        // path. `pivot_root` takes them away from there again, and moves the container's files to
-        // `container_root`, where the hooks expect them.
+        // `pivot_root` can only switch to a mount below the current root. So first mount the node's
+        // files on top of /proc, a path that no symbolic link of the image can redirect. Then make
+        // that mount the root. The second argument says where the old root goes: after the switch,
+        // the container's files are at `container_root`, where the hooks expect them.
         move_mount(&self.node_root, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
             .and_then(|()| pivot_root("/proc", format!("/proc{}", self.container_root)))
             .and_then(|()| chdir(&self.container_root))

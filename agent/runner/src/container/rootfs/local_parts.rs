@@ -1,8 +1,8 @@
-//! Keeps a file or folder in a volume up to date with the version that the user has uploaded, such
-//! as `./config`, and lets the container's user write to it.
+//! Keeps a file or folder in a volume (a "part") up to date with the version that the user has
+//! uploaded, such as `./config`, and lets the container's user write to it.
 //!
-//! Such a file or folder is a "part" of the volume. Small files ("notes") in a metadata folder
-//! beside the volume record what was copied into it.
+//! Copying one upload into the volume is called a "delivery". Small files in a metadata folder
+//! beside the volume list which files the last delivery has copied.
 
 use crate::container::{
     users::ProcessUser,
@@ -29,11 +29,11 @@ use std::{
 };
 
 /// The extended attribute of a part that names the layer of its last upload. A moved or restored
-/// volume comes without notes, but keeps this attribute, and the digests that each folder has of
-/// the files that were copied into it.
+/// volume comes without its metadata folder, but keeps this attribute, and the digests that each
+/// folder has of the files that were copied into it.
 const DELIVERED: &str = "user.disco.delivered";
-/// The note with the [`FileListing`] of the whole volume. It covers all parts together, because
-/// parts may overlap.
+/// The metadata file with the [`FileListing`] of the whole volume. It covers all parts together,
+/// because parts may overlap.
 const LISTING: &str = "listing";
 
 /// What a part needs from the node.
@@ -137,7 +137,7 @@ impl OpenPart<'_> {
         previous_upload: Option<&Path>,
     ) -> io::Result<()> {
         let Some(private_copy) = &self.private_copy else { return Ok(()) };
-        // An empty file for each service and mount records that the import is done.
+        // An empty marker file, `HASH.took`, records that this service has imported this mount.
         let mount_hash =
             codec::fingerprint(format!("{} {}", self.service, self.declared_path).as_bytes());
         let done_marker = mount_point.metadata_folder.join(format!("{mount_hash:016x}.took"));
@@ -157,8 +157,8 @@ impl OpenPart<'_> {
         // An unedited copy must not replace the volume's file, which may hold the edits of another
         // service.
         if was_modified || fs::symlink_metadata(destination).is_err() {
-            // Remove what is at the destination. It is kept under another name if data would be
-            // lost.
+            // `make_way` clears the destination. It renames an existing file, or deletes it if the
+            // copy has all of its content.
             copy::make_way(&private_copy, destination)?;
             copy::copy_file_or_link(&private_copy, destination, &fs::metadata(&*private_copy)?)?;
             copy::sync(destination)?;
@@ -171,9 +171,9 @@ impl OpenPart<'_> {
     /// unknown.
     ///
     /// Suppose that files were uploaded with uid 1000 (`upload_owner`), and `web` runs as uid 33.
-    /// Then `web` takes them over, and writes `web 33` into the file `claim_note`. That keeps a
-    /// second service from taking them away again. `is_new` says that `destination` was missing or
-    /// empty until now.
+    /// Then the files are given to uid 33, and `web 33` is written into the file at `claim_note`. A
+    /// second service sees there that `web` came first, and leaves the owner alone. `is_new` says
+    /// that `destination` was missing or empty until now.
     fn grant_write_access(
         &self,
         mount_point: &PartMountPoint,
@@ -184,13 +184,14 @@ impl OpenPart<'_> {
     ) -> io::Result<()> {
         const ROOT: u32 = 0;
         let Some(writer) = mount_point.writer else { return Ok(()) };
+        // Read which service came first, and with which uid. Without the file, this one is first.
         let claim = fs::read_to_string(claim_note).unwrap_or_default();
         let (first_service, claimed_uid) = claim.split_once(' ').unwrap_or((self.service, ""));
         let is_first_service = first_service == self.service;
 
-        // Decide from whom the files may be taken. The first service may take them from root or
-        // from their last known owner: the recorded uid, or the uploader if there is no record yet.
-        // Any other service may take them only from root, or it would lock the first one out.
+        // Decide whose files may be given to this container's user. Files of root always may. The
+        // first service also gets the files of the uid that it has recorded, or of the uploader if
+        // it has recorded none. A later service does not, or it would lock the first one out.
         let replaceable_owners = if is_first_service {
             vec![ROOT, claimed_uid.parse().unwrap_or(upload_owner)]
         } else {
@@ -210,7 +211,7 @@ impl OpenPart<'_> {
             );
         }
 
-        // Update the record if it is missing, or if the first service now runs as a different user.
+        // Write the file if it is missing, or if the first service now runs as a different user.
         if is_first_service && claimed_uid != writer.uid.to_string() {
             // Root can write anyway, so it leaves the files with their owner.
             let owner = if writer.uid == ROOT { upload_owner } else { writer.uid };
@@ -310,9 +311,12 @@ impl OpenPart<'_> {
         Some(mount_point.metadata_folder.join(format!("{id:016x}-{layer}.agreed")))
     }
 
-    /// Backs up the volume's files that `delivery` replaces or deletes, and then copies the new
-    /// files. `conflicts` are the files of the service that the user has agreed to overwrite.
-    /// `write_listing` saves a listing as that of the last delivery.
+    /// Copies a new upload into the volume, after backing up the files that would be lost.
+    /// `conflicts` are files that the service has changed, and that the user has agreed to
+    /// overwrite.
+    ///
+    /// `delivery.last` lists the files of the previous upload, and `delivery.new` those of the new
+    /// one. `write_listing` saves a corrected version of `delivery.last` to the disk.
     fn back_up_and_apply(
         &self,
         delivery: UploadDelivery,
@@ -321,14 +325,18 @@ impl OpenPart<'_> {
         notes: &DeliveryNotes,
         mut write_listing: impl FnMut(&FileListing) -> io::Result<()>,
     ) -> io::Result<()> {
+        // The path of the uploaded file or folder inside the volume.
         let below = Path::new(&self.part.subpath);
-        // A SQLite database is replaced together with its journals, which changes the listing.
+        // A SQLite database must be replaced together with its journal files. So list these files
+        // in `adjusted` as if the previous upload had brought them, which lets `apply` replace
+        // them.
         let mut adjusted = delivery.last.clone();
         let replaced = delivery.replace_whole_databases(conflicts, &mut adjusted)?;
         delivery.set_aside(&replaced, mount_point.volume, mount_point.metadata_folder, below)?;
         if !replaced.is_empty() {
             write_listing(&adjusted)?;
         }
+        // Save what is about to be copied, so that the next start can handle an interruption.
         write_note(&notes.in_progress, &codec::encode(delivery.new))?;
         UploadDelivery { last: &adjusted, ..delivery }.apply()
     }
@@ -337,8 +345,9 @@ impl OpenPart<'_> {
     /// volume. It has their count, and the paths of the first few as they appear in the project
     /// folder. The paths in `files` are relative to the uploaded folder.
     ///
-    /// `disco restart` applies only harmless changes. If the upload came from that command,
-    /// `restart_limit` names the rule that has held these files back.
+    /// `disco restart` also uploads changed files, but under stricter rules than `disco up`: for
+    /// example, it never deletes a file. If such a rule has held these files back, `restart_limit`
+    /// says which one.
     fn conflict_report(
         &self,
         files: &[PathBuf],
@@ -421,9 +430,12 @@ impl<'a> DeliveryNotes<'a> {
     }
 }
 
-/// Works out the listing of the `last` delivery into `to`, for a volume that has no notes. The
-/// current upload is `layer`, with its files at `from` and the listing `new`. `previous_upload` has
-/// the files that were delivered last, if they are known.
+/// Works out which files the previous upload has copied to `to`, a path in a volume, and stores
+/// that list in `last`. This is needed if the volume's metadata folder does not say it, as after
+/// the volume was moved or restored.
+///
+/// The new upload has the id `layer`. Its files are in the folder `from`, and are listed in `new`.
+/// `previous_upload` is the path of the previous upload's files, if the node still has them.
 fn recover_last_listing(
     last: &mut FileListing,
     layer: &str,
@@ -432,10 +444,13 @@ fn recover_last_listing(
     new: &FileListing,
     previous_upload: Option<&Path>,
 ) -> io::Result<()> {
+    // An extended attribute of `to` names the upload that was copied last. It survives a move.
     match (last_delivered_layer(to), previous_upload) {
+        // The previous upload is the same as the new one.
         (Some(delivered), _) if delivered == layer => *last = new.clone(),
         (None, Some(previous_upload)) => *last = FileListing::of(previous_upload)?,
-        // Fall back on the digests that are stored in each folder.
+        // Each folder in the volume also has an extended attribute with digests of the files that
+        // were copied into it. Rebuild the list from those.
         _ => UploadDelivery { from, to, last: &FileListing::default(), new }
             .rebuild_last_listing(last)?,
     }
@@ -491,9 +506,9 @@ fn read_listing(note: &Path) -> FileListing {
     fs::read(note).ok().and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
 }
 
-/// Makes sure that the container can write to `path`, a file or folder in a volume, and returns
-/// whether it can. If permissions are lacking and the owner of `path` is among
-/// `replaceable_owners`, that owner's files are given to the container's user.
+/// Tries to let the container write to `path`, a file or folder in a volume, and returns whether it
+/// can. If it lacks permission, the files of the owner of `path` are given to the container's user.
+/// That happens only if the caller allows it, by listing that owner's uid in `replaceable_owners`.
 ///
 /// `container_path` is where the container mounts `path`, and `is_new` says that `path` was missing
 /// or empty until now.
@@ -506,8 +521,9 @@ fn make_writable(
 ) -> io::Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let starts_as_root = container_user.uid == 0;
-    // An image that starts as root often switches to another user, who then owns the image's folder
-    // at `container_path`. So make new files writable for that owner.
+    // Many images start as root, and then run their server as another user, such as `postgres`. The
+    // folder that the image itself has at `container_path` usually belongs to that user. So for new
+    // files, take that folder's owner as the user who must be able to write.
     let (uid, gid) = if is_new
         && starts_as_root
         && let Ok(in_image) = fs::metadata(container_path)

@@ -381,6 +381,8 @@ fn mount_previous_container(
     let lock =
         fs::File::open(&before.folder).and_then(|folder| folder.lock_shared().map(|()| folder));
     let lock = lock.map_err(cannot("open the files of the previous container"))?;
+    // Stack the previous container's changes (`UPPER`) on its image, and mount the result at the
+    // subfolder "before" of this task's folder. A read-only overlay needs no work folder (`None`).
     mount_overlayfs(
         root,
         &before.layers,

@@ -120,13 +120,13 @@ fn check_subordinate_owners(
             quoted(path.as_ref())
         )
     };
-    // The user's "subordinate twin" is the id on the node that has the user's uid inside a
-    // container: 100999 in the example.
+    // Look for files of the "twin": the node's id 100999 in the example above, which appears as
+    // 1000 inside a container.
     let has_files_of_twin =
         path_and_entries(path).any(|(_, metadata)| is_owned_by_subordinate_twin(&metadata, ranges));
     if has_files_of_twin {
-        // If a variable like `PUID` has the user's uid, Disco gives the user that same uid inside
-        // the container, so that new files are the user's own. Suggest that if it is not set.
+        // Setting `PUID=1000` prevents the problem for new files: Disco then maps the container's
+        // uid 1000 to the node's uid 1000. Suggest that, unless the service already names this uid.
         let option = if declares_node_uid(spec) { "" } else { "set `PUID` to your user id, " };
         return Ok(Some(format!(
             "files of user {uid} in {path} are not yours: {option}{}",
@@ -195,6 +195,8 @@ fn limit_warnings(
         }
     }
 
+    // A shared tmpfs is an in-memory volume that several containers can mount. Without root, it is
+    // just a folder in the node's /dev/shm, so its `size=` option has no effect.
     for mount in &container.mounts {
         if mount.tmpfs.as_ref().is_some_and(|options| options.contains("size=")) {
             warnings.push(format!(

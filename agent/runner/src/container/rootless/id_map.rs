@@ -2,8 +2,8 @@
 //!
 //! Under the default, `IdMap::Root`, that user is the container's root, and all other container
 //! users are subordinate ids (/etc/subuid). Under `IdMap::KeepId`, the user has the same uid inside
-//! and outside, as with Podman's `--userns=keep-id`. A container gets `KeepId` if it runs with the
-//! user's uid or is told to switch to it, or if its volumes have been converted to that map.
+//! and outside, as with Podman's `--userns=keep-id`. A container gets `KeepId` if its settings name
+//! the user's uid (as in `PUID=1000`), or if its volumes have been converted to that map.
 
 use crate::container::{
     plan::{ContainerPlan, RootPlan},
@@ -136,7 +136,7 @@ fn switch_to_keep_id(root: &mut RootPlan) -> Result<(), RunnerError> {
 }
 
 /// Returns the folders managed by Disco that the container writes to or takes files from. Their
-/// owners must be converted if its id map changes.
+/// owners must be converted if its id map changes. `root` is the plan of its root file system.
 fn folders_of(root: &RootPlan) -> Vec<PathBuf> {
     let mut folders = Vec::new();
     // The writable layer and the private copies of uploaded files, of this container and of the one
@@ -147,7 +147,8 @@ fn folders_of(root: &RootPlan) -> Vec<PathBuf> {
         folders.extend(own_folders_in(&previous.folder));
     }
 
-    // The mounted volumes, and the volumes that will be copied into them.
+    // The mounted volumes. A mount may also list other volumes (`merges`) whose files are copied
+    // into the mounted volume before the start. Include those too.
     for mount in &root.mounts {
         let merged_sources = mount.merges.iter().map(|(source, _)| source);
         for source in merged_sources.chain([&mount.source]) {
@@ -160,12 +161,13 @@ fn folders_of(root: &RootPlan) -> Vec<PathBuf> {
     folders
 }
 
-/// Returns the name of a running service that would lose access to its files if the task `order`
-/// converted their shared volume to the map `KeepId`. Converting changes the files' owners.
+/// Checks whether a new task, described by `order`, can safely convert its volumes to the map
+/// `KeepId`. Converting changes the files' owners. Returns the name of a running service that
+/// shares one of the volumes, and would lose access to its files.
 ///
-/// Suppose that the node's user has uid 1000, and a service runs as uid 1000 under the map `Root`.
-/// Its files then belong to a subordinate id. The conversion gives them to the node's user, whom
-/// that service sees as root.
+/// Suppose that the node's user has uid 1000, and that a service runs as uid 1000 under the map
+/// `Root`. On the node, its files belong to an id like 100999. The conversion changes that to 1000.
+/// But under the map `Root`, the node's 1000 is root, so the service no longer owns its files.
 fn service_locked_out_by_conversion(
     order: &TaskOrder,
     tasks: &TaskRecords,

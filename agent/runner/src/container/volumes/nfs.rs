@@ -64,8 +64,9 @@ pub(in crate::container) fn is_on_nfs(path: &Path) -> bool {
 /// Moves the calling thread into the node's network namespace, which is that of `runner_pid`, and
 /// creates a detached mount of `share` with its declared options.
 ///
-/// While the server does not respond, a program with unsent writes cannot even be killed. Whoever
-/// deploys a share needs a certificate with the permission `node`, which is not checked here.
+/// An NFS mount can harm the node: if the server stops responding, a program with unsent writes
+/// cannot even be killed. This function does not check who may mount a share: deploying one
+/// requires the permission `node`.
 fn mount(share: &NfsShare, runner_pid: u32) -> Result<OwnedFd, RunnerError> {
     // Connect from the node's network, so that the server sees the node's address. The connection
     // then also outlives the container's network, which the last writes need.

@@ -151,7 +151,8 @@ pub(crate) async fn serve(
         return frame::send(&mut &*stream, &ExecOutput::Ended(ProcessExit::Code(0))).await;
     }
 
-    // The daemon limits only programs that have a connection, so detached ones are limited here.
+    // Limit how many detached programs run at once. The daemon limits the other programs by
+    // counting their connections, but a detached program keeps no connection open.
     let permit = if is_detached { DETACHED_PROGRAM_PERMITS.try_acquire() } else { None };
     if is_detached && permit.is_none() {
         let reason = format!(
@@ -161,9 +162,11 @@ pub(crate) async fn serve(
         return frame::send(&mut &*stream, &ExecOutput::Refused(reason)).await;
     }
 
+    // If this name is set and the program fails, its last error output goes to the task's log.
     let logged_as = order.logged_as.clone();
     let started = match target.and_then(|target| target.with_user(user)) {
         Ok(target) => {
+            // Disco also runs image builds as exec requests. This call changes nothing for others.
             let target = target.limit_image_build_to_free_memory();
             let start_program =
                 move || start(&target, &order).map(|running| (running, Box::new(target)));
@@ -373,9 +376,11 @@ fn cannot_run(error: io::Error) -> RunnerError {
     cannot("run it")(error)
 }
 
-/// Starts the program of `order` for a task that is not a container. Returns its process id, and
-/// the runner's ends of its standard streams. The program is forked into the cgroup `group`, which
-/// is set to `None` if the kernel refuses that.
+/// Starts the program of an exec request (`order`) for a task that is not a container. Returns its
+/// process id, and the runner's ends of its standard streams.
+///
+/// The program is put into the cgroup at the path `group`. If the kernel refuses that, the program
+/// runs without that cgroup, and this function sets `group` to `None`.
 fn start_on_node(
     target: &ExecTarget,
     order: &ExecOrder,
@@ -395,6 +400,7 @@ fn start_on_node(
     let child = context::fork(&program, program_ends.each_ref(), group, is_cgroup_required)?;
     let pid = child.pid;
     context::set_oom_score(pid, target.task.order.spec.oom_score_adj());
+    // Let the child execute the program. If that fails, the error is "cannot run NAME".
     let name_without_secrets = secret::shown_program(&path.to_string_lossy());
     child
         .release()
@@ -575,20 +581,23 @@ impl ExecProcess {
         // processes is not reaped.
         let reap = async {
             let stop_reason = self.until_exit(stop_requests).await;
-            // If the program has exited by itself, its background processes stay in the task.
+            // If the program has exited by itself, `reap` moves its background processes into the
+            // task, where they keep running. With `None`, it kills them.
             let adopting_task =
                 if stop_reason.is_none() { Some(Arc::new(target.task.clone())) } else { None };
             (self.reap(adopting_task).await, stop_reason)
         };
+        // Forward the output and reap concurrently. Only the reaping has a result.
         let ((), (mut exit, stop_reason)) =
             zip(self.forward_both_outputs(outputs, CHUNK_BYTES, WAIT_AFTER_EXIT), reap).await;
 
         if let Some(reason) = stop_reason {
             let _ = outputs.send(ExecOutput::Err(format!("disco: {reason}\n").into())).await;
-            // A stopped program has failed even if it exits with 0. Report 137, the shell's exit
-            // code for SIGKILL, and not a signal. Disco also runs image builds through exec, and
-            // retries a build that a signal has ended, but a build that was stopped on purpose must
-            // not be retried.
+            // We have stopped the program, so it has failed even if it has exited with 0. Report
+            // 137, the shell's exit code for SIGKILL.
+            //
+            // `ProcessExit::Signal` would be wrong. The program may be an image build, and Disco
+            // retries a build that a signal has ended.
             exit = ProcessExit::Code(137);
         }
         let _ = outputs.send(ExecOutput::Ended(exit)).await;
@@ -597,13 +606,11 @@ impl ExecProcess {
 }
 
 impl ExecProcess {
-    /// Waits until a health check or hook has exited, and kills it if the future `limit` completes
-    /// first. Returns its exit status (`None` if it was killed) and the last `tail_bytes` of its
-    /// output.
-    ///
-    /// The channel `runner_ending` closes when the runner is being upgraded. If the program does
-    /// not exit soon after that, it is killed and the whole result is `None`. When this returns,
-    /// none of the program's processes is left.
+    /// Waits until a health check or hook has exited. When this returns, none of the program's
+    /// processes is left. The result has the last `tail_bytes` of its output, and is one of:
+    /// - `Some((Some(status), output))`: the program has exited by itself.
+    /// - `Some((None, output))`: it was killed because the timeout `limit` completed first.
+    /// - `None`: it was killed because the runner is being upgraded, which closes `runner_ending`.
     pub(crate) async fn until_ended(
         mut self,
         limit: impl Future<Output = ()>,
@@ -645,6 +652,7 @@ impl ExecProcess {
         if outcome != CheckOutcome::Exited {
             let _ = self.process.get_ref().signal(SIGKILL);
         }
+        // With `None`, this also kills any background processes that the program has left.
         let exit = self.reap(None).await;
         match outcome {
             CheckOutcome::Exited => Some((Some(exit), tail)),

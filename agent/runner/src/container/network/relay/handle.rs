@@ -137,10 +137,11 @@ impl Relay {
     /// This takes two forks, as for any daemon. We start a helper process, which forks the relay
     /// and exits. The two network namespaces are passed in place of standard input and output.
     fn start(&self) -> Result<(), RunnerError> {
-        // `program` describes the helper: a new instance of this executable that awaits a command
-        // on the socket `control`. After the fork, it pauses until `release`.
+        // `program` is the helper's command line, together with the helper's end of a socket pair.
+        // `control` is our end, on which the helper awaits a command.
         let (program, mut control) = helper::program_outside_container()?;
         let null = File::options().write(true).open("/dev/null")?;
+        // This is the first fork. The child waits for `release`, and then executes the helper.
         let child = HeldChild::fork(&program, [&self.switch, &self.edge, &null], None)
             .map_err(cannot("start the relay"))?;
         let pid = child.pid;

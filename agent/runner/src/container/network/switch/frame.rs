@@ -451,11 +451,10 @@ fn set_sysctls() -> io::Result<()> {
 }
 
 /// Configures the switch from inside its new network namespace: its rules, sysctls, TUN device and
-/// routes. `uplink` is its connection to the machine, or to the relay's namespace `edge` on a
-/// rootless node. `node_address` is the node's address in the cluster's network.
+/// routes. `node_address` is the node's address in the cluster's network. `edge` is set only on a
+/// rootless node, and is the network namespace of the relay process.
 ///
-/// Returns whether the switch has a TUN device or a substitute, which carries packets to other
-/// nodes.
+/// Returns whether the switch has a device that carries packets to other nodes.
 fn set_up(
     uplink: HostInterface,
     node_address: Ipv4Address,
@@ -466,11 +465,12 @@ fn set_up(
     rules::install_deny_all(node_address)?;
     set_sysctls()?;
 
-    // `NODES` is the device's name. Without the device, connections between services ("links") go
-    // through a userspace TCP proxy.
+    // Create the TUN device for packets to other nodes. Its name is in the constant `NODES`.
+    // Without it, connections between services ("links") go through a userspace TCP proxy.
     let tun = match (syscall::open_tun(NODES), edge) {
         (Ok(tun), _) => Ok(Some(tun)),
-        // A rootless node may have no access to /dev/net/tun, and uses a veth pair instead.
+        // A rootless node may have no access to /dev/net/tun. Create a veth device with the same
+        // name instead. It needs no descriptor, and `bring_up_tun` handles it too.
         (Err(_), Some(edge)) => stand_in_for_tun(edge).map(|()| None),
         (Err(error), None) => Err(error),
     };
@@ -485,8 +485,9 @@ fn set_up(
     }
 
     send_requests(ROUTE_PROTOCOL, &[routes::up(LOOPBACK)])?;
-    // `eth0` is the switch's end of the uplink. It gets a /32 address.
+    // `eth0` is the switch's end of the uplink. It gets a single address (a /32), with no subnet.
     veth::configure_eth0(uplink.address, Subnet::None, uplink.address_6)?;
+    // Give the switch the node's address, and route the cluster's network to the TUN device.
     take_address(node_address)?;
     if let Err(error) = traffic::install_counters() {
         log::warn!("cannot count the connections of links: {error}");

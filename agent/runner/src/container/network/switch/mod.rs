@@ -412,12 +412,15 @@ impl Switch {
             if !self.policy.is_outdated(addresses, runs_here) {
                 return false;
             }
-            // `ends` has the client's and the server's socket.
+            // Collect both sockets (`ends`) of a TCP connection if the server has answered, and at
+            // most one side has closed it.
             if connection.may_have_waiting_reader() {
                 broken_sockets.extend(connection.ends);
             } else if connection.seems_closed() {
-                // The kernel has seen two FINs. But one may be a retransmission, and then a socket
-                // is only half-closed and still waits. Skip the very many that are really closed.
+                // Conntrack has seen two FINs, and considers the connection closed. But it may have
+                // counted one side's FIN twice, after a retransmission. A socket is then still
+                // half-closed, and waits. Collect only such sockets, because there are very many
+                // connections that are really closed.
                 for socket in connection.ends {
                     if half_closed.contains(socket) {
                         broken_sockets.insert(socket);

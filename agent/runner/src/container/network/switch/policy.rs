@@ -80,7 +80,7 @@ impl Policy {
     }
 
     /// Records where the tasks of the service `name` run, and which of them get its new
-    /// connections. `order` is the whole configuration for this node.
+    /// connections. `order` is the switch's whole configuration, and `order.node` is this node.
     fn add_tasks(&mut self, order: &SwitchOrder, name: &str, service: &NetworkService) {
         let tasks = &service.task_addresses;
         for task in tasks {
@@ -89,12 +89,15 @@ impl Policy {
             } else {
                 self.remote_tasks.insert(task.address);
             }
-            // A "direct" task is reached at its own address, without load balancing.
+            // `is_direct`: connections to this task's address go to this very task. That is false,
+            // for example, for a task that is leaving while other tasks take over its traffic.
             if task.is_direct {
                 self.single_task_addresses.insert(task.address);
             }
         }
 
+        // The service may call other services at user-chosen addresses (Compose's `ipv4_address`).
+        // The caller's node translates these addresses, so record them only if a task runs here.
         let runs_on_this_node = tasks.iter().any(|task| task.node == order.node);
         if runs_on_this_node {
             self.add_static_addresses(order, name, service);

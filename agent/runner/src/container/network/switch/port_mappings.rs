@@ -63,9 +63,9 @@ pub(super) fn open(
         return open_at_relay(switch, relay, forwards, before.unwrap_or_default(), nodes);
     }
 
-    // Close removed ports on the machine first. A userspace proxy may also listen on such a port,
-    // and can serve its clients once the NAT rule is gone. In the other order, clients would
-    // briefly still be sent to the switch, which would refuse them.
+    // Close removed ports on the machine first, and in the switch later. Otherwise the machine
+    // would briefly send clients to a switch that refuses them. Closing a port only deletes its NAT
+    // rule, so a process that listens on that port of the machine gets the clients from then on.
     let old_ports = before.map(listening_ports);
     let may_close_ports = match &old_ports {
         Some(old_ports) => !old_ports.is_subset(&listening_ports(forwards)),
@@ -76,8 +76,8 @@ pub(super) fn open(
             Some(old_ports) => old_ports.contains(&(mapping.address, mapping.port, mapping.udp)),
             None => true,
         };
-        // Install only the ports that are in both the old and the new list. That closes the removed
-        // ones without opening the new ones yet.
+        // This call replaces all rules on the machine, and keeps only the ports that were open
+        // before. So the removed ports close, and the new ones do not open yet.
         install_on_machine(switch, forwards, nodes, &was_open)?;
     }
 
@@ -182,7 +182,8 @@ fn mappings_to_switch(forwards: &[PortForward]) -> impl Iterator<Item = PortMapp
 }
 
 /// Restores the machine's rules for the `switch` if a reload of the firewall has deleted them.
-/// Returns advice for the user if a problem remains.
+/// `nodes` has the addresses of the cluster's other nodes, which may use non-public ports. Returns
+/// advice for the user if a problem remains.
 ///
 /// A rootless node has no such rules. There, this makes sure that the relay runs and listens.
 pub(super) fn restore_rules(
@@ -191,7 +192,9 @@ pub(super) fn restore_rules(
     nodes: &[AddressRange],
 ) -> io::Result<Option<String>> {
     if let Some(relay) = &switch.relay {
+        // The uplink is the interface that connects the switch to the outside.
         let switch_address = switch.uplink().address;
+        // The relay need not listen on the machine for ports that only containers connect to.
         let (_ports_for_containers, ports_on_machine) = split_for_relay(forwards);
         return relay.open(switch_address, ports_on_machine, nodes);
     }
@@ -199,7 +202,7 @@ pub(super) fn restore_rules(
         log::info!(
             "the nftables rules for containers are missing on this machine: recreating them"
         );
-        // `Some(&[])` says that no forwards are installed now.
+        // Install all forwards again. `Some(&[])` is the list of those that are installed now.
         open(switch, forwards, Some(&[]), nodes)?;
     }
     switch.uplink().enable_forwarding()?;
@@ -261,9 +264,11 @@ fn install_switch_nat(switch: &SwitchNamespace, forwards: &[PortForward]) -> io:
     for uplink_address in switch.uplink().addresses() {
         let family = if uplink_address.is_ipv4() { IPV4 } else { IPV6 };
         let destination_nat = destination_nat_rules(switch, forwards, family);
+        // Masquerade the packets that leave through that interface (`UPLINK`).
         let mut source_nat = vec![to(Rule::new(family), UPLINK).masquerade()];
         if uplink_address.is_ipv4() {
-            // A task would trust an outside client whose address lies in the task's own subnet.
+            // Programs often trust clients from their own subnet. If an outside client happens to
+            // have such an address, replace it with the gateway's address.
             source_nat.extend(hide_clients_in_task_subnets(forwards));
         }
 
@@ -316,12 +321,14 @@ fn destination_nat_rules(
     nat_rules
 }
 
-/// Adds the switch's IPv6 filter chains to `changes`. The switch's main rules cover only IPv4, so
-/// containers may use IPv6 only for forwarded ports and for outgoing connections.
+/// Adds the switch's IPv6 filter chains to `changes`. They allow only connections through forwarded
+/// ports, and connections from containers to the outside. Containers may not reach each other
+/// directly over IPv6, because the rules that check who may call whom exist only for IPv4.
 fn add_ipv6_filter(changes: &mut Vec<crate::container::netlink::socket::Message>) {
     let rule = || Rule::new(IPV6);
-    // Interfaces are matched by the prefix of their name: `TASKS` for containers, `INTERNAL` for
-    // containers on an `internal` network, and `UPLINK` for the machine.
+    // `from(X)` matches a packet's incoming interface, and `to(rule, X)` its outgoing interface.
+    // `X` is a prefix of the name: `TASKS` for containers, `INTERNAL` for containers on an
+    // `internal` network, and `UPLINK` for the machine.
     let from = |interface_prefix: &str| rule().interface_in().is(interface_prefix.as_bytes());
     let forward = vec![
         rule().connection_is(ESTABLISHED | RELATED).accept(),
@@ -329,9 +336,11 @@ fn add_ipv6_filter(changes: &mut Vec<crate::container::netlink::socket::Message>
         to(rule(), TASKS).connection_was_redirected(true).accept(),
         // Containers on an `internal` network may not connect to the outside.
         from(INTERNAL).reject_with_icmp(),
-        // The cloud's metadata service hands out the machine's credentials. Its second address is
-        // link-local, and so is never forwarded.
+        // Block the cloud's metadata service, which hands out the machine's credentials.
+        // `METADATA_6` lists two addresses. `METADATA_6[1]` needs no rule: it is link-local, so the
+        // kernel never forwards to it.
         rule().destination().is(&METADATA_6[0].octets()).drop(),
+        // Connections from a container to the outside.
         to(from(TASKS), UPLINK).accept(),
         rule().drop(),
     ];

@@ -117,16 +117,17 @@ fn source_nat_rules(node_address: Ipv4Address) -> Vec<Rule> {
         // Disco's HTTP ingress appears with the node's private address, because applications
         // believe `X-Forwarded-For` only from such an address.
         to_container().connection_is_marked(MARK_INGRESS).snat_to(node_address.ip()),
-        // Raw TCP or UDP from a stranger must not get that trust: a mail server would relay spam.
-        // So a connection with either of these marks appears to come from `GATEWAY`, the link-local
-        // address of each container's default gateway.
+        // Other outside clients, and connections through Disco's TCP proxy (`MARK_PROXY`), must not
+        // appear with that private address. A mail server, for example, relays mail for any client
+        // with a private address. So they appear with `GATEWAY`, the link-local address of each
+        // container's default gateway.
         to_container().connection_is_marked(MARK_EXTERNAL_CLIENT | MARK_PROXY).snat_to(GATEWAY),
         // A task may call its own service, and load balancing may pick that same task. `HAIRPIN`
         // matches such packets, whose source and destination are equal. Without a new source, the
         // reply would never pass the switch.
         rule().require_in_set(HAIRPIN).snat_to(GATEWAY),
-        // This node forwards an outside client to a task on another node. Use this node's address,
-        // so that the replies come back the same way.
+        // An outside client has come in from the machine, and is forwarded to a task on another
+        // node. Use this node's address, so that the replies come back the same way.
         to(from(UPLINK), NODES).snat_to(node_address.ip()),
     ]
 }
@@ -134,8 +135,9 @@ fn source_nat_rules(node_address: Ipv4Address) -> Vec<Rule> {
 /// Returns the netlink messages that create the NAT rules for the first packet of each connection.
 ///
 /// Suppose that `web` connects to `db`. If a rule below allows that, it marks the connection, and
-/// one of `db`'s tasks is chosen. The filter rules later let only marked connections pass. Both
-/// the caller's node and the receiving node check a connection, but only the first balances it.
+/// one of `db`'s tasks is chosen. The filter rules later let only marked connections pass. If `db`
+/// runs on another node, that node checks the connection again, but it does not choose another
+/// task.
 fn first_packet_chains(policy: &Policy) -> Vec<Message> {
     let mut changes = load_balancing_chains(policy);
     // The chain "linked" marks a connection as allowed, and chooses its destination.
@@ -144,6 +146,8 @@ fn first_packet_chains(policy: &Policy) -> Vec<Message> {
     // The set `LINKS` has each pair of services in which the first is declared to call the second.
     let mut first_rules = vec![rule().require_in_set(LINKS).go_to("linked")];
     first_rules.extend(outside_client_rules(policy.node_address));
+    // Services on the same named network may all call each other. Each network gets a rule, and a
+    // set with the address blocks of its services, which is added to `changes`.
     for (number, blocks) in policy.networks.iter().enumerate() {
         first_rules.push(same_network_rule(&mut changes, number, blocks.iter()));
     }
@@ -244,10 +248,12 @@ fn static_address_chains(policy: &Policy) -> Vec<Message> {
     changes
 }
 
-/// Builds the rules that mark a connection as allowed, and send it to the service that owns the
-/// address `block`. They serve callers that have used a static address of that service.
+/// Builds the rules for connections to a static address: one that the user has chosen for a
+/// service, as with `ipv4_address` in a Compose file. The rules allow the connection, and send it
+/// to that service. `block` identifies the service: it is the first address of one of its blocks.
 fn rules_for_static_target(policy: &Policy, block: Ipv4Address) -> Vec<Rule> {
     const TCP: u8 = 6;
+    // `MARK_LINKED` says that the caller is a service which may call the target.
     let mut rules = vec![rule().mark_connection(MARK_LINKED)];
 
     // Some ports must go through Disco's TCP proxy, for example to wake a service that sleeps while
@@ -274,15 +280,19 @@ fn rules_for_static_target(policy: &Policy, block: Ipv4Address) -> Vec<Rule> {
 fn forwarding(node_address: Ipv4Address) -> Vec<Message> {
     let forward = vec![
         rule().connection_is(ESTABLISHED).accept(),
-        // If load balancing has chosen a remote task that has just exited, hide the refusal from
-        // the caller. The caller then retries, and reaches another task.
+        // Load balancing may choose a task on another node that has just exited. That node answers
+        // with the ICMP error "port unreachable". Drop the error, so that the caller sends its
+        // first packet again, which can then reach another task.
         port_unreachable_from_node(node_address).connection_was_redirected(true).drop(),
         rule().connection_is(RELATED).accept(),
         rule().connection_is(INVALID).drop(),
-        // `UPLINK` is the interface to the machine.
+        // The packet leaves through `UPLINK`, towards the machine and the outside.
         to(rule(), UPLINK).go_to("outward"),
-        // A connection from the machine that NAT has redirected came through a forwarded port.
+        // The packet has come in through `UPLINK`, and NAT has redirected it. So it is for a
+        // forwarded port.
         from(UPLINK).connection_was_redirected(true).go_to("allowed"),
+        // The NAT rules have allowed the caller: a service that may call the target
+        // (`MARK_LINKED`), or an outside client.
         rule().connection_is_marked(MARK_LINKED | MARK_EXTERNAL_CLIENT).go_to("allowed"),
         // A local container has made a connection that is not allowed.
         from(TASKS).go_to("refuse"),
@@ -376,18 +386,22 @@ fn input_rules() -> Vec<Rule> {
 }
 
 /// Builds the filter rules for the connections that Disco's TCP proxy and HTTP ingress open from
-/// inside the switch. Each allowed connection gets a conntrack mark, by which source NAT later
-/// chooses the client address that the task sees.
+/// inside the switch.
+///
+/// Each allowed connection gets a conntrack mark, which decides the client address that a local
+/// task sees. With `MARK_INGRESS` it sees the node's address, and otherwise its gateway's address.
 fn output_rules() -> Vec<Rule> {
     // The proxy sets `SO_MARK` on its sockets, and the ingress does not.
     let from_proxy = |rule: Rule| rule.socket_mark_is(MARK_PROXY);
     let to_local_task = || to(rule(), TASKS);
     let to_remote_public_port = || rule().require_in_set(REMOTE_TASKS).require_in_set(PUBLIC_PORTS);
-    // When the proxy passes on a connection of an ingress, it sends with the TTL `INGRESS_HOPS`.
+    // The proxy sometimes passes on a connection that comes from an ingress. It signals that by
+    // sending with the highest possible TTL, `INGRESS_HOPS`, which no forwarded packet can have.
     let proxied_for_ingress = from_proxy(to_local_task()).ttl().is(&[INGRESS_HOPS]);
     vec![
         accept_established(),
-        // The proxy may reach any port of a local task.
+        // The next two rules let the proxy reach any port of a local task. The first one also
+        // records that the connection comes from an ingress.
         proxied_for_ingress.mark_connection(MARK_PROXY | MARK_INGRESS).accept(),
         from_proxy(to_local_task()).mark_connection(MARK_PROXY).accept(),
         // The ingress may reach only public ports of a local task.

@@ -12,12 +12,13 @@ const LISTEN_BACKLOG: i32 = 4096;
 /// Room for some thousand questions that come at once.
 const DNS_RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 
-/// Opens the descriptors that `discod links` serves in the switch: the name server's UDP and TCP
-/// sockets, the proxy's listener, and the file with the number of tracked connections.
+/// Opens four descriptors for `discod links`: the name server's UDP and TCP sockets, the proxy's
+/// listener, and the file from which it reads the number of conntrack entries.
 ///
-/// This runs in the runner, the privileged process that starts containers. It keeps the sockets
-/// open, so that clients wait while `discod links` restarts. If the runner itself restarts, it
-/// opens new sockets, and `discod links` keeps using the old ones until it has received these.
+/// The caller is the runner, the privileged process that starts containers. The runner keeps the
+/// sockets open too. So while `discod links` restarts, new clients are queued instead of refused.
+/// If the runner restarts, it opens new sockets beside the old ones, which `discod links` still
+/// uses.
 pub(super) fn open_listeners() -> io::Result<Vec<OwnedFd>> {
     // Closing the old listeners would reset the connections that are queued there. From Linux 5.14
     // on, this setting makes the kernel move them to the new listeners.
@@ -35,7 +36,7 @@ pub(super) fn open_listeners() -> io::Result<Vec<OwnedFd>> {
             .and_then(|socket| Ok(net::listen(&socket, LISTEN_BACKLOG).map(|()| socket)?))
     };
     let dns_socket = bound(SocketType::DGRAM, DNS_PORT)?;
-    // Root of a user namespace may not do this, and gets the usual size.
+    // Enlarge the receive buffer. On a rootless node this call fails, and the default size stays.
     let _ = sockopt::set_socket_recv_buffer_size_force(&dns_socket, DNS_RECEIVE_BUFFER_BYTES);
     Ok(vec![
         dns_socket,

@@ -2,11 +2,8 @@
 //! owns a block of IP addresses, so a masked address identifies it.
 //!
 //! nftables rules in the switch, the namespace that routes between the node's containers, count the
-//! answers to SYN packets: a SYN-ACK or a reset. Their table is never replaced, so the counts
-//! survive restarts of Disco. Disco's userspace TCP proxy counts its own connections separately.
-//!
-//! `from(X)` and `to(rule, X)` match a packet's incoming and outgoing interface: `TASKS` leads to
-//! local containers, `NODES` to other nodes, and `UPLINK` to the machine.
+//! answers to SYN packets: a SYN-ACK or a reset. The counts stay in the kernel, and survive
+//! restarts of Disco. Disco's userspace TCP proxy counts its own connections separately.
 
 use super::{
     NODES, TASKS, UPLINK, connections,
@@ -54,13 +51,15 @@ pub(super) fn install_counters() -> io::Result<()> {
         [OPENED, REFUSED, FAILING].map(|set| set.make_counting(ELEMENTS_MAX, COUNTER_LIFETIME)),
     );
 
-    // Do not count answers from outside the cluster, or from the name server and the proxy, which
-    // both have the address `NAME_SERVER`.
+    // Do not count answers that come in from outside the cluster (`from(UPLINK)`), or from the name
+    // server and the proxy, which both have the address `NAME_SERVER`.
     let mut answers =
         vec![from(UPLINK).accept(), rule().source().is(&NAME_SERVER.octets()).accept()];
 
     // A counter's key is the pair of services. In an answer, the caller is the destination and the
     // called service is the source. The mask 0 maps all outside clients to the one key 0.0.0.0.
+    // `from` and `to` match the incoming and outgoing interface: `TASKS` leads to local containers,
+    // `NODES` to other nodes, and `UPLINK` to the machine.
     let [calling_service, called_service] = PAIR;
     let answer_to_container = (to(rule(), TASKS), calling_service);
     let answer_to_outside_client = (to(from(NODES), UPLINK), Destination(0));
@@ -132,7 +131,8 @@ const OUTSIDE_CLIENTS: u32 = 0;
 /// caller and the target.
 fn read_counters() -> io::Result<BTreeMap<[u32; 2], ConnectionCounts>> {
     let mut rows: BTreeMap<[u32; 2], ConnectionCounts> = BTreeMap::new();
-    // The kernel reports only when an element expires, so derive its age from that.
+    // The kernel does not tell us the age of a set element, only the time that it has left. So
+    // subtract that time from the element's full lifetime.
     let age_ms =
         |lifetime: Duration, remaining| lifetime.saturating_sub(remaining).as_millis() as u64;
     for element in OPENED.read_elements()? {
@@ -152,6 +152,7 @@ fn read_counters() -> io::Result<BTreeMap<[u32; 2], ConnectionCounts>> {
     refused_ports.sort_unstable_by_key(|element| element.expires_in);
     for element in refused_ports {
         let [caller, target, padded_port] = element.key;
+        // nftables pads each part of a key to 32 bits. The port is in the upper 16 bits.
         let port = (padded_port >> 16) as u16;
         rows.entry([caller, target]).or_default().last_refusal =
             Some((port, age_ms(PORT_LIFETIME, element.expires_in)));
@@ -180,8 +181,8 @@ fn counted_pair(policy: &Policy, connection: &connections::Connection) -> Option
     // An outside client enters the cluster here in two ways. This node's HTTP ingress may connect
     // for the client, from the node's address.
     let is_from_local_ingress = addresses.caller == policy.node_address;
-    // Or the client uses a public port of this node, which forwards it to another node. No other
-    // connection passes through this node with neither its caller nor its target here.
+    // Or the client uses a public port of this node, and is forwarded to a task on another node. It
+    // is enough to test the target here, because local callers were handled above.
     let is_passing_through = policy.remote_tasks.contains(&addresses.target);
     (is_from_local_ingress || is_passing_through).then_some([OUTSIDE_CLIENTS, target_block])
 }

@@ -67,10 +67,11 @@ pub(in crate::container) fn attach(
     Ok(())
 }
 
-/// Sets up a mount at `path` for which nothing was opened on the node. That is either Docker's
-/// socket, if Disco's daemon serves that API instead, or a `VOLUME` of the image.
+/// Sets up a mount at `path` that needs no file or folder of the node. There are two cases:
+/// - The container mounts Docker's socket, but gets Disco's own version of that API instead.
+/// - The image declares a `VOLUME`, and the folder stays in the container's own file system.
 fn attach_without_source(source: &MountOrigin, path: &str) -> Result<(), RunnerError> {
-    // Docker's socket is the only bind mount whose source is ever left unopened.
+    // `Node` is a bind mount. The only bind mount that gets here is that of Docker's socket.
     let is_docker_socket = matches!(source, MountOrigin::Node(_));
     if is_docker_socket {
         // Use a symbolic link into the mounted socket folder. The daemon makes a new socket
@@ -79,7 +80,7 @@ fn attach_without_source(source: &MountOrigin, path: &str) -> Result<(), RunnerE
         if let Some(parent) = Path::new(path).parent() {
             fs::create_dir_all(parent).map_err(cannot(format!("make {path}")))?;
         }
-        // `INSIDE` is where the container mounts the folder with all of the daemon's sockets.
+        // The constant `key_socket::INSIDE` is that folder's path inside the container.
         let socket = Path::new(key_socket::INSIDE).join(docker_api::NAME);
         return symlink(socket, path).map_err(cannot(format!("make {path}")));
     }
@@ -131,8 +132,8 @@ pub(crate) fn create_mount_point(path: &Path, is_folder: bool) -> Result<(), Run
     }
 
     let parent = path.parent().unwrap_or(Path::new("/"));
-    // On a rootless node, `make_for_user` keeps new entries in a folder of the node's user owned by
-    // that user.
+    // On a rootless node, the mount point may lie in a folder that belongs to the user who runs
+    // Disco. `make_for_user` runs the closure, and makes sure that this user owns the new entries.
     let made = keep_id::make_for_user(path, || {
         fs::create_dir_all(parent)?;
         if is_folder { fs::create_dir(path) } else { fs::write(path, "") }

@@ -35,7 +35,8 @@ pub(crate) fn protected_folders(folder: &Path, logs: &Path, socket: &Path) -> Ve
 }
 
 /// Opens the node's `path` as the source of a bind mount, and stores the result in `open`.
-/// `has_docker_api` says whether Disco serves its own version of Docker's API for this container.
+/// `has_docker_api` says whether Disco's own version of Docker's API is available to this
+/// container.
 pub(super) fn open_bind_mount(
     root: &RootPlan,
     path: &str,
@@ -44,9 +45,10 @@ pub(super) fn open_bind_mount(
 ) -> Result<(), RunnerError> {
     let options = &root.options;
     let target = &open.mount.path;
-    // `is_socket` means Docker's or Podman's API socket. Disco substitutes its own if the service
-    // explicitly asks for that (`options.docker_api`), or if the node has no such socket. There is
-    // nothing to open then: `attach` creates a link to Disco's socket.
+    // `is_socket` tests whether `path` is Docker's or Podman's API socket. The container gets
+    // Disco's socket instead if the service asks for that (`options.docker_api`), or if the node
+    // has no such socket. There is nothing to open then, because a later step creates a symbolic
+    // link.
     if is_socket(path)
         && has_docker_api
         && (options.docker_api.is_some() || !Path::new(path).exists())
@@ -68,8 +70,9 @@ pub(super) fn open_bind_mount(
     let (detached_mount, hidden) = open_bind_source(Path::new(path), &root.host_paths.protected)?;
     open.detached_mount = Some(detached_mount);
     open.hidden = hidden;
-    // With the option `Copy`, an empty folder gets the image's files, through a second mount. It
-    // also always gets the owner of the image's folder.
+    // With the option `Copy`, a later step copies the image's files into the folder if it is empty,
+    // and gives the folder the owner that it has in the image. That step attaches the folder at a
+    // temporary path, so it needs a mount of its own.
     if options.binds_with(target, BindOption::Copy) {
         let (second_mount, _) = open_bind_source(Path::new(path), &root.host_paths.protected)?;
         open.to_fill =

@@ -101,9 +101,9 @@ fn first_mount_by_source(mounts: &[PlannedMount]) -> BTreeMap<&MountOrigin, &Pla
 fn should_mount(root: &RootPlan, mount: &PlannedMount, has_socket_folder: bool) -> bool {
     let options = &root.options;
     match &mount.source {
-        // This folder has the daemon's Unix sockets for the task: for the key-value store, and for
-        // an imitation of Docker's API. Only the store (`keys`) is required. A task that needs it
-        // keeps the mount even if the folder is missing, so that its start fails.
+        // This folder has the Unix sockets through which the task talks to Disco's daemon. If the
+        // folder is missing, the container normally starts without it. But a task that uses the
+        // key-value store (`keys`) needs it. Return `true` then, so that the start fails.
         MountOrigin::DaemonSockets(_) => has_socket_folder || options.keys.is_some(),
         // A container that joins another task's network also mounts some of that task's files, such
         // as /etc/hosts. The other task may have replaced the file with a symbolic link.
@@ -210,10 +210,13 @@ fn open_volume(
 ) -> Result<(OwnedFd, Volume), RunnerError> {
     let volumes_folder = &root.host_paths.volumes;
     let (folder, new_volume) = folders::open(volumes_folder, project, name)?;
+    // `new_volume` is set if the volume is yet to get its initial content. `unfilled` then
+    // describes that content for the later step that copies it.
     let mut unfilled = None;
     if let Some(new_volume) = new_volume {
-        // A mount of only a subfolder (`subpath`) cannot work, because a new volume has none. Leave
-        // the volume unfilled: another service may mount all of it, and fill it from its own image.
+        // A new volume has no subfolders, so a mount of a subfolder (`subpath`) fails. Do not fill
+        // the volume from this image first: another service may mount the whole volume, and should
+        // fill it from its own image.
         if let Some(subpath) = &mount.subpath {
             return Err(no_subpath(mount, subpath));
         }
@@ -253,15 +256,18 @@ fn initial_content(
         VolumeContent::Nothing | VolumeContent::UploadedFiles { .. } => {
             return Ok(InitialContent::Nothing);
         }
-        // Earlier releases copy an upload, which is packed as `layer`, only into a new volume.
+        // This mount was deployed by an earlier release, which copied uploaded files only once,
+        // into a new volume. `layer` names the stored upload.
         VolumeContent::Once(layer) => {
             return Ok(InitialContent::Packed(clone_mount(&open_layer_content(root, layer)?)?));
         }
-        // A new volume gets the image's files in both cases.
+        // These two differ only for an existing, empty volume, which `Image` fills again. A new
+        // volume gets the image's files with either.
         VolumeContent::Image | VolumeContent::ImageOnce => {}
     }
 
-    // Prefer the folder that the replaced container had at this path to the image's.
+    // If the replaced container had a folder at this path, use that instead of the image's folder.
+    // `previous.paths` lists the mount paths for which this is wanted.
     let (Some(files), Some(previous)) = (previous_files, &root.previous_container) else {
         return Ok(InitialContent::Image);
     };

@@ -41,17 +41,21 @@ pub(super) fn open_part<'a>(
     root: &RootPlan,
     mount: &'a PlannedMount,
 ) -> Result<Option<OpenPart<'a>>, RunnerError> {
+    // `part` says where the files are in the volume, and `written` is their path as the user has
+    // declared it, such as `./config`.
     let VolumeContent::UploadedFiles { part, written, layer: new_layer, service } = &mount.content
     else {
         return Ok(None);
     };
 
-    // Find the previous upload, for a volume that has no record of it yet.
+    // Find the layer of the previous upload. Normally the volume has a list of the files that were
+    // copied into it, so no layer is needed. The following two cases have no such list yet.
     let (private_copy, previous_layer) = match previous_private_copy(root, &mount.path) {
         // The file is moving into a volume. Until now, the container had its own copy of it, whose
         // edits must move too.
         Some((copy, original_layer)) => (Some(copy), Some(original_layer)),
-        // `first_layer` is the upload with which an older release has filled the volume, if any.
+        // Older releases filled a volume once, and kept no list. `first_layer` is the upload that
+        // they used, if any.
         None => (None, part.first_layer.map(|layer| layer.hex())),
     };
 
@@ -106,9 +110,9 @@ pub(super) fn open_layer_content(root: &RootPlan, layer: &str) -> Result<OwnedFd
     })
 }
 
-/// Handles the uploads that are mounted without a volume. Such a mount starts out with the shared
-/// layer as its source. If the container needs its own copy of the files, this makes one in the
-/// folder `copies`, and uses it as the source instead. `user` is the program's user.
+/// Chooses the source for each upload that is mounted without a volume. Normally that is the shared
+/// layer. But the container needs its own copy if the mount is a writable file, or if the program's
+/// `user` cannot read the shared files. Such a copy is made in the folder `copies`.
 pub(super) fn open_uploads_without_volume(
     mounts: &mut [OpenedMount<'_>],
     copies: &OwnedFd,
@@ -121,11 +125,12 @@ pub(super) fn open_uploads_without_volume(
         }
         let Some(layer) = open.detached_mount.take() else { continue };
         let path = &open.mount.path;
-        // Attach the layer at a temporary path, to be able to read it.
+        // `layer` is a detached mount, which has no path. Attach it at a temporary path to read it.
         let uploaded =
             AttachedMount::new(&layer).map_err(cannot(format!("open the files for {path}")))?;
         let source = open_original_or_copy(&uploaded, open.mount, &copies, user)
             .map_err(cannot(format!("copy the files for {path}")))?;
+        // Put back a detached mount of the chosen source. The container gets that one.
         open.detached_mount = Some(clone_mount(&source.into())?);
     }
     Ok(())
@@ -187,8 +192,9 @@ fn lacks_access(user: &ProcessUser, mount: &PlannedMount, files: &Path) -> bool 
 
 /// Returns the path in `copies` for the container's own copy of the uploaded files of `mount`.
 ///
-/// A restart can bring a new upload for a read-only mount. So the name of a read-only copy includes
-/// the upload's layer, and this function deletes the mount's copies of other layers.
+/// A writable copy may hold the container's edits, so it keeps one name and is reused. A read-only
+/// copy must follow the upload, which a restart can replace. So its name includes the id of the
+/// upload's layer, and this function deletes the copies of the mount's earlier uploads.
 fn copy_path(mount: &PlannedMount, copies: &Path) -> io::Result<PathBuf> {
     let name = copy_name(&mount.path);
     let layer = match &mount.source {

@@ -160,8 +160,9 @@ impl UploadDelivery<'_> {
     pub(crate) fn rebuild_last_listing(&self, last: &mut FileListing) -> io::Result<()> {
         const DIGEST_BYTES: usize = 8;
         for (name, entry) in self.new.entries() {
-            // `holder` is normally the entry's parent folder, relative to the destination
-            // `self.to`. The upload's top folder has no digest.
+            // `holder` is the path that has the entry's digest, relative to the destination
+            // `self.to`. That is the entry's parent folder, or the file itself if the whole upload
+            // is a single file. The upload's top folder has no digest.
             let Some(holder) = digest_holder(name, entry) else { continue };
             let mut digests = [0; 4096];
             let length =
@@ -175,7 +176,8 @@ impl UploadDelivery<'_> {
                 // The user has not changed the entry.
                 Some(entry.content.clone())
             } else {
-                // The volume still has the delivered version, unless the service has changed it.
+                // The user has changed or added the entry since the last delivery. Use the volume's
+                // version instead, if its digest shows that it is the delivered one.
                 self.content_in_volume(path_of(name))?.filter(was_delivered)
             };
             if let Some(content) = delivered_content {
@@ -367,8 +369,8 @@ impl UploadDelivery<'_> {
     fn store_digests(&self) {
         let mut digests_by_path: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
         for (name, entry) in self.new.entries() {
-            // An entry's digest is stored on its parent folder. A single uploaded file holds its
-            // own.
+            // An entry's digest is stored on its parent folder. If the whole upload is a single
+            // file, the digest is stored on that file.
             if let Some(holder) = digest_holder(name, entry) {
                 digests_by_path
                     .entry(holder)
@@ -377,9 +379,9 @@ impl UploadDelivery<'_> {
             }
         }
         for (path, digests) in digests_by_path {
-            // If writing fails, remove the outdated digests, which could make an edited file look
-            // as delivered. Missing digests are safe: after a restore, the user must then confirm
-            // more overwrites.
+            // If writing fails, remove the old digests. Otherwise a file that matches one of them
+            // could later pass as unedited, and be overwritten. Missing digests are safe: after a
+            // restore, the user must then confirm more overwrites.
             let path = join(self.to, path);
             if lsetxattr(&path, DIGESTS_XATTR, &digests, XattrFlags::empty()).is_err() {
                 let _ = lremovexattr(&path, DIGESTS_XATTR);
@@ -388,8 +390,8 @@ impl UploadDelivery<'_> {
     }
 
     /// Copies the entry `name` of the upload into the volume, replacing what is there. For a
-    /// folder, only the folder itself is created. `owners` translates one uploaded owner into
-    /// another for the volume.
+    /// folder, only the folder itself is created. If `owners` is `(a, b)`, an entry that was
+    /// uploaded with the owner `a` gets the owner `b`.
     fn copy_entry(&self, name: &Path, owners: Option<OwnerChange>) -> io::Result<()> {
         let metadata = fs::symlink_metadata(join(self.from, name))?;
         // The service may have deleted the folders above the entry.
@@ -401,9 +403,9 @@ impl UploadDelivery<'_> {
             return self.replace_file(name, &metadata, owners);
         }
 
-        // An existing folder gets the upload's permissions, unless the service has created it. So
-        // it must come from the previous upload, or be a mount point that the node has created,
-        // which belongs to root and has mode 755.
+        // If the folder exists already, decide whether it gets the upload's permissions. It does if
+        // it came from the previous upload, or if the node has created it as a mount point (owner
+        // root, mode 755). Any other folder was created by the service, and stays as it is.
         let is_made_by_node = fs::symlink_metadata(join(self.to, name))
             .is_ok_and(|existing| existing.uid() == 0 && existing.mode() & 0o7777 == 0o755);
         let is_in_previous_upload = self.last.content(&listing_key(name)).is_some();
@@ -415,8 +417,8 @@ impl UploadDelivery<'_> {
     }
 
     /// Makes sure that the volume has a folder at `name`, deleting any file or link there. A new
-    /// folder gets the attributes of the uploaded folder. `owners` translates one uploaded owner
-    /// into another for the volume.
+    /// folder gets the attributes of the uploaded folder. If `owners` is `(a, b)`, a folder that
+    /// was uploaded with the owner `a` gets the owner `b`.
     fn ensure_folder(
         &self,
         name: &Path,
@@ -438,7 +440,8 @@ impl UploadDelivery<'_> {
     }
 
     /// Copies the uploaded file or link `name`, which has this `metadata`, over whatever the volume
-    /// has at that path. `owners` says whose files get which new owner.
+    /// has at that path. If `owners` is `(a, b)`, a file that was uploaded with the owner `a` gets
+    /// the owner `b`.
     fn replace_file(
         &self,
         name: &Path,
@@ -452,8 +455,9 @@ impl UploadDelivery<'_> {
         copy::copy_file_or_link(&join(self.from, name), &unfinished, metadata)?;
         change_owner(&unfinished, metadata, owners)?;
 
-        // If the user has changed only the content, the file keeps the owner and mode that the
-        // service has given it.
+        // Look the file up in the lists of the previous and the new upload. If its permissions are
+        // the same in both, the user has changed only the content. The file then keeps the owner
+        // and mode that it has in the volume, which the service may have set.
         let last_entry = self.last.0.get(&listing_key(name));
         let has_same_permissions = last_entry
             .is_some_and(|last| last.permissions == self.new.0[&listing_key(name)].permissions);

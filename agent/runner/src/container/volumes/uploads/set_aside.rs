@@ -103,6 +103,8 @@ impl UploadDelivery<'_> {
     pub(super) fn save_entries(&self, names: &[PathBuf], backup_folder: &Path) -> io::Result<()> {
         let mut folders = BTreeSet::new();
         for name in names {
+            // This is usually `name` itself. But if `name` is `a/b`, and the volume has a file or a
+            // symbolic link at `a`, then the delivery replaces `a`, so `a` is saved.
             let entry = self.entry_to_save(name);
             let (original, backup) = (join(self.to, entry), join(backup_folder, entry));
             let Ok(metadata) = fs::symlink_metadata(&original) else { continue };
