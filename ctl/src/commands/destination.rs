@@ -24,11 +24,11 @@ use disco_compose::{
 };
 use std::{io::IsTerminal as _, path::PathBuf};
 
-/// Rejects `--local` for the commands where it makes no sense.
+/// Rejects `--local` for the commands where it makes no sense. As a side effect, makes this
+/// process's later hints suggest `disco --local …` during a local run.
 ///
-/// With `--local`, a folder that was set up for servers runs its services on this machine instead
-/// (a *local run*). Later hints then add `--local` to the commands that they suggest, which would
-/// otherwise act on the servers.
+/// A *local run* is when a folder that was set up for servers runs its services on this machine
+/// instead. A suggested command without `--local` would act on the servers.
 ///
 /// # Errors
 /// `--local` is combined with `--socket`, or with a command that sets up or restores a cluster.
@@ -66,12 +66,14 @@ pub enum LocalRunStep {
 }
 
 impl LocalRunStep {
-    /// Decides whether `command` ends or resumes a local run.
+    /// Decides whether `command` ends or resumes a *local run*. That is when a folder that was set
+    /// up for servers runs its services on this machine instead, with `--local`.
     ///
     /// During a local run, services write into the project folder. Disco tracks those writes while
     /// the run lasts, so that it does not later upload them to a server as if they were the user's
     /// edits.
     pub fn of(global: &GlobalFlags, command: &Command) -> LocalRunStep {
+        // "Everyday" commands are those that mirror Docker Compose.
         use EverydayCommand::{Down, Restart, Scale, Start, Stop};
         let stops_all_services = match command {
             Command::Destroy { .. } => true,
@@ -80,8 +82,8 @@ impl LocalRunStep {
             Command::Everyday(Stop { services, wait, .. }) => services.is_empty() && *wait,
             _ => false,
         };
-        // If flags select other Compose files or another name, the folder may have further local
-        // runs, which go on.
+        // With `-f` or `-p`, the command stops only the selected services. Others may still write
+        // into the folder, so the tracking must go on.
         let has_compose_flags = global.compose.has_file_or_name_flags();
         let ends = stops_all_services && !has_compose_flags;
         let resumes = match command {
@@ -132,16 +134,17 @@ fn context_with_cluster(global: &GlobalFlags) -> Option<Context> {
     Context::new(global).ok().filter(|it| it.has_own_cluster() && !it.is_local_run)
 }
 
-/// Fails if the user has selected a named project for `disco destroy`. That command destroys the
-/// whole cluster, whereas the user probably wants to remove only that project.
+/// Refuses a command like `disco --project blog destroy`. The user probably wants to remove only
+/// the project `blog`, but `destroy` would destroy the whole cluster.
 fn check_destroy_names_no_project(global: &GlobalFlags) -> Result<(), Failure> {
     let Some(context) = context_with_cluster(global) else { return Ok(()) };
-    // A project can be selected with `--project`, or implicitly by Compose's options.
+    // `project` comes from `--project`, and `call.project` from Compose's options.
     let selects_project = context.project.is_some() || context.call.project.is_some();
     if !selects_project {
         return Ok(());
     }
     let Ok(project) = modules::project(&context) else { return Ok(()) };
+    // The default project is the unnamed one with which the cluster was created.
     let is_default_project = project.is_first();
     if is_default_project {
         return Ok(());
@@ -182,14 +185,14 @@ fn check_project_name_variable(global: &GlobalFlags, command: &Command) -> Resul
 /// Prints the name of the cluster before a command that may change it, if that cluster is not on
 /// this machine, so that the user notices a wrong target.
 pub fn announce(global: &GlobalFlags, command: &Command, out: Out) {
-    // Stay silent in the task that deploys a commit, which runs inside its cluster, and for `pull
-    // -q`, because cron mails any output.
+    // Stay silent for `pull -q`, because cron mails any output. Also stay silent if the cluster
+    // itself runs this command to deploy a git commit (`is_commit`).
     let is_quiet = matches!(command, Command::Pull { is_quiet: true, .. });
     let is_deploy_task = is_commit();
     if !may_change(command) || is_deploy_task || is_quiet {
         return;
     }
-    // The command itself reports a wrong folder.
+    // Ignore an invalid folder here. The command will fail with that error later.
     let Ok(context) = Context::new(global) else { return };
     let Some(cluster) = context.remote_cluster() else { return };
     let mut message = format!("on cluster {}", cluster.name);
@@ -231,9 +234,11 @@ fn may_change(command: &Command) -> bool {
 | Volume(VolumeCommand::Copies { .. } | VolumeCommand::Password { saved: false, .. }) => {
             false
         }
+        // Without a request such as `--unpin`, `disco deploy` only shows the state.
         Deploy { request, .. } => request.is_some(),
         // A drill is an isolated trial restore.
 Restore(args) => !args.drill,
+        // A destination like `web:/srv` is in the cluster.
         Copy { to, .. } => to.contains(':'),
         // `exec` counts only on a terminal. In a script, an announcement would mix with the
         // program's standard error.

@@ -36,6 +36,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     // Find the project, and complete the flags from the environment.
     projects::everyday::search::find_project(&mut global, &mut command, out)?;
     let is_status = matches!(command, Command::Status { watch: false, .. });
+    // Use brief output for `status`, and for the Compose-like ("everyday") commands such as `up`.
     if !global.json && !global.verbose && (is_everyday(&command) || is_status) {
         compact::turn_on();
     }
@@ -47,10 +48,14 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     destination::check_environment(&global, &command)?;
     destination::announce(&global, &command, out);
 
+    // In a folder that was never started, commands like `down` and `ps` have nothing to do.
     if let Some(early_exit) = projects::everyday::before_first_up(&global, out, &command)? {
         return Ok(early_exit);
     }
 
+    // With `--local`, services may write into the project folder. Disco tracks those writes, so as
+    // not to upload them later as the user's edits. `before` resumes that tracking if the command
+    // starts services, and `after` ends it if the command has stopped them all.
     let local_run = destination::LocalRunStep::of(&global, &command);
     local_run.before()?;
     let exit = dispatch(&global, out, spawner, command).await?;

@@ -273,11 +273,12 @@ impl ClusterSession {
     }
 }
 
-/// Guesses which Compose service the user means when the Compose files are not available.
+/// Guesses the full name of a Compose service when the Compose files are not available. It assumes
+/// that the project has only one Compose stack, and derives that stack's name from the `services`.
 ///
-/// The cluster calls such a service `PROJECT/STACK-SERVICE`, where the stack is the Compose
-/// project's name. So if `requested` is `shop/web`, this returns `shop/shop-web`. Returns `None` if
-/// a service has exactly the requested name, or if there is no such service in the stack.
+/// The cluster calls such a service `PROJECT/STACK-SERVICE`. For the project `prod` with the stack
+/// `shop`, the name `prod/web` becomes `prod/shop-web`. Returns `None` if a service has exactly the
+/// requested name, or if the stack has no such service.
 fn in_only_stack(services: &[v1::Service], requested: &str) -> Option<String> {
     if services.iter().any(|service| service.name == requested) {
         return None;

@@ -13,8 +13,7 @@ use proto::v1::{self, write_request::Op};
 /// Checks that the volumes and folders named with `--abandon` (`abandoned`) match the data that
 /// would be lost with `node`.
 ///
-/// `removal` holds the writes that remove the node, which have passed a dry run. Repeating that dry
-/// run without one `--abandon` shows whether the flag is needed.
+/// `removal` is the list of writes that would remove the node. It is used only for dry runs.
 ///
 /// # Errors
 /// The node has files that `abandoned` does not name, or `abandoned` names files that are not
@@ -34,10 +33,11 @@ pub(super) async fn check(
     if !node.is_alive() {
         return Ok(());
     }
+    // Fail if services use data here that the user has not listed with `--abandon`.
     check_used_data_is_named(client, status, node, abandoned).await?;
 
-    // If other nodes have a copy of a bind-mounted folder, its services will continue on that copy.
-    // Check that it lacks none of this node's files.
+    // The services of a bind-mounted folder may continue on another node's copy of that folder.
+    // Unless the folder is abandoned, check that the copy lacks none of this node's files.
     let folders_to_keep = Folders::on(status, node).except(abandoned);
     folders_to_keep.check(client).await
 }
@@ -70,7 +70,8 @@ async fn check_exists_on_node(
     Ok(())
 }
 
-/// Fails if services use data on `node` that the `--abandon` flags (`abandoned`) do not name.
+/// Fails if removing `node` would lose data that services use, and the user has not listed that
+/// data with `--abandon` (`abandoned`).
 async fn check_used_data_is_named(
     client: &mut Client,
     status: &v1::Status,
@@ -78,6 +79,7 @@ async fn check_used_data_is_named(
     abandoned: &[String],
 ) -> Result<(), Failure> {
     let mut loses_bind_mount = false;
+    // The volumes and folders that are in use, but are not listed with `--abandon`.
     let mut unnamed = Vec::new();
     for volume in used_volumes(status, node).filter(|item| !abandoned.contains(&item.name)) {
         let is_bind_mount = volume.name.starts_with('/');
@@ -91,8 +93,8 @@ async fn check_used_data_is_named(
         unnamed.push(volume.name.as_str());
     }
 
-    // Existing scripts remove nodes with `--yes` and no `--abandon`. That stays allowed if only
-    // named volumes are lost.
+    // If the user has given no `--abandon` at all and no bind mount is lost, the command's ordinary
+    // confirmation is enough. Users' scripts rely on that when they pass only `--yes`.
     let is_confirmation_enough = abandoned.is_empty() && !loses_bind_mount;
     if unnamed.is_empty() || is_confirmation_enough {
         return Ok(());

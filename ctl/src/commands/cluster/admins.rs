@@ -108,7 +108,7 @@ pub async fn issue(
     folder: String,
     name: Option<String>,
 ) -> Result<Exit, Failure> {
-    // Check that the cluster answers before creating the folder.
+    // Check that the cluster answers before creating the folder. `true` accepts a stale status.
     session.client.status(true).await.context(identity::CANNOT_ISSUE)?;
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make the folder {folder}"))?;
     let target =
@@ -126,8 +126,8 @@ pub async fn issue(
     // Seeds are fallback addresses, for when no known manager answers.
     target.write_seeds(status.seeds.as_slice())?;
     target.write_identity(&identity)?;
-    // Over a node's local socket, this command has no addresses of its own, so use those that the
-    // node has reported.
+    // Give the new folder the managers' addresses that this command uses (`known_addresses`). With
+    // `--socket` it uses none, so take the `addresses` that came with the certificate.
     target.write_addresses(if session.context.socket.is_some() {
         &addresses
     } else {

@@ -145,6 +145,8 @@ async fn set_passphrase(
 ) -> Result<(Key, v1::WriteReply), Failure> {
     let what = "cannot set the passphrase";
     let status = client.status(false).await.context(what)?;
+    // The cluster uploads its own backup to external storage. In any of these states, that storage
+    // may hold backups that were encrypted with the old key.
     let has_uploads = [UploadState::Stored, UploadState::Pending, UploadState::Failed]
         .into_iter()
         .any(|state| status.cluster_backup == state.as_str());
@@ -158,8 +160,8 @@ async fn set_passphrase(
         Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
     let reply = client.change(&ProjectName::FIRST, change).await.context(what)?;
 
-    // Warn that the stored daily backups are not encrypted again. A cluster keeps daily backups
-    // only once it is fully upgraded to a release with that feature.
+    // Tell the user that existing daily backups keep their old passphrase. `kinds_allowed` is the
+    // cluster's feature level, and a cluster below `DAILY_BACKUPS` has no such backups.
     let keeps_daily_backups = status.kinds_allowed >= kinds::DAILY_BACKUPS;
     if has_uploads && keeps_daily_backups {
         out.say(

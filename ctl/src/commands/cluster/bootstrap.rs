@@ -38,9 +38,10 @@ pub async fn run(
     // `site_of` looks up a provider's implementation by its name.
     let mut project = Project::open(context, out, spawner, site_of)?;
     project.consent = consent;
-    // The cluster counts as new if this folder has never sent it a cluster.js.
+    // `pushed` returns the digest of the cluster.js that this folder has last deployed. Without
+    // one, the cluster counts as new.
     let is_new = project.context.pushed()?.is_none();
-    // Run client.js, and then (`true`) apply cluster.js.
+    // Run client.js to create the machines. The argument `true` also deploys cluster.js.
     let mut project = run_scripts(project, true).await?;
     if is_new && let Some(client) = project.client()? {
         super::backup_file::offer_passphrase(client, out).await;

@@ -26,6 +26,8 @@ pub async fn run(
     yes: bool,
 ) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
+    // The folder has no cluster of its own if it lacks `.disco/`, or if it only runs a project on
+    // this machine's shared node (`context.node`).
     if !context.disco().exists() || context.node.is_some() {
         out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));
         return Ok(Exit::Done);
@@ -33,8 +35,10 @@ pub async fn run(
 
     let unit = crate::commands::projects::everyday::autostart::unit_of(&context);
     let mut project = Project::open(context.clone(), out, spawner, site_of)?;
+    // `settled` is `None` if no cluster was ever created in this folder.
     let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
 
+    // Messages about what will survive, such as nodes that were installed from another folder.
     let mut leftovers = Vec::new();
     if let Some(name) = &name {
         leftovers = confirm(&mut project, &context, out, name, yes).await?;
@@ -44,6 +48,7 @@ pub async fn run(
     let ops = Ops::new(project, yes);
     if name.is_some() {
         let mut project = ops.project().await;
+        // Fail if the provider does not list the machines, as with another account's credentials.
         project.backend()?.check_is_visible(&mut project).await?;
         drop(project);
         run_hook(&context, &ops).await?;
@@ -135,6 +140,7 @@ fn nodes_left_running(
     let mut messages = Vec::new();
     let may_run = |node: &&v1::Node| !(node.is(NodeState::Left) || node.is(NodeState::Lost));
     for node in status.into_iter().flat_map(|status| &status.nodes).filter(may_run) {
+        // `ends` returns whether `disco destroy` would shut this node down.
         if !provider.ends(&project.context, node)? {
             messages.push(format!(
                 "node {} at {} keeps running: it was not installed from this folder",

@@ -106,8 +106,9 @@ impl Diagnosis {
         has_cluster: bool,
         cluster_answers: bool,
     ) {
-        // The user's setup script, client.js, chooses the provider. A dry run of it yields the
-        // provider's `options`, and the steps that the script would take (`intent`).
+        // The user's setup script, client.js, chooses the provider. `rehearse` makes a dry run of
+        // that script. It returns the provider's `options`, and the steps that the script would
+        // take (`intent`).
         let Some(Ok((options, intent))) =
             with_timeout(REHEARSAL_MAX, rehearse(context, None)).await
         else {
@@ -128,9 +129,8 @@ impl Diagnosis {
             Err(failure) => return self.findings.push(Finding::stop("client_js", failure)),
         };
 
-        // For a new cluster, check that the account can create the planned machines. An existing
-        // cluster has its machines already, so pass an empty plan, which leaves the credentials to
-        // be checked.
+        // For a new cluster, check the credentials, and that the account can create the planned
+        // machines. For an existing cluster, pass an empty plan to check only the credentials.
         let examination = site
             .examine(
                 context,
@@ -416,7 +416,8 @@ fn versions(nodes: &[Node], cli_version: &str) -> Option<Finding> {
     let mut orders = Vec::new();
     for node in nodes {
         let Some(version) = node.version.as_deref() else { continue };
-        // The target, which follows the comma, may differ.
+        // A version string ends with a comma and the build's platform. Compare only the part before
+        // the comma, because nodes may run on another platform than this command.
         if version.split(',').next() == cli_version.split(',').next() {
             continue;
         }

@@ -44,13 +44,14 @@ pub async fn run(
     if !follow {
         return Ok(Exit::Done);
     }
-    // The cluster has answered once, so the watcher retries without a time limit.
+    // A `Watcher` repeats its query whenever there is news. `after_first_answer` makes it retry
+    // without a time limit, because the cluster is known to have answered.
     let mut watcher = Watcher::new(stale, events_after(last_id)).after_first_answer();
     loop {
         let answer = watcher.next(&mut session.client, session.out).await.context(CANNOT_SHOW)?;
         let event_count = print(&session, project.as_ref(), answer, &mut last_id)?;
-        // Each answer contains the events that follow the id in the request. Renew the request
-        // with a later id before the answers grow long.
+        // The watcher keeps using the same query, so each answer repeats the events of the previous
+        // one. When the answers have grown long, switch to a query that starts after `last_id`.
         if event_count >= limits::EVENTS_KEPT / 2 {
             watcher.ask(events_after(last_id));
         }
@@ -72,8 +73,8 @@ fn print(
         // The cluster has answered with something other than a list of events.
         return Err(mismatched().failure(CANNOT_SHOW));
     };
-    // One exception: the cluster's main project (`is_first`) configures which other projects are
-    // deployed from git. So it also sees the events about those deploys.
+    // Show an event if it is about `project` or about no project at all. The cluster's default
+    // project (`is_first`) also sees the git deploys of other projects, because it configures them.
     let is_relevant =
         |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {
             (Some(project), Some(event_project)) => {

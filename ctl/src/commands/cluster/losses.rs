@@ -39,8 +39,11 @@ pub(super) async fn notes(client: &mut Client, status: &v1::Status) -> Vec<Strin
     }
 }
 
-/// Asks the leader what would break if `node` failed, or for one such forecast for each node if
-/// `node` is `None`. Adds where the public domain names in each forecast point.
+/// Asks the leader for a forecast of what would break if `node` failed. If `node` is `None`, asks
+/// for one forecast per node.
+///
+/// Each returned `Loss` holds a forecast and the results of DNS lookups. Those show whether a
+/// public domain name points to the node that would fail.
 ///
 /// Returns `None` if no leader answers, the leader runs an earlier release, or the user lacks the
 /// permission.

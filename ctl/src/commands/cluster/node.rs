@@ -59,8 +59,8 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
     Ok(Exit::Done)
 }
 
-/// Runs `disco node inspect`: shows a node's state, its network interfaces, and what its loss would
-/// break. That forecast needs the leader, so `stale` omits it.
+/// Runs `disco node inspect`: shows a node's state, its network interfaces, and what would break if
+/// it failed. With `--stale`, the last part is omitted, because only the leader can answer it.
 async fn inspect(
     mut session: ClusterSession,
     name_or_id: &str,
@@ -73,12 +73,13 @@ async fn inspect(
         .with_context(|| format!("cannot show node `{name_or_id}`"))?;
     let node = find(&status.nodes, name_or_id)?;
 
-    // Ask the node for its interfaces. A node that is down or runs an earlier release reports none.
+    // Ask the node to describe its machine, unless the node is down.
     let machine = if node.is(NodeState::Lost) {
         None
     } else {
         session.client.machine(&node.id, None).await.ok()
     };
+    // An older release leaves the reply's `node` field empty, and reports no interfaces.
     let addresses =
         machine.filter(|machine| !machine.node.is_empty()).map(|machine| machine.addresses);
     let forecasts =
@@ -291,9 +292,11 @@ async fn remove(
     session.changed(&reply, format!("node {} is removed{key_advice}", node.name))
 }
 
-/// Refuses to remove a node that holds one of the two replicas of a mirrored volume. A lost node's
-/// mirror is no longer needed once the volume's own node has continued alone. `what` is the first
-/// line of the error.
+/// Refuses to remove a node that holds one of the two replicas of a mirrored volume. `what` is the
+/// first line of the error.
+///
+/// Removal is allowed in one case: the node is down, it holds only the secondary replica, and the
+/// primary node (`volume.node`) already runs without it (`MirrorState::Alone`).
 fn check_no_mirror_needs(status: &v1::Status, node: &v1::Node, what: &str) -> Result<(), Failure> {
     let is_down = !is_alive(node);
     let mirror_needs_node = |volume: &&v1::Volume| {
@@ -356,6 +359,8 @@ fn check_has_no_backup_of_lost_volume(
     node: &v1::Node,
     what: &str,
 ) -> Result<(), Failure> {
+    // The node that is being removed does not count as lost. Nor does a node to which the leader
+    // merely cannot open a connection (`cannot_be_called`), because it may still be running.
     let is_lost = |id: &str| {
         id != node.id
             && !status
@@ -396,8 +401,10 @@ fn check_has_no_backup_of_lost_volume(
     Ok(())
 }
 
-/// Refuses to remove a node that holds the last backup from before a volume lost most of its data.
-/// `what` is the first line of the error.
+/// Refuses to remove a node that holds a protected backup. `what` is the first line of the error.
+///
+/// If most of a volume's data suddenly disappears, that may be an accident. So the cluster protects
+/// the last backup from before the loss, until a user accepts the loss.
 fn check_has_no_protected_backup(
     status: &v1::Status,
     node: &v1::Node,
@@ -453,8 +460,11 @@ fn suggest_alternatives(
     }
 
     let node_count = status.nodes.iter().filter(|node| !node.is(NodeState::Left)).count() as u32;
+    // With the provider `hosts`, the user supplies the machines, so Disco never launches one.
     let launches_machines =
         session.context.cluster()?.is_some_and(|cluster| cluster.provider != "hosts");
+    // The cluster launches a replacement if the removal leaves it with fewer nodes than desired,
+    // but with at least one.
     if launches_machines
         && node.instance.is_some()
         && (2..=status.desired_nodes).contains(&node_count)
@@ -475,18 +485,23 @@ fn removal_writes(
     node: &v1::Node,
     abandoned: &[String],
 ) -> Vec<write_request::Op> {
+    // `used: true` removes a volume even if services use it.
     let mut writes: Vec<_> = volumes::on(status, &node.id)
         .map(|volume| v1::VolumeRemove { name: volume.name.clone(), used: true })
         .map(write_request::Op::VolumeRemove)
         .collect();
-    // The backups of removed volumes would keep the node in the cluster.
+    // A node cannot be removed while it stores backups of removed volumes. Find those backups. They
+    // belong to volumes that were removed earlier (`left_copies`), or to volumes removed above
+    // whose backups outlive them (`kept_ms > 0`).
     let retained = status
         .left_copies
         .iter()
         .chain(volumes::on(status, &node.id).filter(|volume| volume.kept_ms > 0));
+    // `copies` are a volume's backup repositories. An `at_ms` of 0 means that one is empty.
     let retained = retained
         .flat_map(|volume| &volume.copies)
         .filter(|backups| backups.node == node.id && backups.at_ms > 0);
+    // `VolumeDelete` takes the number of either a replaced volume or a backup repository.
     for number in volumes::replaced_volumes_on(status, &node.id)
         .map(|old| old.number)
         .chain(retained.map(|backups| backups.repository))

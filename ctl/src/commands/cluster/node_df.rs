@@ -153,9 +153,9 @@ fn volume_name_and_remedy(status: &v1::Status, number: u64) -> Option<(String, S
         return Some((name.clone(), remedy));
     }
 
-    // Removed and replaced volumes stay in the trash (`given_up_volumes`) as `NAME.NUMBER`. After a
-    // restore, that entry may have writes that are newer than the backup, so the hint warns of
-    // them.
+    // Otherwise look in the trash (`given_up_volumes`), where volumes are called `NAME.NUMBER`. For
+    // example, restoring `data` from a backup moves its old files to `data.3`. Those may be newer
+    // than the backup, so the hint warns that deleting them can lose writes.
     let trash = &status.given_up_volumes;
     let name = &trash.iter().find(|volume| volume.number == number)?.name;
     let remedy = format!(

@@ -145,11 +145,14 @@ async fn ask_managers(
     addresses: &[String],
 ) -> Result<Answers, Failure> {
     let mut replies: Vec<(usize, v1::RecoverReply)> = Vec::new();
+    // Advice to show if a manager seems to be running, but cannot be reached from here.
     let mut hint_if_running = None;
     let mut unanswered = Vec::new();
     for (client_index, client) in clients.iter_mut().enumerate() {
         // With an empty list of managers to remove, the request only inquires.
         let answer = client.recover(Vec::new()).await;
+        // Save the address if a manager has answered there, even if only to say that it has a
+        // leader.
         if answer.as_ref().map_or_else(|error| error.has_leader(), |_| true) {
             remember_address(session, &addresses[client_index])?;
         }
@@ -251,8 +254,10 @@ struct RecoveryJournal(Option<Journal>);
 
 impl RecoveryJournal {
     /// Records in the folder's journal that a recovery begins, and that `survivor` will continue
-    /// without the `lost` managers. Records nothing with `--socket`, or if the folder has no
-    /// journal.
+    /// without the `lost` managers.
+    ///
+    /// Records nothing if the folder has no journal. The same goes for `--socket`, because that
+    /// node may belong to another cluster than the folder does.
     fn begin(
         session: &ClusterSession,
         survivor: &str,
@@ -264,6 +269,7 @@ impl RecoveryJournal {
         }
         let journal = Journal::open(&path).context(CANNOT_RECOVER)?;
         let mut note = RecoveryJournal(Some(journal));
+        // Despite its name, `end` appends any kind of entry to the journal.
         note.end(JournalEntryKind::Begin { step: STEP.into() })?;
         note.end(JournalEntryKind::Done {
             step: format!("{STEP}: consent"),
@@ -319,6 +325,7 @@ fn clients(
 fn current_addresses(session: &ClusterSession) -> Result<Vec<String>, Failure> {
     let Some(cluster) = session.context.own_cluster()? else { return Ok(Vec::new()) };
     let Some(id) = cluster.cluster_id() else { return Ok(Vec::new()) };
+    // Look up the provider. Only one that launches machines can list them.
     let provider = site_of(&cluster.provider)?;
     if !provider.launches_machines() {
         return Ok(Vec::new());
@@ -326,6 +333,7 @@ fn current_addresses(session: &ClusterSession) -> Result<Vec<String>, Failure> {
     let instances = machines_of(&session.context, id, &cluster)?.describe().map_err(|error| {
         Failure::error("cannot ask the provider for the current addresses").caused_by(&error)
     })?;
+    // `reached_at` returns an instance's address, preferring the public one.
     Ok(instances
         .into_iter()
         .filter(|it| it.state == InstanceState::Running)

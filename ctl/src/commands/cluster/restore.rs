@@ -188,10 +188,11 @@ async fn confirm(
 /// Uploads the images and mounted files that were stored in the old cluster itself rather than in a
 /// registry. They come from the backups if possible, and otherwise from this folder.
 async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<(), Failure> {
+    // The images that the old cluster had to back up are the ones that the new cluster needs.
     let needed = backup.state.images_to_back_up();
     let mut restorable: Vec<_> =
         needed.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
-    // Afterwards, `restorable` holds only the images that the new cluster really has.
+    // This call also removes from `restorable` the images that it could not restore.
     upload_images_from_backups(project, backup, &mut restorable).await?;
 
     // A drill (a trial restore) must prove that the backups suffice by themselves.
@@ -201,7 +202,8 @@ async fn send_images(project: &mut Project, backup: &RestoreSource) -> Result<()
         return Ok(());
     }
 
-    // Upload all images and files that this folder's cluster.js refers to.
+    // Some images are still missing. Try to supply them by uploading all images and files that this
+    // folder's cluster.js refers to.
     let has_cluster_js = Modules::are_there(&project.context);
     if has_cluster_js && let Err(failure) = apply::bootstrap::send_local(project).await {
         project.out.say(format!("warning: {}", failure.in_one_line()));

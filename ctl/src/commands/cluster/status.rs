@@ -151,6 +151,7 @@ async fn follow(
     };
     let showing = async {
         loop {
+            // Wait for the next status. Meanwhile, `until` keeps redrawing the screen.
             match display.until(watcher.next(&mut session.client, session.out)).await? {
                 Ok(read_reply::Result::Status(status)) => {
                     // Fill in the fields that nodes of older releases do not report.
@@ -158,6 +159,8 @@ async fn follow(
                     if display.last.as_ref() == Some(&status) {
                         continue;
                     }
+                    // Save the managers' addresses, and renew the client certificate if that is
+                    // due.
                     session.remember(&status).await;
                     // Refresh the addresses of the exposed services, and measure requests only
                     // while there are such services.

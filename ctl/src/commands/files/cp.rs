@@ -37,6 +37,23 @@ const PIECE_BYTES: usize = 64 << 10;
 const QUEUE_LENGTH: usize = 4;
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 
+// The detailed behaviour of `disco cp`:
+//
+// - The parent folder of TO must exist. Sockets and devices are skipped, with a warning.
+// - Symbolic links are copied as links. If FROM itself is a link, `-L` follows it. Links and `..`
+//   never lead out of the container or the volume.
+// - Each file appears at its destination only when it is complete. If the command fails, the files
+//   copied so far remain.
+// - `-a` preserves the owners and extended attributes of FROM. They are always preserved when you
+//   copy from a volume or a backup to a destination in the cluster. On a rootless node, root
+//   becomes the owner of files whose user id is above 65536.
+// - A relative path starts at the task's working folder. Paths in a volume start at the volume's
+//   root. `data.3@volume:` reads a volume in the trash.
+// - In a stopped container, you can reach its own files, volumes and bind mounts, but not its
+//   `tmpfs` or secrets. A container's restart is delayed while you copy into it.
+// - For a task without a container, paths refer to the node's file system, with the permissions of
+//   the task's user.
+
 /// One side of a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operand {
@@ -74,21 +91,6 @@ impl Operand {
 ///
 /// If TO is a folder, FROM is copied into it; `FROM/.` copies only a folder's contents. Otherwise
 /// FROM is copied as TO, but a folder cannot replace a file. A replaced file keeps its owner.
-///
-/// - The parent folder of TO must exist. Sockets and devices are skipped, with a warning.
-/// - Symbolic links are copied as links. If FROM itself is a link, `-L` follows it. Links and `..`
-///   never lead out of the container or the volume.
-/// - Each file appears at its destination only when it is complete. If the command fails, the files
-///   copied so far remain.
-/// - `-a` preserves the owners and extended attributes of FROM. They are always preserved when you
-///   copy from a volume or a backup to a destination in the cluster. On a rootless node, root
-///   becomes the owner of files whose user id is above 65536.
-/// - A relative path starts at the task's working folder. Paths in a volume start at the volume's
-///   root. `data.3@volume:` reads a volume in the trash.
-/// - In a stopped container, you can reach its own files, volumes and bind mounts, but not its
-///   `tmpfs` or secrets. A container's restart is delayed while you copy into it.
-/// - For a task without a container, paths refer to the node's file system, with the permissions of
-///   the task's user.
 pub async fn run(
     session: ClusterSession,
     from: &str,
@@ -98,6 +100,7 @@ pub async fn run(
     let what = format!("cannot copy `{from}` to `{to}`");
     let (from, to) = (Operand::parse(from), Operand::parse(to));
     let usage_error = |problem: &str, hint: &str| Err(Failure::error(problem).hint(hint));
+    // A remote operand's `Holder` says where its path is: in a task, a volume or a backup.
     let is_backup = matches!(from, Operand::Remote(Holder::Backup(_), _));
     match (&from, &to) {
         (Operand::Local(_) | Operand::Stream, Operand::Local(_) | Operand::Stream) => usage_error(

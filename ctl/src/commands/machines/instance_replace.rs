@@ -151,6 +151,8 @@ fn select_instances(
             failure.inside(CANNOT_REPLACE).because(manual_steps(status.desired_nodes, node))
         })?;
     }
+    // An instance is replaced by scaling up and then down again. Fail unless that scale-down would
+    // pick the old instance.
     selected.iter().try_for_each(|(_, node)| check_would_be_terminated(status, node, None))?;
     selected.sort_by_key(|(_, node)| node.leader);
     Ok(selected)
@@ -167,8 +169,9 @@ fn manual_steps(nodes: u32, old: &v1::Node) -> String {
     )
 }
 
-/// Checks that scaling down would terminate `old`. The leader picks another machine if `old` has
-/// data that must stay, or if another node is not ready.
+/// An instance is replaced by adding a machine and then scaling down. This fails if the leader
+/// would then terminate another machine than `old`. That happens if `old` has data that must stay,
+/// or if another node is not ready.
 ///
 /// `drained` is the id of a node that this command has drained, which need not be ready.
 fn check_would_be_terminated(
@@ -200,7 +203,8 @@ fn check_would_be_terminated(
             "`disco volume forget` deletes them",
         );
     }
-    // When a backup replaces a volume, the previous data stays until a user deletes it.
+    // After a volume is restored from a backup, its previous data stays on the node until a user
+    // deletes it.
     if let Some(replaced) = volumes::replaced_volumes_on(status, &old.id).next() {
         return refuse(
             format!(

@@ -31,6 +31,7 @@ pub async fn run(
     let context = Context::new(global)?;
     // With `--socket`, the command talks to that node, and ignores the folder's own cluster.
     let cluster = if context.socket.is_some() { None } else { context.cluster()? };
+    // `site_of` looks up a provider's implementation by its name.
     let provider = cluster.map(|cluster| site_of(&cluster.provider)).transpose()?;
     if provider.is_some_and(|provider| provider.scales_from_here()) {
         let mut project = Project::open(context, out, spawner, site_of)?;
@@ -44,7 +45,9 @@ pub async fn run(
             )
             .await?;
         }
+        // `None` leaves the cluster's other settings unchanged.
         let reply = project.backend()?.scale(&mut project, None, nodes).await?;
+        // With `--json`, print the Raft log index of the change.
         return print_json_index(out, &reply).map(|()| Exit::Done);
     }
     // Otherwise the leader does the scaling.

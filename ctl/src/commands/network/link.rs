@@ -53,8 +53,8 @@ async fn list(session: &mut ClusterSession) -> Result<Exit, Failure> {
 }
 
 /// Runs `disco link why`: explains for each node whether `service` can reach the service or host
-/// name `name`. Exits with `Exit::No` unless, on every node, the target has a task that listens and
-/// connections are not failing.
+/// name `name`. The exit code reports success only if, on every node, the target has a task that
+/// listens and connections are not failing.
 async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<Exit, Failure> {
     let project = session.project()?;
     // Fetch the nodes' statistics, which include their connections between services.
@@ -63,7 +63,8 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
     let target = project.full_name(name);
     // The status only helps to resolve `name`, so it may be stale (`true`), or even unavailable.
     let status = session.client.status(true).await;
-    // Pick each node's statistics for the link from `service` to `target`.
+    // Pick each node's statistics for the link from `service` to the service `target`. If there are
+    // none, `find` tries `name` as the name of a link or as a network alias.
     let reports = find(
         status.as_ref().map_or(&[], |status| &status.services),
         &usage,
@@ -92,6 +93,7 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
         )?;
     }
 
+    // `ports` lists the ports on which the target listens.
     let works = reports
         .iter()
         .all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
@@ -180,8 +182,8 @@ fn find<'a>(
         .unwrap_or_default()
 }
 
-/// Runs `disco link add` or `rm`: changes the links of `service` until the next `disco apply`. With
-/// `wait`, also waits for the service's rollout.
+/// Runs `disco link add` or `rm`. A link lets `service` connect to another service. The change
+/// lasts until the next `disco apply`. With `wait`, also waits for the service's rollout.
 async fn change(
     session: &mut ClusterSession,
     service: &str,
@@ -190,6 +192,7 @@ async fn change(
 ) -> Result<Exit, Failure> {
     let service = session.service_name(service).await?;
     let progress = Progress::new(session.out);
+    // Expand each target to the service's full name. An entry without a target removes its link.
     for link in links.iter_mut().filter(|link| !link.target.is_empty()) {
         link.target = session.service_name(&link.target).await?;
     }

@@ -96,9 +96,11 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Evaluates the script `calls` that declare the services: first the `external_services`, then the
-/// new service. The leader checks them and finds the image, as for cluster.js. If a call fails,
-/// removes the services that were already created.
+/// Creates services by having the leader evaluate `calls`, which are JavaScript statements like
+/// those in cluster.js. If one fails, removes the services that were already created.
+///
+/// `calls` has one entry for each of the `external_services`, in the same order, and then one for
+/// the new service. `what` is the first line of an error.
 async fn create_services(
     session: &mut ClusterSession,
     project: &ProjectName,

@@ -50,6 +50,8 @@ pub async fn run(
     projects: &[ProjectName],
     yes: bool,
 ) -> Result<Exit, Failure> {
+    // `Machine` is the folder in the user's home that holds the shared node. It also records which
+    // project folder owns each project.
     let machine = Machine::of_user()?;
     let folder = Context::new(global)?.folder;
     let _lock = machine.lock()?;
@@ -83,8 +85,8 @@ pub async fn run(
     if Context::new(&node_flags)?.cluster()?.is_some()
         && has_other_projects().await.map_err(|failure| failure.hint(advice))?
     {
-        // Find the volumes that this folder's Compose files may share with other projects, such as
-        // `external` ones. They must survive the removal.
+        // `file_scope.volumes` are the volumes that this folder's Compose files may share with
+        // other projects, such as `external` ones. They must survive the removal.
         let external = modules::Modules::outline(&Context::new(global)?)
             .map(|modules| modules.file_scope.volumes)
             .unwrap_or_default();

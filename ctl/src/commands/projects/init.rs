@@ -70,7 +70,8 @@ type Prepared = (Vec<(&'static str, String)>, &'static str);
 /// The project's name is not valid, or there are no examples for the provider.
 pub fn files(global: &GlobalFlags, provider: &str) -> Result<Prepared, Failure> {
     if let Some(name) = &global.project {
-        // `/` names the project that has created the cluster, so a new project cannot use it.
+        // The name `/` parses as the cluster's default project (`is_first`). That project always
+        // exists, so a new one cannot use the name.
         let project = ProjectName::parse(name).filter(|project| !project.is_first());
         let project = project.ok_or_else(|| {
             Failure::error(format!("`{}` is not a valid project name", plain(name)))

@@ -1,7 +1,7 @@
 //! `disco plan`: shows what `disco apply` would change.
 //!
-//! A plan has one line for each change. Safety checks review it and produce `Concern`s. A concern
-//! is a plan line or a general warning, with whether it needs a confirmation or forbids the apply.
+//! A plan has one line for each change. Safety checks review the plan, and return their findings as
+//! `Concern`s. A concern may be harmless, need a confirmation, or forbid the apply.
 
 use super::apply::{ClientEdits, Planner, group_planning_reads};
 use crate::{
@@ -56,8 +56,8 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let concerns = review(&plan, &planner.draft, &intent);
     planner.consent.check_not_refused(&concerns)?;
 
-    // Only `disco bootstrap` applies edits of client.js and hosts.js, which describe the machines.
-    // List the firewall changes among those edits for later, and print warnings for the rest.
+    // client.js and hosts.js describe the machines, and `disco apply` ignores edits to them. Show
+    // firewall edits as changes that await `disco bootstrap`, and warn about the other edits.
     let firewall_changes = match ClientEdits::read(&session.context, out).await {
         Some(edits) => edits.plan(out).await,
         None => Vec::new(),
@@ -101,7 +101,9 @@ fn document(plan: &Plan, concerns: &[Concern]) -> Value {
     let mut items =
         Vec::from_iter(plan.deferred_changes.iter().map(|line| (line.clone(), Vec::new())));
 
-    // Each remaining line of the plan has exactly one concern, even if it is harmless.
+    // The safety checks return one concern for every other line of the plan, even a harmless one.
+    // So the concerns yield the remaining items. General warnings belong to no line, and are set
+    // aside.
     let mut concerns_without_line = Vec::new();
     for concern in concerns {
         match &concern.message {
@@ -112,8 +114,9 @@ fn document(plan: &Plan, concerns: &[Concern]) -> Value {
         }
     }
 
-    // Concerns without a line go into the first item. Give an empty plan such an item if a warning
-    // would stop an unattended apply.
+    // Users' scripts count the items, so general warnings get no items of their own, and go into
+    // the first item. If the plan is empty, add an item only if a warning would stop an unattended
+    // apply.
     if items.is_empty() && concerns.iter().any(is_warning_to_confirm) {
         let placeholder = v1::PlannedChange {
             sign: REMARK_SIGN.into(),
@@ -126,7 +129,6 @@ fn document(plan: &Plan, concerns: &[Concern]) -> Value {
     // Move the lines that only inform behind those that change something.
     items.sort_by_key(|(line, _)| line.sign == REMARK_SIGN);
 
-    // Users' scripts count the items, which is why general warnings get no items of their own.
     if let Some((_, first_concerns)) = items.first_mut() {
         first_concerns.append(&mut concerns_without_line);
     }

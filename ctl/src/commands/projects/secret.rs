@@ -102,13 +102,15 @@ async fn change(
     let reply = session.client.change(&project, change).await.map_err(to_failure)?;
     let mut secrets = read_secrets(&mut session, allow_stale).await?;
 
-    // A rollback can make a service stop using the secret, and fall back to the Compose variable of
-    // the same name. That service restarts too, so also follow the users from before the change.
+    // Find the services to wait for. They include those that used a secret only before the change.
+    // For example, after a rollback of `TOKEN`, a service may restart with the value from `.env`
+    // instead.
     for old in secrets_before {
         if let Some(current) = secrets.iter_mut().find(|current| current.name == old.name) {
             current.used_by.extend(old.used_by);
         }
     }
+    // With `wait`, wait until those services run with the new values.
     secret_delivery::follow(&mut session, &before, &secrets, names, wait).await?;
     session.changed(&reply, format!("{noun} {listed} {verb} {done}"))
 }

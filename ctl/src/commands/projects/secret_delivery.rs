@@ -1,8 +1,9 @@
 //! Waits until a value from `disco secret set NAME` has reached the services that use it.
 //!
-//! A Compose file may use the value in a text like `postgres://app:${NAME}@db`. Where possible, the
-//! cluster stores that text as a template, and fills in each new value by itself. Elsewhere, as in
-//! an image name, it cannot. The manifest lists how the deployed version uses each variable.
+//! A Compose file may use the value in a text like `postgres://app:${NAME}@db`. The cluster stores
+//! such a text as a *template*, and fills in each new value by itself. That does not work
+//! everywhere, for example in an image name. So each deploy stores a *manifest*, which lists its
+//! variables and says which of them the cluster cannot fill in.
 
 use super::deploy::{command::until_settled, requests};
 use crate::{
@@ -315,8 +316,9 @@ fn is_blocked(service: &v1::Service) -> bool {
 /// Returns whether `project`, which is deployed from git, needs a new deploy to get the new value
 /// of a secret in `names`.
 ///
-/// `deploy_service` polls the project's repository and deploys it. If that service has a secret in
-/// its environment variable `APPLY_TOKEN`, the project gets the secret as `${TOKEN}`.
+/// `deploy_service` polls the project's repository and deploys it. It passes its environment
+/// variables that begin with `APPLY_` on to the project, without that prefix. For example, a secret
+/// in `APPLY_TOKEN` becomes `${TOKEN}` in the Compose file.
 async fn needs_deploy(
     client: &mut Client,
     deploy_service: &str,
@@ -402,14 +404,17 @@ async fn redeploy_or_explain(
 ) -> Result<(), Failure> {
     let allow_stale = false;
     let deploy = requests::read(client, project, allow_stale).await.map_err(cannot)?;
+    // `deployed` is the git commit that was last deployed.
     let comes_from_git = deploy.deployed.is_some();
 
-    // `NoSecret` means that the variable is used where no secret is allowed, as in an image name.
+    // `NoSecret` means "no secret is allowed here": the variable is used in a place like an image
+    // name. A deploy would not put the value there either.
     let deploy_would_help = obstacle != Obstacle::NoSecret;
     if deploy_would_help && comes_from_git {
         // After a rollback, the project is pinned to an old version, and the cluster refuses to
         // redeploy it. `until_deployed` then fails, and tells the user how to unpin it.
         if deploy.pinned_version.is_none() {
+            // Ask the cluster to deploy the commit again.
             requests::send(client, project, Step::Retry(v1::Done {})).await.map_err(cannot)?;
         }
         return until_deployed(client, out, project).await;

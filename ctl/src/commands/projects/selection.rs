@@ -184,9 +184,10 @@ pub fn ending_tasks(status: &v1::Status, counts: impl Fn(&String) -> bool) -> us
     status.ending_services.iter().filter(|name| counts(name)).count() + unnamed_ending_tasks(status)
 }
 
-/// Waits for the tasks in `before` to stop, and shows a progress bar. `remaining` counts the tasks
-/// that are still awaited in a status. At the end, warns about tasks on lost nodes, which may keep
-/// running.
+/// Waits for the tasks in `before` to stop, and shows a progress bar. At the end, warns about tasks
+/// on lost nodes, which may keep running.
+///
+/// `remaining` is called with each new status, and returns how many tasks have yet to stop.
 ///
 /// # Errors
 /// The cluster does not answer, or no task has stopped for much longer than the stop timeout.
@@ -214,8 +215,8 @@ pub async fn until_ended(
                 last_progress = Instant::now();
             }
 
-            // A task may use the stop timeout twice: to drain its connections, and again after its
-            // signal.
+            // Give up if no task has stopped for too long. A task may use the stop timeout twice:
+            // to drain its connections, and again after its signal. `STILL_MAX` is an extra margin.
             if last_progress.elapsed()
                 > 2 * Duration::from_millis(status.stop_timeout_ms) + STILL_MAX
             {

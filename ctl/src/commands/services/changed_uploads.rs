@@ -66,7 +66,8 @@ impl ChangedUploads {
     /// from those in this folder. Returns `None` if nothing differs or the comparison fails,
     /// because the calling commands must also work in a broken folder.
     pub async fn find(session: &mut ClusterSession, service: &str) -> Option<ChangedUploads> {
-        // Compare only if the service comes from this folder.
+        // Compare only if the service comes from this folder. The folder must have a cluster.js
+        // (`Modules::are_there`), or a Compose file from which `call.project` was derived.
         let project = session.project().ok()?;
         let context = &session.context;
         let has_cluster_js_or_compose =

@@ -138,8 +138,10 @@ async fn warn_of_older_files(session: &mut ClusterSession, task: &str) {
     let service = task.split_once('.').map_or(task, |(service, _)| service);
     let mut paths = Vec::new();
     if let Some(mut changed) = ChangedUploads::find(session, service).await {
-        // Warn if the user has edited the files since the last apply, or if the deployed files are
-        // an upload from this folder. Any other difference is a colleague's newer deploy.
+        // The local files differ from the deployed ones. Warn only if the local files are the newer
+        // ones. They are if the user has edited them since the last apply, or if the deployed files
+        // are an earlier upload from this folder. Otherwise a colleague has deployed something
+        // newer.
         changed
             .uploads
             .retain(|upload| upload.is_edited_since_last_apply || upload.was_deployed_from_here);
@@ -354,8 +356,10 @@ pub fn send_all(mut from: impl Read, to: &Sender<Input>) -> io::Result<()> {
     }
 }
 
-/// Tells the program when the size of the terminal changes. This function never returns, which
-/// keeps the request open after the input has ended.
+/// Polls the size of the local terminal, and sends each change to the remote program. `last_size`
+/// is `None` if that program has no terminal, and then nothing is sent.
+///
+/// This function never returns, which keeps the request open after the input has ended.
 async fn follow_size(
     input: Sender<Input>,
     mut last_size: Option<v1::TerminalSize>,

@@ -118,8 +118,8 @@ async fn exclude_migrated(
         let migrations =
             taken_over::read_all(&mut session.client, &project).await.context(error_summary)?;
         for service in migrations.iter().flat_map(|migration| migration.services.values()) {
-            // `stands_for` holds the image's original tag until the service is rebuilt or pulled
-            // again, which makes the copy obsolete.
+            // The copied image replaces the tag in `stands_for`. A rebuild or a pull clears that
+            // field, and the copy is then no longer needed.
             let is_still_current = service.stands_for.is_some();
             if is_still_current && let Some(image) = &service.image {
                 names.retain(|name| *name != full_name(image));
@@ -145,6 +145,8 @@ async fn prune(mut session: ClusterSession, all: bool, yes: bool) -> Result<Exit
         (all || is_made_from_project_files) && !is_internal
     });
 
+    // Keep the images that `disco up --from-docker` has copied, because they may be the last
+    // copies.
     exclude_migrated(&mut session, &status.projects, &mut names, error_summary).await?;
     if names.is_empty() {
         return session.changed(&v1::WriteReply::default(), "there is no image to remove");

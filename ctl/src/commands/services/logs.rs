@@ -1,13 +1,8 @@
 //! `disco logs SERVICE`: prints the output of the service's tasks from all nodes, in chronological
 //! order. With `--requests`, it prints the requests that visitors send to the service.
 //!
-//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps
-//! running even if a node fails. It then requests the last few seconds again, and skips the lines
-//! that it has printed already. To make this possible, the node sends each line with its position
-//! in the task's log.
-//!
-//! Nodes keep the logs of a removed service for a while. So the command can still print them, and
-//! `-f` prints their rest and ends.
+//! `disco` asks one node, which merges the lines of all nodes. If a node fails during `-f`, the
+//! command requests the last few seconds again, and skips the lines that it has printed already.
 
 use super::{log_tail::ReplicaTail, service};
 use crate::{
@@ -109,7 +104,8 @@ pub async fn open(mut session: ClusterSession, args: &LogsArgs) -> Option<Stream
     session.client.logs(&request).await.ok()
 }
 
-/// Like [`run`], but makes no request if the log has been `opened` already.
+/// Runs `disco logs`. If the caller has already fetched the status and opened the log stream, it
+/// passes them in `opened`.
 pub async fn run_with(
     mut session: ClusterSession,
     args: LogsArgs,
@@ -121,7 +117,8 @@ pub async fn run_with(
         None => (session.client.status(false).await.context(CANNOT)?, None),
     };
 
-    // A script's log is requested like a service's, but there is no such service to look up.
+    // The output of a script like cluster.js is requested like a service's log, but there is no
+    // such service to look up.
     let is_script = is_script_log(&request.service);
     if !is_script {
         request.service = session.service_name_in(Some(&status), &args.service).await?;
@@ -132,15 +129,17 @@ pub async fn run_with(
 
     session.shorten_names(&status);
 
-    // An unknown service may have been removed, and nodes may still have its logs. So hold the
+    // An unknown service may have been removed, and nodes keep such logs for a while. So hold the
     // error back, and report it only if no line arrives.
     let unknown_service_error =
         if is_script { None } else { service::find(&status.services, &request.service).err() };
+    // `removed` asks the nodes for a removed service's log. That does not apply to `--requests`.
     request.removed = unknown_service_error.is_some() && !request.requests;
     let task_is_known = is_script || !request.removed && is_known_task(&status, &request)?;
     // A task that the cluster has forgotten writes no new lines, so do not wait for any.
     request.follow &= task_is_known;
     session.remember(&status).await;
+    // These nodes have no task of the service now, but may have the logs of earlier tasks.
     let idle_nodes =
         if task_is_known && !is_script { idle_nodes(&status, &request) } else { BTreeSet::new() };
 
@@ -152,8 +151,9 @@ pub async fn run_with(
 
     let tail = if is_script { None } else { ReplicaTail::of(&status, &request) };
     let mut printer = Printer::new(&args, status.nodes, until_ms);
-    // `--tail` can choose its lines only when all have arrived. A followed stream never ends, so
-    // with `-f` the lines are chosen from a separate request.
+    // `--tail` can choose its lines only when all have arrived, so the printer holds them back
+    // (`held`). With `-f`, the stream never ends. In that case, fetch the existing lines
+    // separately, and tell the printer which of them to skip.
     match &tail {
         Some(tail) if request.follow => {
             printer.seen.skip(tail.omitted(&written_so_far(&mut session, &request).await));
@@ -262,6 +262,7 @@ async fn print_streams(
 fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool, Failure> {
     let service = service::find(&status.services, &request.service)?;
 
+    // `--requests` shows HTTP requests from outside the cluster, so the service must be public.
     if request.requests {
         check_has_visitors(service)?;
     }
@@ -483,12 +484,17 @@ impl Printer {
             has_prefix: !args.no_prefix,
             nodes,
             times: args.times,
+            // How far each task's log has been printed, to skip repeated lines after a reconnect.
             seen: PrintedOffsets::default(),
+            // The nodes whose log cannot be read, and that were already named in a warning.
             missing: BTreeSet::new(),
+            // Whether a node has deleted part of a log before it was read.
             has_gap: false,
+            // The nodes that have dropped older requests, and were already named in a warning.
             have_dropped: BTreeSet::new(),
             width: 0,
             unwritten: Vec::new(),
+            // If this is set, lines are collected here instead of being printed at once.
             held: None,
         }
     }

@@ -204,6 +204,7 @@ async fn task_from_folder(
 /// Turns the flags for mounts and ports into overrides of the Compose file.
 fn add_compose_overrides(global: &mut GlobalFlags, args: &RunArgs) {
     let adjustments = &mut global.compose.adjustments;
+    // Naming a service enables its Compose profile.
     adjustments.named.push(args.service.clone());
     adjustments.overrides.extend(
         args.changes
@@ -212,6 +213,8 @@ fn add_compose_overrides(global: &mut GlobalFlags, args: &RunArgs) {
             .map(|mount| (args.service.clone(), json!({ "volumes": [mount] }))),
     );
     if !args.changes.publish.is_empty() {
+        // Without `--service-ports`, `-p` replaces the service's ports instead of adding to them.
+        // The override `null` clears them.
         if !args.changes.has_ports {
             let closed = json!({ "ports": null });
             adjustments.overrides.push((args.service.clone(), closed));
@@ -262,7 +265,12 @@ fn build_task(
     }
 
     let env = exec::variables(context, &args.changes.env)?;
+    // The run gets private copies of its secrets, under new names, so that the service's regular
+    // tasks keep their values. `renamed` maps each original name to its copy.
     let renamed = apply_flags(&mut spec, args, &env, draft.secrets());
+    // A secret may be built from Compose variables, like `postgres://app:${PASSWORD}@db`. Its
+    // "composition" says where those variables are in the value. Give each copy that of its
+    // original.
     let compositions = renamed
         .iter()
         .filter_map(|(old_name, secret)| {
@@ -291,9 +299,9 @@ fn is_default_host_name(modules: &Modules, service: &str, host_name: &str) -> bo
 
 /// Applies the flags of `disco run` and the variables `env` to the service's `spec`.
 ///
-/// `secret_values` holds the values that this folder has for secrets, by name. The run gets its own
-/// copies of those secrets under new names, so that the service's regular tasks keep their values.
-/// Returns a map from each original name to the copy that must be stored.
+/// `secret_values` has the secrets from the project folder, by name. They may differ from the
+/// deployed ones, which the service's regular tasks must keep. So the run gets private copies under
+/// new names. Returns those copies, keyed by their original names.
 fn apply_flags(
     spec: &mut ServiceSpec,
     RunArgs { changes, command, .. }: &RunArgs,
@@ -308,8 +316,8 @@ fn apply_flags(
         if value.is_empty() {
             spec.env.insert(name.clone(), String::new());
         } else {
-            // No real secret has a `=` in its name. `use_private_secrets` gives the secret its
-            // final name.
+            // Use a temporary name that cannot collide, because no real secret has `=` in its name.
+            // `use_private_secrets` renames it below.
             let temporary_name = format!("={name}");
             secrets.insert(name.clone(), temporary_name.clone());
             secret_values.insert(temporary_name, value.clone().into_bytes());
@@ -320,7 +328,8 @@ fn apply_flags(
     spec.cwd = changes.workdir.clone().or(spec.cwd.take());
     if let Some(container) = &mut spec.container {
         container.privileged |= changes.privileged;
-        // As in Docker, a new entrypoint also discards the service's command.
+        // As in Docker, a new entrypoint also discards the service's command, and with it the
+        // secrets that the command refers to.
         if let Some(entrypoint) = &changes.entrypoint {
             container.entrypoint = Some(disco_compose::words(entrypoint));
             spec.command = Vec::new();

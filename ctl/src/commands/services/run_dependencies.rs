@@ -101,9 +101,12 @@ pub fn differences(plan: &Plan) -> Vec<(String, String)> {
     for change in plan.changes().cloned() {
         match change {
             PlannedChange::ServiceChanged { service, options, changes, .. } => {
-                // Ignore two kinds of differences that are no edits: a run's plan omits the
-                // service's dependencies, and the service may have been stopped.
+                // Ignore two differences that are not the user's edits. The plan for `disco run`
+                // leaves out the service's dependencies, whose options begin with `after.`. And
+                // `stopped` differs if somebody has stopped the service.
                 let is_edit = |option: &str| !option.starts_with("after.") && option != "stopped";
+                // `options` names the changed options, and `changes` has a description of each, in
+                // the same order.
                 let edits = options.iter().zip(changes).filter(|(option, _)| is_edit(option));
                 let texts = Vec::from_iter(edits.map(|(_, text)| text));
                 if !texts.is_empty() {

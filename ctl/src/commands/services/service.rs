@@ -81,9 +81,11 @@ async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result
     Ok(Exit::Done)
 }
 
-/// Fetches the service's full declaration. It needs a separate request, because it can hold
-/// sensitive values such as environment variables. The cluster's status omits it, since read-only
-/// users such as monitoring systems can see the status.
+/// Fetches the service's full declaration. With `stale`, a node may answer without asking the
+/// leader.
+///
+/// The declaration can hold sensitive values, such as environment variables. It is therefore not
+/// part of the cluster's status, which read-only users can see.
 async fn spec(
     session: &mut ClusterSession,
     name: &str,
@@ -92,6 +94,7 @@ async fn spec(
     let error_summary = "variables, mounts and checks are not shown";
     let project = ProjectName::from_full_name(name);
     let query = Query::ServiceSpec(project.short_name(name).into_owned());
+    // `mismatched` is the error for a reply that is not what the request asked for.
     match session.client.look_up(stale, &project, query).await.context(error_summary)? {
         read_reply::Result::ServiceSpec(bytes) => {
             codec::decode(&bytes).map_err(|_| mismatched().failure(error_summary))
@@ -170,8 +173,9 @@ async fn update(
         }
     };
 
-    // An update starts new containers. Refuse it if they would write to a bind mount that is in use
-    // by another writer, or if Docker still has their newest data.
+    // An update starts new containers. Refuse it if another program writes to one of their bind
+    // mounts. Also refuse it if the stack was moved between Docker and the cluster, and Docker has
+    // the newer data.
     neighbours::check_services(&mut session.client, &session.context, &status, &names).await?;
     update::run(session, names, wait).await
 }
@@ -321,15 +325,14 @@ pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Servi
     services.iter().find(|s| s.name == name).ok_or_else(|| no_such_service(services, name))
 }
 
-/// Returns the error for an unknown service `name`, with a suggestion in the form in which this
-/// command displays names.
+/// Returns the error for an unknown service `name`, and suggests a similar name if there is one.
 fn no_such_service(services: &[v1::Service], name: &str) -> Failure {
     let project = ProjectName::from_full_name(name);
     let short = project.short_name(name);
     let in_project = services.iter().filter(|service| project.owns(&service.name));
 
-    // `names::shown` shortens `shop-web` to `web` if the command has turned that on. Use such names
-    // in the error and the suggestion too.
+    // Some commands display `shop-web` as just `web`. `names::shown` follows that process-wide
+    // setting. If it shortens any name, use short names in the error and the suggestion too.
     let is_shortened =
         in_project.clone().any(|service| names::shown(&service.name) != service.name);
     let failure = Failure::negative(format!(

@@ -175,18 +175,20 @@ fn check_nodes_are_up(
     Ok(())
 }
 
-/// Returns the repository that has received the requested backup, or the reason why it has failed.
-/// `awaited_repository` is the number of the repository for which the backup was last seen to be
-/// due. `old_snapshots` are the ids from before the request.
+/// After a requested backup has ended, returns the repository that has received it, or the reason
+/// why it has failed. Each `VolumeCopies` describes one of the volume's backup repositories.
+///
+/// `awaited_repository` is the number of the repository in which the command saw the backup
+/// pending. It is `None` if the backup finished too quickly for that. `old_snapshots` are the
+/// snapshot ids from before the request.
 fn completed_backup<'a>(
     repositories: &'a [v1::VolumeCopies],
     awaited_repository: Option<u64>,
     old_snapshots: &[&str],
     error_summary: &str,
 ) -> Result<&'a v1::VolumeCopies, Failure> {
-    // The backup may have finished before this process saw it in progress. In that case
-    // no repository is awaited, so use the most recently changed repository. After damage, the
-    // backup has gone into a new repository, which has a higher number.
+    // Take the most recently changed repository. Allow higher numbers than the awaited one, because
+    // the cluster starts a new repository if the old one is damaged.
     let completed = repositories
         .iter()
         .filter(|backups| awaited_repository.is_none_or(|number| backups.repository >= number))
@@ -541,9 +543,9 @@ fn default_target<'a>(
     backups: &v1::VolumeCopies,
 ) -> Result<&'a v1::Node, Failure> {
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
-    // If the volume's node is down, prefer a node that has another volume of the same
-    // service. The other volume may have been restored already, and a service needs all its
-    // volumes on one node.
+    // Take the first live node in this order: the volume's own node, a node with another volume of
+    // the same service, the node that stores the backup, and any ready node. The other volumes
+    // matter because a service needs all its volumes on one node.
     let sibling_volumes = status
         .volumes
         .iter()

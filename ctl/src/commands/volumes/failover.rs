@@ -106,8 +106,8 @@ struct PlannedRestore<'a> {
     target: &'a v1::Node,
 }
 
-/// Chooses a backup and a target node for each volume of the lost `node`, from the leader's
-/// forecast.
+/// Chooses a backup and a target node for each volume of the lost `node`. A volume that cannot be
+/// restored is listed as an obstacle.
 async fn plan<'a>(
     session: &mut ClusterSession,
     status: &'a v1::Status,
@@ -115,6 +115,8 @@ async fn plan<'a>(
     error_summary: &str,
 ) -> Result<Plan<'a>, Failure> {
     let name = &node.name;
+    // Ask the leader what the loss of this node means for each volume, and where it can be
+    // restored.
     let forecasts = session.client.losses(Some(node)).await.map_err(|error| {
         error.failure(error_summary).hint("`disco volume restore NAME` restores a single volume")
     })?;
@@ -127,6 +129,9 @@ async fn plan<'a>(
         match &loss.restore_on {
             Ok(target) => {
                 let target = backup::node_named(status, &target.to_string())?;
+                // Without a time or a snapshot id, this chooses the newest suitable backup. Unless
+                // `is_exact` is set, the cluster may fall back to an older one if that backup is
+                // damaged.
                 let (backup, is_exact) =
                     backup::choose(volume, status, (None, None), error_summary)?;
                 restores.push(PlannedRestore { volume, backup, is_exact, target });
@@ -158,15 +163,19 @@ async fn restore_each<'a>(
         let is_back =
             current_status.nodes.iter().any(|it| it.id == node.id && !it.is(NodeState::Lost));
 
-        // If the node is back, it has newer data, so restore no further volumes. But a service
-        // needs all its volumes on one node, so finish a service that has begun to move, and skip
-        // one for which a volume has failed.
+        // If the lost node has come back, it has newer data, so stop restoring. But a service needs
+        // all its volumes on one node, so continue if another volume of the service has already
+        // moved.
         let outcome = if is_back && !volume.used_by.iter().any(|user| moved_services.contains(user))
         {
             Err(format!("{name} is back, with newer data"))
         } else if volume.used_by.iter().any(|user| failed_services.contains(user)) {
+            // For the same reason, skip this volume if another volume of the service has stayed
+            // behind.
             Err("another volume of its services is not restored".into())
         } else {
+            // Restore the backup. Unless `is_exact` is set, an older backup may replace a damaged
+            // one. The final `true` marks the restore as a failover.
             let outcome = backup::fill(
                 session,
                 status,
@@ -206,6 +215,8 @@ fn describe_plan(
             "{}: its backup is {backup_age} old, and will be restored on {}",
             volume.name, target.name
         ));
+        // Unless one exact backup was chosen, warn if the newest backup may be the wrong one. For
+        // example, the volume may have lost most of its data just before it.
         if !is_exact && let Some(warning) = volumes::doubt(volume) {
             session.out.say(warning);
         }

@@ -10,6 +10,7 @@ use proto::v1;
 pub fn unknown(status: &v1::Status, name: &str) -> Failure {
     let failure = Failure::negative(format!("there is no volume `{name}`"))
         .not_found(Some(RefusalReason::NoVolume { volume: name.into() }));
+    // `left_copies` lists the removed volumes whose backups still exist.
     let removed_with_backups = &status.left_copies;
     if removed_with_backups.iter().any(|removed| removed.name == name) {
         return failure.hint(format!(
@@ -17,8 +18,8 @@ pub fn unknown(status: &v1::Status, name: &str) -> Failure {
              deletes its backups"
         ));
     }
-    // A short name does not match another project's volume, even if that has exactly this name.
-    // Never suggest the name that the user has typed.
+    // A volume may have exactly this name and still not be found, because it belongs to another
+    // project. Do not suggest the very name that the user has typed.
     let others =
         status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
 

@@ -71,6 +71,8 @@ impl ClusterSession {
         // cluster has a record of each migration, which maps relative paths to those folders.
         let records = taken_over::read_all(&mut self.client, &project).await;
         let mut records = records.context("cannot inspect the project")?;
+        // Keep only the records of this folder's stacks. `stack_services` maps each service to its
+        // stack.
         let declared = self.declared();
         let stacks_of_this_folder = || declared.stack_services.values();
         records.retain(|record| stacks_of_this_folder().any(|stack| *stack == record.stack));

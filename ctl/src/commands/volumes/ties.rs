@@ -28,7 +28,8 @@ pub async fn check_move(
     volume: &v1::Volume,
     to: &v1::Node,
 ) -> Result<(), Failure> {
-    // A cluster that is not yet upgraded to the feature `TIES` cannot make a dry run of a move.
+    // The checks need a dry run of the move, which an older cluster cannot make. `kinds_allowed` is
+    // the cluster's feature level.
     if status.kinds_allowed < kinds::TIES {
         return Ok(());
     }
@@ -39,8 +40,8 @@ pub async fn check_move(
     client.check_all(&[op]).await.context(&error_summary)?;
     let Some(from) = status.nodes.iter().find(|node| node.id == volume.node) else { return Ok(()) };
 
-    // Compare the host folders of these services with the same paths on `to`. Copies on other nodes
-    // do not help.
+    // Find the host folders that the volume's services mount on the old node. Compare each with the
+    // same path on `to`, and on no other node.
     let folders = Folders::on(status, from)
         .used_by(&volume.used_by)
         .counting_only_copies_on(|node| node.id == to.id);

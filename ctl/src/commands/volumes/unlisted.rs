@@ -10,8 +10,9 @@ use disco_core::logic::kinds;
 use disco_model::volumes::{copies::LATEST, files::FilesAction};
 use proto::v1::{self, volume_output::Output};
 
-/// Returns a clone of `volume` whose list of backups includes the one with the id `snapshot`, if
-/// that exists. `error_summary` is the first line of an error.
+/// The cluster's status lists only some of a volume's backups. If the user asks for another
+/// `snapshot`, this searches the backup repositories for it. Returns a clone of `volume`, with that
+/// backup added if it was found. `error_summary` is the first line of an error.
 pub async fn include(
     session: &mut ClusterSession,
     status: &v1::Status,
@@ -21,6 +22,7 @@ pub async fn include(
 ) -> Result<v1::Volume, Failure> {
     let mut volume = volume.clone();
     let Some(id) = snapshot.filter(|id| *id != LATEST) else { return Ok(volume) };
+    // `volume.copies` are the repositories, and this function lists the backups in all of them.
     let listed_backups = volumes::copies(&volume);
     let is_listed = listed_backups.iter().any(|backup| backup.has_id(id));
     // The cluster can restore an unlisted backup only once it is fully upgraded to a release with
@@ -60,7 +62,8 @@ pub(super) fn id_of(backup: &ListedBackup<'_>, status: &v1::Status) -> Option<St
     (!is_listed).then(|| backup.snapshot.to_owned())
 }
 
-/// Asks the cluster for the snapshots in the backup `repository` whose ids begin with `id`.
+/// Asks the cluster for the snapshots whose ids begin with `id`, in the backup repository with the
+/// number `repository`. Returns the id and the time of each, as an `EarlierCopy`.
 async fn find_snapshots(
     session: &mut ClusterSession,
     repository: u64,
@@ -86,8 +89,8 @@ async fn find_snapshots(
         let reply =
             replies.message().await.map_err(|e| Failure::negative(error_summary).because_of(&e))?;
 
-        // Each entry's path is a snapshot id. Every listing ends with `LeftOut`, the count of
-        // skipped special files.
+        // Each entry's path is a snapshot id. The message `LeftOut` comes last in every listing, so
+        // here it only marks the end.
         match reply.and_then(|reply| reply.output) {
             Some(Output::Entry(entry)) => {
                 snapshots.push(v1::EarlierCopy { at_ms: entry.modified_ms, snapshot: entry.path });

@@ -84,12 +84,11 @@ pub(super) async fn until_running(
     cause: Cause,
 ) -> Result<(), Failure> {
     let is_failover = cause == Cause::Failover;
-    // Do not wait for a service whose rolling update had already failed and halted
-    // (`Roll::Stopped`) in `status`; only warn. That update never finishes, and says nothing about
-    // the move or restore.
+    // `Roll::Stopped` means that a service's rolling update has failed and halted. If that was so
+    // before the move or restore, waiting for the service is pointless, so only warn.
     let has_halted_update = |service: &&v1::Service| {
-        // The exception is a service that is `catching_up` after a failover: the cluster repeats
-        // its database migration on the restored data, and then restarts it.
+        // After a failover, the restored data may lack a recent schema migration. The cluster then
+        // runs that migration again (`catching_up`) and restarts the service, so do wait for it.
         let will_start_again = is_failover && service.catching_up;
         service.roll() == Roll::Stopped && !will_start_again
     };

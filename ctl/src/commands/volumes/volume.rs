@@ -30,8 +30,7 @@ use crate::{
 use proto::v1::{self, volume_output::Output, write_request};
 use std::{path::Path, time::Instant};
 
-/// Runs a subcommand of `disco volume`. `Refill` is `restore --from`. `Copies` lists backups, and
-/// `Forget` deletes old ones. `Accept` acknowledges a reported loss of data.
+/// Runs a subcommand of `disco volume`.
 pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Result<Exit, Failure> {
     resolve_names(&mut session, &mut command).await?;
 
@@ -39,9 +38,11 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
         VolumeCommand::Import { name, from, node } => {
+            // `false` means that an existing volume is not replaced.
             import::run(session, &name, &from, node.as_deref(), false).await
         }
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
+        // This is `disco volume restore --from`.
         VolumeCommand::Refill { name, from, to, yes } => {
             refill(session, &name, &from, to.as_deref(), yes).await
         }
@@ -53,14 +54,18 @@ pub async fn run(mut session: ClusterSession, mut command: VolumeCommand) -> Res
             mirror::promote(session, &status, volume, &node, yes).await
         }
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
+        // This acknowledges a loss of data that the cluster has reported.
         VolumeCommand::Accept { name } => accept(session, &name).await,
         VolumeCommand::AcceptFailover => super::failover::accept(session).await,
+        // `--accept` confirms that the volume has lost data on purpose.
         VolumeCommand::Backup { name, to, accept } => {
             backup::run(session, &name, to.as_deref(), accept).await
         }
         VolumeCommand::Rename { name, to, yes } => rename(session, &name, &to, yes).await,
+        // `forget` deletes backups, and `copies` lists them.
         VolumeCommand::Forget { name, yes } => forget(session, &name, yes).await,
         VolumeCommand::Copies { name } => listing::run(session, name.as_deref()).await,
+        // `--saved` records that the user has stored the password.
         VolumeCommand::Password { name, saved } => password(session, &name, saved).await,
         VolumeCommand::Restore { name, to, new_name, at, snapshot, yes } => {
             let at_ms = at.map(|at| at.at_ms(now_ms()));
@@ -123,8 +128,9 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     let error_summary = format!("cannot accept the loss of volume `{name}`");
     let status = session.client.status(false).await.context(&error_summary)?;
 
-    // Look up the full name, except for the path of a host folder. Such a folder may be missing
-    // from the list of volumes after a restore.
+    // Pass the path of a host folder on as it is, because after a cluster restore the status may
+    // not list that folder. For a volume, look up the full name. `with_backups` also finds removed
+    // volumes that still have backups.
     let name = if name.starts_with('/') {
         name.to_owned()
     } else {
@@ -194,6 +200,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
     }
 
     let mut passwords = Vec::new();
+    // Each entry of `copies` describes one backup repository, and `repository` is its number.
     for backups in &volume.copies {
         let request = v1::VolumeAsk {
             name: volume.name.clone(),
@@ -214,6 +221,7 @@ async fn password(mut session: ClusterSession, name: &str, saved: bool) -> Resul
     }
 
     if saved {
+        // This write needs only a volume's name, so it reuses the message type `VolumeAccept`.
         let op =
             write_request::Op::VolumePasswordSaved(v1::VolumeAccept { name: volume.name.clone() });
         session.client.write(op).await.context("cannot record that the password is saved")?;
@@ -382,7 +390,7 @@ async fn delete(
 }
 
 /// Runs `disco volume restore`: brings the volume `name` back from the trash if it is there, and
-/// otherwise restores it from a backup. Any option in `target` other than `yes` asks for a backup.
+/// otherwise restores it from a backup.
 async fn restore(
     mut session: ClusterSession,
     name: &str,
@@ -392,10 +400,13 @@ async fn restore(
     let status = session.client.status(false).await.context(&error_summary)?;
     let project = session.project()?;
 
+    // Skip the trash if the user has given a target node, a new name, or a time or snapshot id
+    // (`names_backup`). Those options apply only to backups.
     let asks_for_backup = target.to.is_some() || target.name.is_some() || target.names_backup();
     let trashed =
         if asks_for_backup { None } else { restorable_from_trash(&status, &project, name) };
     let Some(volume) = trashed else {
+        // Find the volume, which may be a removed one of which only backups remain.
         let with_copies = with_backups(&status, &project, name)?;
         return backup::restore(session, with_copies, &status, target).await;
     };
@@ -448,8 +459,8 @@ fn restorable_from_trash<'a>(
     if let Some(current) = find(&status.volumes, project, name) {
         let is_node_alive =
             status.nodes.iter().any(|node| node.id == current.node && backup::is_alive(node));
-        // Only a backup outside that node helps, and only if it is of the current data, rather than
-        // of data that has since been replaced (`of_other_data`).
+        // The backup must be stored outside that node. It must also be up to date in one respect:
+        // `of_other_data` means that the volume's data was replaced after the backup was made.
         let has_backup =
             screen::newest_off_node_backup(current).is_some_and(|backups| !backups.of_other_data);
         if !is_node_alive && has_backup {
@@ -487,9 +498,9 @@ async fn refill(
 
     let status = session.client.status(false).await.context(&error_summary)?;
     let existing = find(&status.volumes, &session.project()?, name);
-    // Data from an AWS EBS disk (`ebs:ID`) probably belongs on such a disk again. A volume that is
-    // created here would not get one. So the user must first create the volume with `disco apply`,
-    // which reads the option `disk` in cluster.js.
+    // The source `ebs:ID` is an AWS disk, so the new volume probably needs such a disk too. Only
+    // `disco apply` can arrange that, from the option `disk` in cluster.js. So refuse to create the
+    // volume here, and explain how to deploy the project first.
     if existing.is_none() && from.starts_with(EBS) {
         let hint = format!(
             "push your images and set your secrets, run `disco apply`, and then repeat this \
@@ -518,6 +529,7 @@ async fn refill(
     let current_node = existing
         .map(|volume| volume.node.as_str())
         .filter(|id| status.nodes.iter().any(|node| node.id == *id && backup::is_alive(node)));
+    // The last argument allows replacing the existing volume.
     import::run(session, name, from, to.or(current_node), existing.is_some()).await
 }
 

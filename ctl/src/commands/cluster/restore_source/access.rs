@@ -189,8 +189,9 @@ async fn open_bucket(
         stored_key.map(|key| (key, None)).into_iter().chain(environment_keys).collect();
     keys.dedup();
 
-    // Use the user's AWS credentials if the bucket relies on an IAM role, or if there is no key.
-    // `site_of` returns the provider that client.js has chosen.
+    // A bucket that relies on an IAM role has no access key. For such a bucket, or an AWS bucket
+    // without a known key, try the user's own AWS credentials. To find them, make a dry run of
+    // client.js, and ask the provider that it chooses (`site_of`) for an AWS client.
     let is_at_aws = bucket.endpoint.ends_with(".amazonaws.com");
     if (bucket.uses_role() || is_at_aws && keys.is_empty())
         && let Some((options, _steps)) = dry_run_setup_script(context).await?
@@ -202,6 +203,7 @@ async fn open_bucket(
         return opened
             .map_err(|error| unreadable(error).hint("check the bucket's name and --region"));
     }
+    // The bucket needs an IAM role, but client.js does not choose AWS as its provider.
     if bucket.uses_role() {
         return Err(Failure::negative("only a cluster on AWS can use it"));
     }

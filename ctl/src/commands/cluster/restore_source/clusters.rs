@@ -95,6 +95,8 @@ pub(super) fn choose(
     selector: Option<&str>,
     has_at_flag: bool,
 ) -> Result<BackupFile, Failure> {
+    // A cluster backs itself up only once it has a passphrase. So the location may hold nothing but
+    // volume backups, which the tool restic can read.
     if clusters.is_empty() {
         return Err(Failure::negative("this location has no cluster backup").hint(
             "give the same location as in `cluster.backups()`, including its folder. If no \
@@ -117,6 +119,7 @@ pub(super) fn choose(
         return file.map_err(|error| {
             let failure = Failure::negative(format!("cannot use the backup of cluster {id}"))
                 .because(plain(&error.to_string()));
+            // The passphrase does not fit. It may have been changed since the time given in `--at`.
             match error {
                 Unreadable::Passphrase | Unreadable::LaterPassphrase if has_at_flag => failure.hint(
                     "with --at, enter the passphrase that the cluster had at that time; without \

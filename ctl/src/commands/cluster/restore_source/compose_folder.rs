@@ -52,8 +52,8 @@ fn project_of_folder(context: &Context, state: &State) -> Result<ProjectName, Fa
         return Ok(declared);
     }
 
-    // If the folder declares no project name, take the project that is named like the folder, or
-    // else the only one.
+    // A folder that declares no project name gets the cluster's default project (`is_first`). In
+    // that case, take the project that is named like the folder, or else the only one.
     let declares_no_name = declared.is_first();
     if declares_no_name {
         if let Some(project) = projects.iter().find(|it| context.folder.ends_with(it.name())) {

@@ -243,14 +243,16 @@ impl Source {
         let mut locations = Vec::new();
         for (project, location) in state.cluster_backup_locations() {
             let volumes = volumes_restored_from(&self.backup, &location);
-            // A file may be outdated, so even a location without volume data is searched for a
-            // newer cluster backup.
+            // Normally, open only locations that have volume backups. But a cluster backup that was
+            // given as a file may be old, so then search every location for a newer one.
             let is_relevant = is_file || !volumes.is_empty();
             let was_tried = tried.iter().any(|tried| tried.has_address_of(&location));
             if was_tried || !is_relevant {
                 continue;
             }
 
+            // The cluster backup contains the bucket's access key as a secret. `bucket.secret` is
+            // that secret's name.
             let access_key = match &location {
                 BackupDestination::Bucket(bucket) => self.backup.secret(&bucket.secret(project)),
                 BackupDestination::Folder(_) => None,
@@ -264,8 +266,10 @@ impl Source {
                         "there may be newer backups: {}{remedy}",
                         failure.in_one_line()
                     ));
-                    // The data there may have been written by newer container images than those
-                    // that will be restored. The user must confirm that risk.
+                    // We cannot tell whether this location has a newer cluster backup. If it does,
+                    // the services would be restored with old images, but get data that newer
+                    // images have written. Note those services, so that the user is asked to accept
+                    // that risk.
                     let services = volumes.iter().flat_map(|volume| state.users_of_volume(volume));
                     self.services_with_newer_data.extend(services.map(str::to_owned));
                 }
@@ -345,11 +349,15 @@ impl Source {
         }
     }
 
-    /// Warns if one of the `others` is a restored copy of the chosen cluster and has a newer
-    /// backup, because the user may have meant that one.
+    /// Adds a warning if the user may have chosen an outdated cluster. `others` are the remaining
+    /// clusters that have backups in the same location.
+    ///
+    /// Suppose that cluster A was once restored as cluster B, which has made backups since. A user
+    /// who now restores A probably wants B.
     fn name_successors(&mut self, others: &Clusters) {
         let chosen = &self.backup;
-        // All clusters that descend from one another have the same key.
+        // A restored cluster inherits the `secrets_key` of the original. `flatten` skips the
+        // backups that could not be read.
         for other in
             others.values().flatten().map(|file| &file.backup).filter(|other| {
                 other.secrets_key == chosen.secrets_key && other.at_ms > chosen.at_ms

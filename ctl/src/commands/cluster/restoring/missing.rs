@@ -55,7 +55,8 @@ pub(super) async fn ask_to_start_without_data(project: &mut Project) -> Result<(
         Caller::detect(project.consent.yes) == Caller::Terminal && project.drill.is_none();
     let client = project.cluster_client()?;
 
-    // Give the leader time to find the host paths that exist. `false` forbids a stale status.
+    // Just after a restore, a host path may be reported as missing only because the leader has not
+    // found it yet. So poll for a while. `list` returns the data that services are waiting for.
     let began = Instant::now();
     let status = loop {
         let status = client.status(false).await.context(CANNOT)?;
@@ -93,6 +94,7 @@ pub(super) async fn ask_to_start_without_data(project: &mut Project) -> Result<(
             _ => continue,
         };
 
+        // `false` makes `ask` ignore `--yes`.
         if !ask(out, false, &question).await? {
             continue;
         }

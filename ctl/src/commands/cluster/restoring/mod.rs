@@ -95,10 +95,13 @@ async fn until_started(client: &mut Client, progress: Progress) -> Result<(), Fa
         if is_one_off {
             continue;
         }
+        // `roll` is the state of the service's rolling update. `Stopped` means that it has failed.
         let has_update_failed = service.roll() == Roll::Stopped;
         match service.condition().cause().map(|cause| cause.reason) {
             // The service lacks something, or must not run in a trial restore.
             Some(NodesMissing | ImageMissing | VolumeMissing | PathMissing | Drill) => {}
+            // The service has a problem, and its failed update will not resume. Waiting would be
+            // pointless, so only warn.
             Some(_) if has_update_failed => progress.line(plain(&format!(
                 "warning: the last update of {} has failed: {}",
                 service.name, service.roll_problem
@@ -106,6 +109,7 @@ async fn until_started(client: &mut Client, progress: Progress) -> Result<(), Fa
             _ => names.push(service.name.clone()),
         }
     }
+    // Wait until the remaining services have finished rolling out.
     rollout::until_rolled(client, &names, |message| progress.line(message)).await.map(drop)
 }
 

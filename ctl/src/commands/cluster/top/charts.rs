@@ -201,6 +201,8 @@ fn axis(minutes: &[Minute], step: usize, clock: Clock) -> String {
 /// kind (deploys, restarts and updates), in chronological order. A last line counts what was
 /// omitted.
 fn incidents(minutes: &[Minute], marks: &[&Mark], clock: Clock) -> Vec<String> {
+    // Find the minutes with at least one error, and group those that are close together into
+    // bursts.
     let failing = Vec::from_iter(minutes.iter().filter(|minute| minute.errors > Some(0)));
     let errors_in = |burst: &[&Minute]| burst.iter().filter_map(|it| it.errors).sum::<u64>();
     let mut bursts = Vec::from_iter(failing.chunk_by(|a, b| b.at_ms - a.at_ms <= BURST_PAUSE_MS));
@@ -218,9 +220,11 @@ fn incidents(minutes: &[Minute], marks: &[&Mark], clock: Clock) -> Vec<String> {
 
     // In a crash loop, the first restarts say when it began, and the last ones whether it has ended.
     let mut omitted = bursts.len().saturating_sub(LISTED_MAX);
+    // `MARKS` lists each kind of mark with its letter in the chart, and its name, such as "deploy".
     for (kind, _, word) in MARKS {
         let mut listed = Vec::from_iter(marks.iter().filter(|mark| mark.kind == kind));
         if listed.len() > LISTED_MAX {
+            // Drop the marks in the middle, and count them.
             omitted += listed.drain(LISTED_MAX / 2..listed.len() - LISTED_MAX / 2).count();
         }
         for Mark { at_ms, text, .. } in listed.into_iter().copied() {

@@ -40,8 +40,9 @@ impl LogSelection {
         // To show one commit's deploy, read the whole log (a `tail` of 0 means no limit), and pick
         // out its lines later.
         let tail = if commit.is_some() { 0 } else { LOG_LINES };
-        // Logs stay on the node where they were written. So, except for a deploy, also ask the
-        // nodes on which the service ran `earlier`, but has no task now.
+        // Logs stay on the node where they were written. The request's flag `earlier` includes the
+        // nodes that no longer run the service. It is not set when showing a single commit's
+        // deploy.
         let asks_nodes_without_task = commit.is_none();
         let request = v1::LogsRequest {
             task: value("task=").unwrap_or_default(),

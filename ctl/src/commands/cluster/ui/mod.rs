@@ -305,6 +305,8 @@ impl Handler for Ui {
         match path {
             "/" => self.page(),
             "/state" => {
+                // The query is a time in milliseconds: the page already has the chart points up to
+                // then. `command_prefix` begins the commands that the page offers for copying.
                 let state =
                     self.cluster().to_json(query.parse().unwrap_or(0), &self.command_prefix);
                 answer(StatusCode::OK, "application/json", state.to_string())

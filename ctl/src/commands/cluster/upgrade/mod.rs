@@ -58,9 +58,8 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     let mut programs = Programs::new(&session, &args);
     let mut inspected = Vec::new();
 
-    // A node that does not accept connections must not block the upgrade of the others. Such a node
-    // might run an older release that cannot connect to a manager to receive the upgrade's
-    // requests.
+    // Ask each node which binary it runs. If a node accepts no connections (`cannot_be_called`) and
+    // does not answer, skip it, so that it does not block the upgrade of the others.
     let mut skipped = Vec::new();
     let mut skip = |node: &v1::Node, failure: Failure| {
         progress.line(failure.in_one_line());
@@ -74,10 +73,12 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
         }
     }
 
-    // Begin with a node that is on trial: its trial may end at any moment, and then the node
-    // restarts. The upgrade must not have another node down at that time.
+    // A new binary first runs on trial, and the node restarts with the old one unless the trial is
+    // confirmed in time. Handle nodes on trial first, so that they do not restart while another
+    // node is down.
     inspected.sort_by_key(|(_, running)| !running.on_trial);
 
+    // Note for each node whether its current release can restart its helper processes by itself.
     let mut reached_nodes: Vec<(&v1::Node, bool)> =
         inspected.iter().map(|(node, running)| (*node, running.is_renewing.is_some())).collect();
     let Plan { steps, mut runner_programs, trials_ended } =
@@ -86,6 +87,8 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     let Replaced { replaced_count, not_compared } =
         replace_all(&mut session, &progress, &steps, &args, &mut skip).await?;
     runner_programs.retain(|wanted| !skipped.contains(&wanted.node.name));
+    // The upgrade normally checks that an upgraded manager has the same state as another manager.
+    // Tell the user if that check was not possible.
     if let Some(reason) = not_compared {
         progress.line(format!(
             "the managers' states were not compared, because the previous release cannot do that \
@@ -104,6 +107,7 @@ pub async fn run(mut session: ClusterSession, args: UpgradeArgs) -> Result<Exit,
     report_omitted_nodes(&status, &progress, &skipped)?;
     let message = success_message(replaced_count + trials_ended, &args);
     if !args.back {
+        // Warn about ports that will be exposed on all addresses once the upgrade is finished.
         name_opened_ports(&mut session).await;
     }
     session.changed(&v1::WriteReply::default(), message)
@@ -119,7 +123,11 @@ struct Plan {
 }
 
 /// Decides which binary each node must run. `inspected` has the nodes with their reports on their
-/// current binary. With `--back`, also ends the trials that an interrupted upgrade has left.
+/// current binary.
+///
+/// The result has a step for each node that must change, and the binary for each node's runner, the
+/// process that runs its tasks. With `--back`, this also ends the trials that an interrupted
+/// upgrade has left.
 async fn plan(
     session: &mut ClusterSession,
     progress: &Progress,
@@ -130,9 +138,11 @@ async fn plan(
     let mut steps = Vec::new();
     let mut trials_ended = 0;
     let mut runner_programs = Vec::new();
+    // `before` is the digest of the binary that a node ran before its last upgrade.
     let previous_digests: Vec<String> =
         inspected.iter().map(|(_, running)| running.before.clone()).collect();
     for (node, running) in inspected {
+        // The `true` arms handle `--back`, and the `false` arm handles an ordinary upgrade.
         let target = match args.back {
             // An interrupted upgrade has left this node on trial.
             true if running.on_trial => {
@@ -155,6 +165,7 @@ async fn plan(
                 progress.line(format!("{} has no previous binary to return to", node.name));
                 continue;
             }
+            // `returns` marks a rollback. The node still has that binary, so none is uploaded.
             true => Target { sha256: running.before, program: None, returns: true },
             false => {
                 let program = programs.find(&running.arch)?;
@@ -197,7 +208,8 @@ async fn replace_all(
     let mut not_compared = None;
     let mut replaced_count = 0;
     for step in steps {
-        // Wait until the mirrors are in sync, except with `--back`: the new program may be why a
+        // Some volumes are mirrored on a second node. Before restarting a node, wait until all of
+        // them are in sync. With `--back`, wait for none, because the new binary may be why a
         // mirror is behind.
         let waits_for = |_: &v1::Volume| !args.back;
         crate::cluster::mirrors::until_in_step(&mut session.client, waits_for, |message| {
@@ -205,6 +217,8 @@ async fn replace_all(
         })
         .await?;
         match replace(&mut session.client, progress, &step.node, &step.target, time_limit).await {
+            // The node is upgraded. A `reason` says why one check had to be skipped: the comparison
+            // of its state with another manager's. Keep it for the final report.
             Ok(reason) => {
                 (not_compared, replaced_count) = (reason.or(not_compared), replaced_count + 1)
             }

@@ -78,8 +78,10 @@ async fn ask(
 
 /// Upgrades one node: restarts it with the `target` binary on trial, checks that it works, and then
 /// confirms it or rolls it back. Without a confirmation, the node rolls back by itself after
-/// `within`. If the cluster refused to compare the node's state with another manager's, the `Ok`
-/// value holds the reason.
+/// `within`.
+///
+/// One of the checks compares the node's copy of the cluster state with another manager's. An old
+/// release cannot do that. The upgrade then still succeeds, and returns `Some(reason)`.
 ///
 /// # Errors
 /// The program does not work, or the node cannot be asked.
@@ -103,6 +105,7 @@ pub async fn replace(
         Ok(not_compared) => {
             ask(client, node, "confirm", &target.sha256).await.map(|_| not_compared).context(WHAT)
         }
+        // The node has already rolled back by itself. `returned` builds the error that says so.
         Err(Verdict::Returned(reason)) => Err(returned(node, reason)),
         Err(Verdict::Fails(reason)) => {
             // If this request does not reach the node, the node returns to its old program when the
@@ -230,11 +233,13 @@ async fn send_missing(
     if reply.manager_has {
         return Ok(false);
     }
-    // Upload the binary, compressed if the manager says that it can decompress it.
+    // Upload the binary for the manager to keep. `manager_inflates` means that it accepts a
+    // compressed upload.
     let mut sent =
         client.keep_program(&program.sha256, &program.bytes, reply.manager_inflates).await;
-    // If that manager failed meanwhile, the client has retried at another one, which may be too old
-    // for compression. So after any error except a lack of answers, upload uncompressed.
+    // The client may have switched to another manager meanwhile, which may be too old for
+    // compression. So if a manager has rejected the upload, send it again uncompressed. If no
+    // manager has answered at all, that would not help.
     if reply.manager_inflates && sent.as_ref().is_err_and(|error| !error.is_unanswered()) {
         sent = client.keep_program(&program.sha256, &program.bytes, false).await;
     }

@@ -16,9 +16,10 @@ use std::time::{Duration, Instant};
 const RENEWED_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits while the `nodes` restart their helper processes, and then names those that still run an
-/// old binary. Each node comes with a flag, which says whether the release that it ran before this
-/// upgrade was able to restart helpers.
+/// After an upgrade or a rollback, waits while the `nodes` restart their helper processes, such as
+/// `discod ingress`. Then prints the processes that still run an old binary.
+///
+/// A node's `bool` is true if its previous release could restart helpers by itself.
 pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&v1::Node, bool)]) {
     let began = Instant::now();
     let mut outdated = Vec::new();
@@ -34,11 +35,13 @@ pub async fn await_renewal(client: &mut Client, progress: &Progress, nodes: &[(&
         // Only a release that can restart helpers reports `is_renewing` at all.
         let can_renew = report.is_renewing.is_some();
         if *could_renew_before && !can_renew {
-            // The node was downgraded, so the user must stop its helpers.
+            // The node has gone back to an older release, as with `disco upgrade --back`. That
+            // release does not restart helpers, so the user must stop them.
             not_renewing.push(node.name.as_str());
             continue;
         }
-        // `runner::renew` has already reported the runners that only root can replace.
+        // Leave out the processes that only root can replace. An earlier step of the command has
+        // already reported them.
         let needs_root = |process: &_| {
             from_proto::old_process(process)
                 .is_some_and(|it| it.reason == OldProcessCause::NeedsRoot)

@@ -185,20 +185,25 @@ async fn write_with_project(
     let (key, certificate, _) = ImageFiles::new(folder).read().map_err(|e| not_an_image(&e))?;
     let authority = Authority::open(&key, &certificate).map_err(|e| not_an_image(&e))?;
 
-    // Copy the cluster's name and its seeds (the addresses for joining) from cluster.js.
+    // Copy two settings from cluster.js: the cluster's name and, if given, the seed address at
+    // which new machines look for the cluster.
     let mut config = read_config(folder)?;
     config.insert("cluster_name".into(), project.name.clone().into());
     config.extend(project.seeds().map(|address| ("seeds".to_owned(), vec![address].into())));
-    // By default, a node that shuts down stops its tasks and hands over its Raft vote.
+    // Unless the user has configured otherwise, make a node leave the cluster when it shuts down:
+    // it stops its tasks and hands over its Raft vote.
     config.entry("on_stop").or_insert("leave".into());
     if config != previous_config {
         write(&folder.join(CONFIG), &config.to_string(), 0o644)?;
     }
 
-    // The cluster must know the volunteers' join token from its start.
+    // Machines that start from the separate image for volunteers join as workers, with this token.
+    // Create it now, because the cluster reads it from the main image when it starts.
     if !folder.join(VOLUNTEER_TOKEN).exists() {
         write(&folder.join(VOLUNTEER_TOKEN), &new_token(&authority), 0o600)?;
     }
+    // Make this folder an administrator. The returned request goes into the image, so that the
+    // first leader adds the folder to its list of administrators.
     let admin_request =
         issue_admin_certificate(context, out, &authority, &project.name, seeds_in(&config))?;
     // Packing needs the working directory `.disco/`.
@@ -252,7 +257,9 @@ fn issue_admin_certificate(
 }
 
 /// Creates a key, signs an administrator's certificate for it with `authority`, and stores both in
-/// the project folder, with the `cluster` and its `seeds`. Returns the key.
+/// the project folder. Returns the key.
+///
+/// Also stores the `cluster` and its `seeds`, the addresses at which to look for it.
 fn create_identity(
     context: &Context,
     authority: &Authority,
@@ -268,13 +275,13 @@ fn create_identity(
         certificate_pem: pem::certificate_to_pem(&certificate),
         key_pem: pem::key_to_pem(&key),
         managers: Vec::new(),
-        // Unlike in old releases, the managers' certificates will state their role. This flag lets
-        // `disco` insist on that role when it connects.
+        // This flag makes `disco` accept only servers whose certificate says that they are
+        // managers. Old clusters lack such certificates, but this cluster is new.
         is_upgraded: true,
     };
     // No manager has a known address yet, so the folder relies on the seeds.
     Access::new(cluster, Vec::new(), identity).with_seeds(seeds).write(context)?;
-    // Store the `is_upgraded` flag on disk for later commands.
+    // The flag is stored separately from the identity.
     context.write_upgraded()?;
     Ok(key)
 }

@@ -237,8 +237,7 @@ fn plan_file_uploads(declaration: &Declaration) -> v1::PlanReply {
     let existing_volumes = Default::default();
     let volume_folders = VolumeRoots::new(specs(), &existing_volumes);
     let request_for = |path: String| {
-        // `locate` finds the volume that contains a path. `is_file` affects only the details of its
-        // result, which are not used here.
+        // `locate` returns `Some` if the path lies in one of those folders, whatever `is_file` is.
         let is_file = false;
         let is_writable =
             writable_paths.contains(&path) || volume_folders.locate(&path, is_file).is_some();
@@ -246,7 +245,7 @@ fn plan_file_uploads(declaration: &Declaration) -> v1::PlanReply {
         v1::WantedFiles { written: is_writable, has_volume: false, path }
     };
 
-    // `missing_files` returns the mounted paths whose content has not been uploaded yet.
+    // Nothing has been uploaded yet, so `missing_files` returns all mounted paths.
     v1::PlanReply {
         local_files: declaration.missing_files().into_iter().map(request_for).collect(),
         ..Default::default()

@@ -326,9 +326,10 @@ impl Line<'_> {
         path.split('.').fold(&mut self.service, |map, name| &mut map[name])
     }
 
-    /// Sets a field whose value needs its own conversion. Returns `None` if the value is invalid or
-    /// Compose has no equivalent.
+    /// Sets the Compose `field` from the `value` of a `docker run` flag that needs its own
+    /// conversion. Returns `None` if the value is invalid or Compose has no equivalent.
     fn add_special(&mut self, field: &str, value: &str) -> Option<()> {
+        // `text` escapes `$`, so that Compose does not expand variables in the value.
         match field {
             "entrypoint" if value.is_empty() => *self.field(field) = json!([]),
             "entrypoint" => *self.field(field) = json!([text(value)]),
@@ -343,9 +344,11 @@ impl Line<'_> {
             "networks" if ["host", "none"].contains(&value) => {
                 self.service["network_mode"] = value.into()
             }
+            // Forms like `container:db` and `name=net,alias=web` are not supported.
             "networks" if value.contains([':', '=']) => return None,
             "networks" => {
                 self.service[field][value] = json!({});
+                // Also declare the network at the top level of the Compose file.
                 self.top[field][value] = json!({ "external": true });
             }
             "stop_grace_period" => {
@@ -358,6 +361,7 @@ impl Line<'_> {
                 self.field(field)[name] = json!({ "soft": soft?, "hard": hard? });
             }
             "volumes" => {
+                // `self.source` converts the part before the colon, and declares a named volume.
                 let entry = match value.split_once(':') {
                     Some((source, rest)) => format!("{}:{rest}", self.source(source)),
                     None => value.into(),

@@ -40,6 +40,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let modules = with_stored_variables.as_ref().unwrap_or(modules);
 
     // Send the modules if the cluster has none, or if they differ from what this folder sent last.
+    // `pushed` returns the digest of the latter.
     let is_deployed = rollout::script_of(&status, &project).version != 0;
     let last_sent_digest = folder.context.pushed()?;
     let has_sent_before = last_sent_digest.is_some();
@@ -51,7 +52,9 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let is_unattended = caller == Caller::Script;
     let lacks_confirmation = needs_sending && has_services(&status, &project) && is_unattended;
 
-    // Also leave services alone that another folder has deployed, because they may be newer.
+    // This folder may have adopted an existing cluster, or restored one from a backup
+    // (`has_inherited_cluster`). If it has never deployed there, leave the services alone too,
+    // because they may be newer than this folder's files.
     let is_deployed_from_elsewhere =
         is_deployed && !has_sent_before && has_inherited_cluster(folder);
     if lacks_confirmation || is_deployed_from_elsewhere {
@@ -62,6 +65,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let mut was_sent = false;
     if needs_sending {
         let is_first_deploy = is_first_deploy_of_cluster(folder, &status, has_sent_before);
+        // Plan, confirm and send the modules. The result is false if the user declines.
         was_sent = send_as_step(folder, caller, is_first_deploy).await?;
     }
 
@@ -137,7 +141,8 @@ fn has_modules(status: &v1::Status) -> bool {
 /// them. Returns the Raft log index of the new version, or `None` if the user declines.
 ///
 /// The plan may ask for cloud permissions, such as for an S3 bucket. They are granted only on the
-/// cluster's first deploy. Later the leader is not trusted, because it has run users' scripts.
+/// cluster's first deploy. After that, users' scripts have run on the leader and could have
+/// compromised it, so its plan is not trusted with this.
 async fn confirm_and_send(
     folder: &mut Folder,
     caller: Caller,
@@ -149,12 +154,14 @@ async fn confirm_and_send(
     // After the first deploy, refuse a plan that adds a bucket.
     let limit = if is_first_deploy { None } else { Some(Limit::NoBucket) };
 
-    // `FirstBootstrap` asks few questions, which suits any project that has no services.
+    // The `Command` selects which changes need a confirmation. A project without services has
+    // nothing to lose, so it gets the lenient `FirstBootstrap`, even if this is not the first
+    // deploy.
     let intent = Intent { limit, ..Intent::new(Command::FirstBootstrap, caller) };
     let mut planner = Planner::new(session, draft, intent).await?;
 
     if has_services(&planner.before, &planner.project) {
-        // `Bootstrap` asks before it changes existing services.
+        // The current status (`before`) shows services, so ask before changing them.
         planner.intent.command = Command::Bootstrap;
     }
     let Some(confirmed) = planner.try_confirm(session).await? else {

@@ -42,13 +42,14 @@ pub async fn run(
     // `Caller::detect` works out how the plan can be confirmed: by `--yes`, at a terminal, or not
     // at all.
     let intent = Intent { overwrites, ..Intent::new(Command::Apply, Caller::detect(yes)) };
+    // Start over if the plan goes stale, because somebody else has changed the project meanwhile.
     retry_while_stale(session.out, async || {
         // Have the client fetch the cluster state that planning needs in one batch.
         group_planning_reads(&mut session);
         let draft = session.draft().await?;
         draft.modules.warn(session.out);
 
-        // Plan, confirm and send the draft. `skips` skips the wait for the rollout.
+        // Plan, confirm and send the draft. Then wait for the rollout, unless `waits` is false.
         run_with(&mut session, draft, intent, WaitOptions { skips: !waits, ..Default::default() })
             .await
     })
@@ -81,7 +82,8 @@ pub async fn rollback(
     let project = session.project()?;
     let mut intent =
         Intent { returns_to: number, ..Intent::new(Command::Rollback, Caller::detect(yes)) };
-    // The draft is empty, because the cluster already has the old version's modules.
+    // The draft is empty, because the cluster already has the old version's modules (cluster.js and
+    // its imports).
     let mut planner = Planner::new(&mut session, Draft::default(), intent).await?;
     let refusal = Failure::negative(CANNOT_RETURN);
     if script_of(&planner.before, &project).version == 0 {
@@ -89,7 +91,8 @@ pub async fn rollback(
     }
 
     // Choose the version once, outside the retry loop, so that a concurrent apply does not change
-    // the target. An old release keeps no history, and can only return to the previous version.
+    // the target. Any plan's reply says whether the cluster keeps a history (`knows_versions`). An
+    // old release does not, and can only return to the previous version.
     let has_history = planner.request_plan(&mut session).await?.reply.knows_versions;
     if number.is_some() && !has_history {
         return Err(refusal.because(history::TOO_OLD));
@@ -98,6 +101,7 @@ pub async fn rollback(
         let versions = history::read(&mut session.client, &project, /* stale */ false).await?;
         intent.returns_to = history::previous(&versions);
     }
+    // Start over if somebody else changes the project between planning and sending.
     retry_while_stale(session.out, async || {
         // Each Compose stack that was migrated from Docker has a record. Refuse if one of them says
         // that Docker has newer data than the cluster, because the services would start on old

@@ -66,7 +66,8 @@ pub fn for_new_version(
     let modules = &draft.modules;
     let deployed = deployed_origin(draft);
 
-    // Whoever later deploys from a checkout that contains this one needs no warning.
+    // Record this folder's git checkout. A later deploy whose git history includes it then needs no
+    // warning about overwriting somebody's work. Leave it out where that warning is still needed.
     let checkout = if should_record_checkout(draft, plan) {
         read_checkout(context, modules).map(|(_repository, checkout)| checkout)
     } else {
@@ -77,12 +78,15 @@ pub fn for_new_version(
         checkout,
         flags: modules.sources.flags.clone(),
         ports: ports_to_record(draft, plan, before, &deployed),
+        // For each secret, this records which project folder has last changed its value.
         secret_givers: update_secret_givers(deployed.secret_givers, modules, plan),
     }
 }
 
-/// Returns the ports that a later deploy may open without a warning, each with whether it is UDP.
-/// `deployed` is the record of the previous version.
+/// Returns the public ports that the user already knows about, as `(port, is_udp)`. A later deploy
+/// may open them without a warning.
+///
+/// `before` is the cluster's current status, and `deployed` is the record of the previous version.
 fn ports_to_record(
     draft: &Draft,
     plan: &Plan,
@@ -91,8 +95,9 @@ fn ports_to_record(
 ) -> BTreeSet<(u32, bool)> {
     let mut ports = port_set(plan.reply.project_ports.as_ref());
 
-    // After `disco down` and `disco up web`, the port of `db` is closed and not in the plan. Keep
-    // it in the record, so that a later `disco up db` does not call it new.
+    // After `disco down` and `disco up web`, the port of `db` is closed and not in the plan. A
+    // later `disco up db` must not call it new. So also keep the recorded ports that are closed
+    // now.
     let applies_only_some_services = !draft.scope.only.is_empty();
     if applies_only_some_services {
         let open_ports = port_set(before.open_ports.as_ref());
@@ -141,10 +146,10 @@ fn port_set(open: Option<&v1::OpenPorts>) -> BTreeSet<(u32, bool)> {
     open.iter().flat_map(|open| &open.ports).map(|open| (open.port, open.udp)).collect()
 }
 
-/// Records this folder as the giver of each secret that `plan` adds or changes.
+/// Updates `givers`, which maps each secret's name to the id of the project folder that last
+/// changed its value. The secrets that `plan` adds or changes get this folder's id.
 ///
-/// A secret's giver is the project folder that last changed its value. `givers` maps secret names
-/// to folder ids, so that a later deploy can warn before it replaces another folder's value.
+/// A later deploy uses this map to warn before it replaces a value from another folder.
 fn update_secret_givers(
     mut givers: BTreeMap<String, String>,
     modules: &Modules,
@@ -158,7 +163,8 @@ fn update_secret_givers(
         }
     }
 
-    // Drop removed secrets. Also drop those built from variables, which are tracked per variable.
+    // Drop removed secrets. Also drop those that are built from Compose variables, like
+    // `postgres://app:${PASSWORD}@db`, because each variable's origin is tracked separately.
     let is_built_from_variables = |name: &str| modules.composition(name).is_some();
     givers.retain(|name, _| modules.secrets.contains_key(name) && !is_built_from_variables(name));
     givers

@@ -80,12 +80,11 @@ pub struct Sent {
 }
 
 impl Planner {
-    /// Builds a plan and gets it confirmed, like [`Self::try_confirm`], but fails if the user
-    /// declines.
+    /// Builds a plan, shows it, and asks for any confirmation that it needs. Returns the confirmed
+    /// plan (`Settled`), ready to be sent. Fails if the user declines.
     pub async fn settle(self, session: &mut ClusterSession) -> Result<Settled, Failure> {
-        // `disco apply` and `disco up` do not change the cluster's machines or who may access them.
-        // Warn if the scripts for that (hosts.js and client.js) have edits, so that the user does
-        // not think that the edits were applied.
+        // hosts.js lists the cluster's machines, and client.js says who may access them. `disco
+        // apply` and `disco up` do not apply edits to these settings, so warn if there are any.
         if matches!(self.intent.command, Command::Apply | Command::Up) {
             let nodes = &self.before.nodes;
             provider::host_changes::warn(&session.context, session.out, nodes).await;
@@ -114,11 +113,14 @@ impl Planner {
     ) -> Result<Option<Settled>, Failure> {
         let mut initial_fingerprint = None;
         loop {
+            // `gather` asks the leader for the plan. It also builds the images, which can take
+            // minutes.
             let plan = Box::pin(self.gather(session)).await?;
             self.check_unchanged_during_builds(session, &plan).await?;
 
-            // Answers from earlier rounds are valid only while the project stays the same. That
-            // does not matter to a command that deploys nothing, such as `disco build`.
+            // `base` is a fingerprint of the project's state. If it has changed since the first
+            // round, the user's earlier answers no longer hold. That does not matter to a command
+            // that deploys nothing, such as `disco build`.
             let fingerprint = plan.reply.base;
             let has_project_changed =
                 *initial_fingerprint.get_or_insert(fingerprint) != fingerprint;
@@ -167,13 +169,14 @@ impl Planner {
         let builds_images = !plan.reply.local_images.is_empty();
         let mut result = Ok(());
         if will_deploy && builds_images {
-            // Fetch the project's state into the client's cache, unless it is there already. A
-            // cached state may miss a change, so the check is repeated just before storing.
+            // Fetch the project's state into the client's cache (a "read group"), unless it is
+            // there already. This is only an early check: the state is compared again just before
+            // storing.
             session.client.ensure_read_group(reads::project_state(&self.project));
             result = self.compare_with_cluster(session).await;
         }
 
-        // The user may be asked next, so whatever follows must read fresh replies.
+        // Drop the cache. The user may be asked next, and may take long to answer.
         session.client.end_read_group();
         result
     }
@@ -422,6 +425,8 @@ impl Settled {
         for service in &mut self.planner.before.services {
             service.stopped |= trashed.newly_stopped.contains(&service.name);
         }
+        // That change has also altered the fingerprint by which the leader detects outdated plans.
+        // Fetch the new one, and check that nobody else has changed the project.
         let recheck = async {
             self.refresh_fingerprint(session).await?;
             self.planner.check_current(session).await
@@ -430,8 +435,8 @@ impl Settled {
         let failure = match recheck.await {
             Ok(()) => match self.store(&mut session.client).await {
                 Ok(index) => return Ok(index),
-                // Without an answer, the version may have been stored and the new image may be
-                // starting, so the old volumes must stay in the trash.
+                // Without an answer, we cannot know whether the version was stored. The new image
+                // may be starting, so report the error, but leave the old volumes in the trash.
                 Err(error) if error.is_unanswered() => return Err(not_stored(error)),
                 Err(error) => not_stored(error),
             },
@@ -479,13 +484,16 @@ impl Settled {
                 files,
                 secrets,
                 images: plan_reply.images.clone(),
+                // `files` are what the leader runs. These are the originals, such as Compose files.
                 sources: draft.modules.sources.packed().unwrap_or_default(),
                 commit,
                 commit_author,
                 commit_subject,
                 // The receiving node fills this in from the client's certificate.
                 sender: Vec::new(),
+                // Despite its name, this field carries all of the metadata.
                 variables: Some(metadata.to_string()),
+                // The leader refuses the write if the project no longer has this fingerprint.
                 base: plan_reply.base,
                 // This lets the leader reuse the run of cluster.js that it made for the plan.
                 evaluation: plan_reply.evaluation.clone(),
@@ -582,12 +590,13 @@ pub async fn cancel_failed_version(
     draft.choose([unused_service_name], with_dependencies);
     let planner = Planner::new(session, draft, Intent::default()).await?;
 
-    // Nothing changes, so skip planning, and treat an empty plan as confirmed. `knows_versions`
-    // tells `store` that the cluster keeps a version history, which old releases did not.
+    // Only a confirmed plan (`Settled`) can be stored. Nothing changes, so make up an empty one.
+    // `knows_versions` selects the current format of the write, not that of old releases.
     let plan = Plan::new(v1::PlanReply { knows_versions: true, ..Default::default() });
     let mut settled = Settled { planner, plan };
 
-    // The leader still requires the fingerprint of the project's current state.
+    // The leader accepts a version only with a fingerprint of the project's current state. That
+    // normally comes with the plan, so here it must be fetched separately.
     settled.refresh_fingerprint(session).await?;
 
     let ClusterSession { client, context, out } = session;

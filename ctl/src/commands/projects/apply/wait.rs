@@ -224,14 +224,17 @@ impl Sent {
         must_run.retain(|name| is_in_deploy(name));
         let mut wait = Wait::after_change(project, before, status, must_run.clone());
 
-        // `disco up web` also deploys a dependency of `web` that has `required: false`. Its failure
-        // must not fail the command, so mark it as optional. That needs a recent cluster.
+        // `disco up web` also deploys a dependency of `web` that has `required: false`. Such a
+        // dependency has changed, but is not in `must_run`. Mark it as optional, so that its
+        // failure does not fail the command.
         let user_has_named_services = options.named.is_some();
+        // This needs the detailed service conditions that only a recent cluster reports.
         let supports_optional_services = status.knows_conditions;
         if user_has_named_services && supports_optional_services {
             let is_optional = |name: &&String| is_in_deploy(name) && !must_run.contains(name);
             wait.optional = wait.changed.iter().filter(is_optional).cloned().collect();
         }
+        // With `retries`, an unchanged service that has failed gets one more attempt.
         Wait { retries: options.retries, ..wait }
     }
 
@@ -296,11 +299,10 @@ fn services_left_unfinished(
 
 /// Warns about the project's problems that did not make the command fail: volumes that cannot be
 /// mirrored yet, public ports that are in use, and services that do not run as declared.
-///
-/// `shown` shortens the service names in a message for display.
 fn warn_of_the_rest(out: Out, project: &ProjectName, status: &v1::Status) {
     crate::cluster::mirrors::warn_of_postponed(out, status, |name| project.owns(name));
     for problem in ports_in_use(project, status) {
+        // `shown` shortens the service names in a text for display.
         out.say(shown(&format!("warning: {problem}")));
     }
     let troubled = scope::declared(status, project)

@@ -167,8 +167,9 @@ fn script_for(
     folder: &Path,
 ) -> Result<Option<String>, String> {
     let Some(file) = file_to_import(source, folder)? else {
-        // The commit's cluster.js (`ENTRY`) declares the public domain names, so the user must not
-        // also pass one to `cluster.deploy()`. This rule does not apply to previews.
+        // The commit has its own cluster.js (`ENTRY`), which declares the public domain names. The
+        // option `public` of `cluster.deploy()`, the call that has set up this git deploy, would
+        // conflict with it. Previews are exempt.
         let is_preview = source.preview.is_some();
         if source.public.is_some() && !is_preview {
             return Err(format!(
@@ -183,8 +184,9 @@ fn script_for(
         overrides[DOCKERFILE_SERVICE] = dockerfile_service_options(source, commit);
     }
 
-    // Name the Compose stack after the project, so that no commit can rename its volumes. Convert
-    // any Traefik labels into public routes.
+    // Build the `with { … }` attributes of the JavaScript import. They name the Compose stack after
+    // the project, so that no commit can rename its volumes. They also convert Traefik labels into
+    // public routes.
     let project = &source.project;
     let attributes =
         ReadOptions { traefik: true, ..ReadOptions::default() }.attributes(&stack_name(project));

@@ -265,6 +265,7 @@ async fn preview_rows(session: &mut ClusterSession, deploy: &v1::Deploy) -> Vec<
     if deploy.branches.is_empty() {
         return rows;
     }
+    // Fetch the cluster's status and the nodes' statistics, to work out the public addresses.
     let (status, usage) = session.look().await.unwrap_or_default();
     let public = PublicSection::new(&status, &usage);
     for branch in &deploy.branches {
@@ -272,9 +273,9 @@ async fn preview_rows(session: &mut ClusterSession, deploy: &v1::Deploy) -> Vec<
             continue;
         };
 
-        // Ignore errors, because the user's certificate may be limited to the main project. A
-        // preview also counts as deploying while it waits for the next poll of the repository.
+        // Ignore errors, because the user's certificate may be limited to the main project.
         let state = match read(&mut session.client, &project, /* stale */ true).await {
+            // `awaits_poll` means that a deploy begins right after the next poll of the repository.
             Ok(preview) if preview.building.is_some() || preview.awaits_poll => " (deploying)",
             Ok(preview) if preview.failed.is_some() => " (failed)",
             Ok(preview) if preview.is_pinned => " (pinned)",
@@ -289,6 +290,7 @@ async fn preview_rows(session: &mut ClusterSession, deploy: &v1::Deploy) -> Vec<
 /// Formats a project's deploy state for the terminal: a row for each field that has a value, the
 /// rows in `previews`, and the end of the failed commit's log.
 fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) -> String {
+    // A pinned project stays at a version number, or else at the commit in `wanted`.
     let pin = if deploy.is_pinned {
         deploy.pinned_version.map(|number| format!("version {number}")).or(deploy.wanted.clone())
     } else {
@@ -308,6 +310,7 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) ->
         ("building", deploy.building.clone()),
         ("deployed", deploy.deployed.clone().or(Some("no commit".into()))),
         (
+            // `failed` is the commit, and `fault` has the error.
             "failed",
             deploy
                 .failed
@@ -318,6 +321,7 @@ fn to_text(project: &ProjectName, deploy: &v1::Deploy, previews: Vec<String>) ->
         ("problem", deploy.git_error.clone()),
         (
             "problem",
+            // A service in the cluster watches the repository. Report if that does not run.
             (!deploy.is_watched).then(|| {
                 format!("service `{}` does not run; see `disco status`", service_of(project))
             }),

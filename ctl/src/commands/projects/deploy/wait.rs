@@ -28,9 +28,11 @@ use std::{
 /// Without signals, the child asks the cluster this often.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Loops forever: sleeps until there may be work, and then runs the child process.
+/// Loops forever: sleeps until a timer, a webhook or a signal says that there may be work. Then
+/// runs a child process, which polls the git repository and deploys it.
 ///
-/// Call this before starting any thread, because an existing thread would not block the signal.
+/// Call this before starting any thread. It blocks `POLL_SIGNAL` in order to read it from a file
+/// descriptor, and only threads that start later inherit that signal mask.
 ///
 /// # Errors
 /// The child has failed, and has printed why. The node then restarts this process.
@@ -40,8 +42,9 @@ pub fn run() -> Result<Infallible, Failure> {
     let settings = task::prepare()?;
     let poll_interval = Duration::from_millis(settings.source.every_ms);
 
-    // Nodes of an older cluster send no signals. Then wake up regularly, so that the child can ask
-    // the cluster for users' requests.
+    // The node signals this process when a user requests something, such as a redeploy. An older
+    // node does not. In that case, wake up regularly, so that the child can ask the cluster for
+    // requests.
     let node_sends_signals = settings.is_signalled;
     let max_sleep = if node_sends_signals { poll_interval } else { REQUEST_CHECK_INTERVAL };
     let webhook = webhook::listen()?;

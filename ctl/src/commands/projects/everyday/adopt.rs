@@ -52,6 +52,7 @@ pub(super) async fn existing_project(
     let flags = GlobalFlags { dir: Some(home.into()), ..Default::default() };
     let mut session = ClusterSession::open(&flags, out, spawner)?;
     let status = session.client.status(false).await.context(fetch::CANNOT)?;
+    // A project with version 0 has never been deployed, so there is nothing to take over.
     if !status.projects.iter().any(|listed| listed.name == project.name() && listed.version > 0) {
         return Ok(());
     }
@@ -59,6 +60,7 @@ pub(super) async fn existing_project(
     // Ask before leaving data behind in a bind mount of the previous folder, like `./data`.
     let stored_modules =
         BTreeMap::from_iter(fetch::read(&mut session, project, None).await?.modules);
+    // The stored files record where each mount is on the node, as in `./data` → `/old/folder/data`.
     let relative_to_absolute_paths = FileList::from_modules(&stored_modules).on_node;
     for (path, old_path) in relative_to_absolute_paths {
         let new_path = plain_path(&context.folder.join(&path));
@@ -71,7 +73,7 @@ pub(super) async fn existing_project(
             "{data_location}. Leave that data behind, and start with an EMPTY folder here?"
         );
 
-        // `--yes` does not answer this, because its user cannot have known about that data.
+        // Ask even with `--yes`: whoever passed that flag did not know about this data.
         if !io::stdin().is_terminal() || !ask(out, false, &question).await? {
             let advice = format!(
                 "move that folder to {} first, or answer on a terminal to start with an empty \
@@ -83,8 +85,8 @@ pub(super) async fn existing_project(
         }
     }
 
-    // If `disco up` had written a cluster.js into the previous folder, download it, unless this
-    // folder has one already.
+    // Download the project's cluster.js if the cluster stores one (`has_own_script`), and this
+    // folder has none (`Modules::are_there`).
     if wants_script && has_own_script(&stored_modules) && !Modules::are_there(context) {
         fetch::write_missing(&mut session, project, context).await?;
     }

@@ -27,7 +27,8 @@ pub async fn run(
     spawner: &Spawner,
     args: BuildArgs,
 ) -> Result<Exit, Failure> {
-    // Read the names of the folder's services. Naming a service also enables its Compose profile.
+    // Enable the Compose profiles of the services on the command line. Then read the project's
+    // files, but only for the names in them (`outline`).
     let mut global = global.clone();
     global.compose.adjustments.named.clone_from(&args.services);
     let project_files = Modules::outline(&Context::new(&global)?)?;
@@ -41,9 +42,11 @@ pub async fn run(
     }
     let cluster =
         prepare::cluster(&global, out, spawner, ComposeFiles::default(), args.yes).await?;
+    // Save the `--build-arg` values, so that the next `disco up` uses the same images.
     remember_build_arguments(&global, &project_files, &names, &args)?;
 
-    // Images are built and uploaded while a deployment is planned. So plan one, but never apply it.
+    // Images are built and uploaded while a deployment is planned and confirmed (`settle`). So do
+    // that, but never send the deployment.
     let mut session = cluster.into_session(&global, out, spawner)?;
     let mut deployment = session.draft().await?;
     request_builds(&mut deployment, names, &args);
@@ -86,6 +89,7 @@ fn remember_build_arguments(
     names: &[String],
     args: &BuildArgs,
 ) -> Result<(), Failure> {
+    // `needs` has an entry for every service in the project's Compose files.
     let compose_services = project_files.needs.keys();
     let built: Vec<String> =
         if names.is_empty() { compose_services.cloned().collect() } else { names.to_vec() };

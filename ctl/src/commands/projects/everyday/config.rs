@@ -64,8 +64,9 @@ fn with_default_compose_file(global: &GlobalFlags) -> Result<GlobalFlags, Failur
         let default_file = call::default_file(folder).ok_or_else(|| call::no_file(folder))?;
         global.compose.files.push(default_file);
 
-        // In a folder that is connected to a cluster, a bare Compose file requires `--project`, to
-        // protect deploys. `disco config` deploys nothing, so any project will do.
+        // If a folder is connected to a cluster but has no cluster.js, commands insist on
+        // `--project`, so that nobody deploys to the wrong project. `disco config` deploys nothing,
+        // so any project will do.
         global.project.get_or_insert(FIRST_PROJECT.into());
     }
     Ok(global)

@@ -93,7 +93,8 @@ pub async fn run(
     session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")
 }
 
-/// Returns the reasons to ask before removing the services in `status` and the `trashed` volumes.
+/// Returns the reasons to ask the user before `disco down` removes the services in `status`.
+/// `trashed` are the volumes that the command is about to move to the trash.
 fn risks_of_removal(
     status: &v1::Status,
     project: &ProjectName,
@@ -108,6 +109,7 @@ fn risks_of_removal(
     let mut risks: Vec<String> = non_compose_services
         .map(|name| format!("{name} does not come from a Compose file of this folder"))
         .collect();
+    // `own_data` lists the paths at which a service keeps data outside of any volume.
     for service in status
         .services
         .iter()

@@ -30,12 +30,13 @@ pub fn follow_flags(
     status: &v1::Status,
     out: Out,
 ) {
-    // `--build` builds every service that has `build`, even if no source file has changed or a
-    // registry has its image.
+    // `--build` builds every service that has `build`, even if no source file has changed.
+    // `registry_images` lists the images that would be pulled in place of a build, so clear it.
     if args.rebuilds {
         draft.scope.registry_images.clear();
         draft.requested_build = Some(BuildFlags::default());
     }
+    // With `--no-build`, a service that has never been built uses its `image` from the registry.
     if args.no_build {
         pull_instead_of_first_build(draft, project, status);
     }
@@ -43,8 +44,9 @@ pub fn follow_flags(
     let policy = match args.pull {
         None => return,
         Some(Pull::Always) => {
-            // Drop the policies for single images. Unlike Compose, Disco does not pull the image of
-            // a service that it builds, so warn about those services.
+            // `--pull always` overrides the `pull_policy` of every image, so replace the whole map.
+            // Unlike Compose, Disco does not pull the image of a service that it builds, so warn
+            // about those services.
             draft.scope.pull_policies = [(ALL_IMAGES.into(), PullPolicy::Always)].into();
             return warn_of_builds(draft, out);
         }

@@ -72,6 +72,7 @@ async fn services_here(
     spawner: &Spawner,
 ) -> Result<Vec<v1::Service>, Failure> {
     const CANNOT: &str = "its node does not answer";
+    // Only root and the cluster's owner may list its services.
     if ![0, cluster.uid].contains(&effective_uid()) {
         return Err(Failure::negative("`sudo disco ls` shows them"));
     }
@@ -87,6 +88,7 @@ async fn services_here(
     });
 
     // With `allow_stale`, the node answers from its own state, without asking the cluster's leader.
+    // That is enough for a cluster that runs entirely on this machine.
     let allow_stale = !is_installed;
     let mut services = client.status(allow_stale).await.context(CANNOT)?.services;
 

@@ -41,9 +41,10 @@ use crate::{
 };
 use disco_compose::{PROJECT_NAME, read_options::stack_name};
 
-/// Fills in the Compose settings that do not come from flags: the project's name from
-/// `COMPOSE_PROJECT_NAME`, and whether the command skips orphans, which are the services that the
-/// files given with `-f` do not declare.
+/// Fills in two Compose settings that the flags have left open.
+///
+/// `name` is the Compose project's name, and may come from `COMPOSE_PROJECT_NAME`. `spares_orphans`
+/// makes the command leave alone the services that the files given with `-f` do not declare.
 pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
     use EverydayCommand::{Down, Ps};
     let name_from_env = std::env::var(PROJECT_NAME)
@@ -56,6 +57,7 @@ pub fn complete_flags(global: &mut GlobalFlags, command: &Command) {
         command,
         Command::Init { .. } | Command::InitHost(_) | Command::Add { .. } | Command::Connect { .. }
     );
+    // `global.project` is Disco's own flag `--project`, which also overrides the variable.
     if let Some(name) = name_from_env
         && !is_setup_command
         && global.project.is_none()
@@ -100,6 +102,8 @@ pub fn before_first_up(
         return Ok(None);
     }
     let context = Context::new(global)?;
+    // `node` is set once the folder has a project on this machine's shared node. `call.directory`
+    // is the folder of the selected Compose file.
     let has_been_started = context.node.is_some();
     let has_compose_file = context.call.directory.is_some();
     if has_been_started || !context.uses_shared_node() || !has_compose_file {
@@ -130,8 +134,8 @@ pub fn before_first_up(
     }
 
     out.say("this folder has no services yet; `disco up` fetches their images and starts them");
-    // Print the usual JSON: a list for `ps`, or else the Raft log index of the change, 0 for
-    // none.
+    // With `--json`, `ps` prints an empty list. The other commands normally print the Raft log
+    // index of their change, and 0 means that nothing has changed.
     if out.json {
         out.document(&if matches!(command, Command::Everyday(Ps(_))) {
             serde_json::json!([])
@@ -150,8 +154,9 @@ fn selects_project(context: &Context) -> bool {
 /// Runs one of the commands that mirror Docker Compose, such as `down`, `ps` or `restart`, on an
 /// existing cluster.
 pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Result<Exit, Failure> {
-    // If nothing selects a project, a command acts on the one that has created the cluster. That
-    // project does not belong to this folder, so refuse to stop all of its services.
+    // A folder without a cluster.js or `--project` falls back to the cluster's default project,
+    // which is written `/`. Its services were deployed from elsewhere, so refuse to stop them all
+    // at once.
     if let EverydayCommand::Down { services, .. }
     | EverydayCommand::Rm { services, .. }
     | EverydayCommand::Kill { services, .. }
@@ -177,10 +182,12 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
                 && Caller::detect(yes) == Caller::Terminal;
             down::run(session, &services, volumes, timeout, yes, must_ask).await
         }
+        // `disco down --to-docker` moves a stack that came from Docker back there.
         EverydayCommand::ToDocker { args, yes } => {
             Box::pin(super::from_docker::back(session, &args, yes)).await
         }
         EverydayCommand::Ps(args) => ps::run(&mut session, &args).await,
+        // `stops` is `--stop`, which stops running services before removing them.
         EverydayCommand::Rm { services, stops, yes } => {
             down::remove_stopped(session, &services, stops, yes).await
         }
@@ -199,6 +206,7 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
             start_stop::start(session, &services, wait).await
         }
         EverydayCommand::Restart { services, timeout, wait } => {
+            // `sends_edits` first uploads the mounted files that were edited in this folder.
             let options = start_stop::RestartOptions { timeout, wait, sends_edits: true };
             start_stop::restart(session, &services, options).await
         }

@@ -155,8 +155,10 @@ pub async fn cluster(
 /// Fails if the `requested` folder has no project files, or invalid ones. If no file is selected,
 /// adds the folder's default Compose file to `flags`.
 fn validate_files(requested: &Context, flags: &mut GlobalFlags) -> Result<(), Failure> {
+    // No Compose file is selected, and the folder has no cluster.js.
     if requested.call.directory.is_none() && !Modules::are_there(requested) {
-        // Pass the file as a flag, so that an error in it is reported.
+        // Select the default file as if with `-f`. Then build a context from the new flags, only to
+        // report any error in that file.
         flags
             .compose
             .files
@@ -164,6 +166,8 @@ fn validate_files(requested: &Context, flags: &mut GlobalFlags) -> Result<(), Fa
         Context::new(flags)?;
     }
 
+    // If the folder already runs on the shared node, read only the names in its files (`outline`),
+    // which works without `.env`. Otherwise read the files in full.
     if requested.node.is_some() {
         Modules::outline(requested)?;
     } else {
@@ -182,7 +186,7 @@ async fn confirm_take_over(
 ) -> Result<(), Failure> {
     let ownership = format!("project `{project}` belongs to {}", owner.display());
 
-    // `--yes` does not answer this: its user has agreed to changes of this folder's services only.
+    // Ask even with `--yes` (hence `false`). That flag covers only this folder's own services.
     if std::io::stdin().is_terminal() {
         let question = format!("The {ownership}. Take it over, with its services and volumes?");
         if ask(out, false, &question).await? {
@@ -190,6 +194,7 @@ async fn confirm_take_over(
         }
     }
 
+    // The advice differs if a folder that was set up for servers is being run with `--local`.
     if context.is_local_run {
         return Err(Failure::negative(format!("nothing was changed: the {ownership}"))
             .hint("use `disco --local -p NAME …`; on a terminal, you can take it over"));
@@ -331,6 +336,7 @@ pub async fn start(
     spawner: &Spawner,
     yes: bool,
 ) -> Result<Prepared, Failure> {
+    // Return if there is nothing to create or restart. `client` is `None` if no node has answered.
     if let ClusterState::Usable(client) = examine(&context, spawner).await? {
         return Ok(Prepared { is_new: false, client });
     }
@@ -340,7 +346,8 @@ pub async fn start(
         bootstrap::modules(&context)?;
     }
 
-    // Ignore the digest of the last deploy if the folder no longer has a cluster.
+    // `pushed` returns the digest of this folder's last deploy. Ignore it if the folder no longer
+    // has a cluster.
     let last_deployed_digest = context.pushed()?;
     let has_never_deployed = last_deployed_digest.is_none() || context.cluster()?.is_none();
 
@@ -373,8 +380,10 @@ enum ClusterState {
 }
 
 /// Finds out whether the folder's cluster needs a bootstrap, which creates its machines or starts
-/// them again. `Usable` means that a bootstrap is not needed, or would not help. It carries a
-/// client only if the cluster has answered.
+/// them again.
+///
+/// `Usable(Some(client))` means that the cluster has answered. `Usable(None)` means that a
+/// bootstrap would not help, so the caller should just try the cluster, which may be unreachable.
 async fn examine(context: &Context, spawner: &Spawner) -> Result<ClusterState, Failure> {
     use ClusterState::{NeedsBootstrap, Usable};
 
@@ -383,7 +392,8 @@ async fn examine(context: &Context, spawner: &Spawner) -> Result<ClusterState, F
         return Ok(Usable(None));
     }
 
-    // Leave a cluster alone if this folder only has access to it, and does not manage its machines.
+    // `own_cluster` is a cluster whose machines this folder manages. `cluster` also includes one to
+    // which the folder merely has access, and such a cluster is left alone.
     let managed_cluster = context.own_cluster()?;
     let Some(cluster) = managed_cluster else {
         let has_access_to_cluster = context.cluster()?.is_some();

@@ -112,6 +112,7 @@ async fn store_digests(
     let pulled = v1::PulledImages {
         images: pulled.map(|(_, image)| (image.name.clone(), image.digest.clone())).collect(),
     };
+    // `must_know` fails if the cluster's release is too old to store digests. Then skip this step.
     if !pulled.images.is_empty() && selection::must_know(status, "pull").is_ok() {
         let result = session.client.change(project, Change::ImagesPulled(pulled)).await;
         result.context("cannot keep the images for the next `disco up`")?;
@@ -145,8 +146,9 @@ fn report(
 }
 
 /// Looks up the newest image of each service, keyed by the service's full name. This includes tags
-/// in the Compose file that are not deployed yet. If such a tag is not found, the other lookups
-/// continue and the exit code reports the failure.
+/// in the Compose file that are not deployed yet. `cluster` is the cluster's name.
+///
+/// If such a tag is not found, the other lookups continue, and the exit code is `Exit::No`.
 async fn look_up_all(
     session: &mut ClusterSession,
     cluster: &str,
@@ -154,12 +156,14 @@ async fn look_up_all(
     services: &[v1::Service],
 ) -> Result<(BTreeMap<String, v1::NewestImageReply>, Exit), Failure> {
     let project = session.project()?;
+    // This takes the name of an image, not of a service.
     let may_pull =
         |name: &str| !name.is_empty() && draft.scope.pull_policy(name) != Some(PullPolicy::Never);
     let mut failed = Vec::new();
     let mut newest_images = BTreeMap::new();
 
-    // First look up the tags in the Compose files that differ from the deployed ones.
+    // First look up the tags in the Compose files that differ from the deployed ones. Skip the
+    // services whose image this deploy would build.
     for image in draft.images_of_selected_services().filter(|image| !draft.is_built(&image.service))
     {
         let service_name = project.full_name(&image.service);

@@ -49,8 +49,9 @@ impl Edits {
     /// plans a deployment that sends them with a restart. Warns about each service whose files
     /// cannot be sent safely. Returns `None` if there is nothing to send.
     ///
-    /// `waits` means that the command waits for the restart. Only then can it tell the user if an
-    /// edited file collides with one that the service has written itself.
+    /// `waits` means that the command waits for the restart. Without that, files in volumes are not
+    /// sent, because the command could not report a conflict with what the service has written
+    /// there.
     pub async fn plan(
         session: &mut ClusterSession,
         status: &v1::Status,
@@ -58,7 +59,8 @@ impl Edits {
     ) -> Option<Edits> {
         let mut changed = Vec::new();
 
-        // Compare the bind mounts with their uploaded copies, which the cluster stores as images.
+        // Compare the bind mounts with their uploaded copies. The cluster stores uploads among its
+        // images, under special names that `is_image_name` recognizes.
         let has_uploads = status.images.iter().any(|image| is_image_name(&image.name));
         if has_uploads {
             for service in &status.services {
@@ -143,15 +145,17 @@ fn may_send(changed: &ChangedUploads, waits: bool, feature_level: u32) -> bool {
         return false;
     }
 
-    // An older cluster would replace the container if its `configs` or `secrets` change.
+    // Changed `configs` and `secrets` must be this folder's own edits. They also need a recent
+    // cluster, because an older one would replace the container instead of restarting it.
     let has_safe_restarts = feature_level >= kinds::SAFE_RESTARTS;
     let configs_and_secrets = &changed.files;
     if !configs_and_secrets.iter().all(|file| file.is_own_edit && has_safe_restarts) {
         return false;
     }
 
-    // The node reports files in a volume that both the user and the service have changed, but the
-    // command sees that report only if it waits. An older cluster would even delete files there.
+    // Sending files into a volume is risky, because the service may have changed the same files. A
+    // recent cluster reports such a conflict, but the command sees the report only if it waits. An
+    // older cluster might delete files in the volume.
     let are_volumes_protected = waits && has_safe_restarts;
     are_bind_mounts_safe_to_send(changed, are_volumes_protected)
 }
@@ -180,6 +184,7 @@ async fn draft_for(
     // An older cluster would replace the containers, and lose the files written inside them.
     let feature_level = status.kinds_allowed;
     let is_cluster_too_old = feature_level < kinds::RESTARTS_WITH_FILES;
+    // Also give up if an edit would go into a volume that another service uses too.
     if is_cluster_too_old || edits_volume_of_other_service(status, services) {
         return None;
     }
@@ -190,13 +195,14 @@ async fn draft_for(
         services.iter().map(|changed| project.short_name(&changed.service).into_owned()),
     );
 
+    // Updating a job that another service waits for would run that job again.
     if includes_awaited_job(&draft, &names) {
         return None;
     }
 
-    // Every version also contains the project's JavaScript configuration (cluster.js and its
-    // imports), and the Docker labels of all services. A restart must not deploy edits to those. So
-    // give up if a script has changed, and reuse the deployed labels.
+    // A version covers the whole project. It includes cluster.js with its imports, and the Compose
+    // `labels` of every service. A restart must not deploy edits to those. So give up if a script
+    // has changed, and reuse the deployed labels.
     let deployed_files = deployed_project_files(session, status, &project).await?;
     let mut scripts = draft.modules.texts.iter().filter(|(name, _)| !is_compose(name));
     if scripts.any(|(name, text)| deployed_files.modules.get(name) != Some(text)) {

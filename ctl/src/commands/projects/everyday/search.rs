@@ -1,5 +1,6 @@
 //! Finds the project when a command is run outside the project's folder, and refuses to act on
-//! another user's project. Otherwise `disco stop` would find nothing, and succeed.
+//! another user's project. Without these checks, `disco stop` would find no services, and report
+//! success.
 //!
 //! A folder without a cluster of its own runs on a "shared node". Each user of the machine has one
 //! in their home folder, and it runs all of that user's folders.
@@ -360,7 +361,8 @@ fn node_of_other_user(
         return Some(LocalCluster { uid, folder });
     }
 
-    // If the project is not deployed on the node in `HOME`, look for it on the other users' nodes.
+    // `context.node` is set if this folder's project is deployed on the node in `HOME`. If it is
+    // not, look for the project on the other users' nodes.
     let runs_on_node_in_home = context.node.is_some();
     if runs_on_node_in_home {
         return None;

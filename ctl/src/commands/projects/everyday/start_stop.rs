@@ -60,8 +60,11 @@ pub async fn stop(
     )
 }
 
-/// Waits until the tasks of the services in `before` have stopped. Tasks on lost nodes are not
-/// awaited, and neither are services that somebody has started again meanwhile.
+/// Waits until the services that the command has stopped have no running tasks. `before` is the
+/// status from before the command, reduced to those services.
+///
+/// Does not wait for tasks on lost nodes, or for services that somebody has started again
+/// meanwhile.
 pub async fn until_stopped(
     session: &mut ClusterSession,
     before: &v1::Status,
@@ -69,11 +72,11 @@ pub async fn until_stopped(
     let names = selection::names(before);
     let count_remaining = |status: &v1::Status| {
         let selected = status.services.iter().filter(|service| names.contains(&service.name));
-        // A service that is not marked as stopped has been started again. A one-off
-        // container of `disco run --detach` cannot be started again, so always wait for
-        // that.
+        // Skip a service that is no longer marked as `stopped`: somebody has started it again.
+        // Containers of `disco run --detach` always count, because nobody can start them again.
         let stopping = selected.filter(|service| service.stopped || is_detached(&service.name));
         let tasks = stopping.flat_map(|service| &service.tasks);
+        // Count the tasks that have not exited, unless their node is lost (`is_cut_off`).
         let running =
             tasks.filter(|task| selection::may_run(task) && !selection::is_cut_off(task, status));
 
@@ -144,7 +147,8 @@ pub async fn restart(
         .await?;
     let error_context = format!("cannot restart service `{}`", names.join("`, `"));
 
-    // Deploying edits restarts the services that mount them, and removes those from `selected`.
+    // Deploying the edits already restarts the services that mount them. `send_edits` removes those
+    // from `selected`, so that they do not restart twice. `names` still lists all services.
     let mut sent = None;
     if sends_edits && let Some(edits) = Box::pin(Edits::plan(&mut session, &selected, wait)).await {
         sent = send_edits(&mut session, edits, &mut selected, timeout, &error_context).await?;
@@ -152,8 +156,8 @@ pub async fn restart(
     let written = session.client.write_all(restart_writes(&selected, timeout)?).await;
     let mut reply = written.map_err(|error| error.failure(error_context.as_str()))?;
 
-    // `--json` prints the Raft log index of the command's last write, which may be that of the
-    // edits.
+    // The command has made up to two changes: the deploy of the edits, and the restart. `--json`
+    // prints the Raft log index of the later one.
     let edits_log_index = sent.as_ref().map(|sent| sent.index);
     reply.index = reply.index.max(edits_log_index.unwrap_or(0));
 
@@ -278,9 +282,11 @@ async fn await_started(
     Ok(names)
 }
 
-/// Waits until the services `names` and their dependencies run. `before` and `status` are from
-/// before and after the command. If the command has deployed edited files, this also waits for the
-/// project's version with the index `edits_log_index`.
+/// Waits until the services `names` and their dependencies run, after `disco start` or `restart`.
+/// `before` and `status` are from before and after the command.
+///
+/// If the command has also deployed edited files, `edits_log_index` is the Raft log index of that
+/// deploy, and this waits for it too.
 async fn until_running(
     session: &mut ClusterSession,
     before: &v1::Status,
@@ -295,8 +301,8 @@ async fn until_running(
     };
     let (restarted, others) = scope::with_needed(status, names).into_iter().partition(is_restarted);
 
-    // A start also retries failed services, such as a crashed database. A pure restart must
-    // leave the dependencies alone.
+    // With `retries`, the wait itself gives failed services one more attempt, such as a crashed
+    // database. That suits a start, but a pure restart must leave the dependencies alone.
     let is_only_restart = names.iter().all(is_restarted);
     let project = session.project()?;
     let version = edits_log_index.map(|index| (&project, index));

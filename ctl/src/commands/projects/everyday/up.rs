@@ -64,6 +64,7 @@ pub async fn run(
     let prepared = prepare::cluster(&global, out, spawner, args.files.clone(), args.yes).await?;
     let is_new = prepared.is_new;
     let mut session = prepared.into_session(&global, out, spawner)?;
+    // Have the client fetch and cache all that planning needs, in one round trip.
     group_planning_reads(&mut session);
 
     // `--from-docker` takes a running stack over, which does all the work of `up`.
@@ -74,11 +75,12 @@ pub async fn run(
 
     // A stack that was taken over from Docker keeps its images until an explicit pull.
     if args.pull == Some(Pull::Always) && !from_docker::records(&mut session).await?.is_empty() {
-        // The pull writes through a session of its own.
+        // `pull::run` changes the cluster through another client, so drop this client's cache.
         session.client.end_read_group();
         super::pull::run(&global, Out { json: false, ..out }, spawner, &args.services, false)
             .await?;
     }
+    // `--build` discards the `--build-arg` values that an earlier `disco build` has saved.
     if args.rebuilds {
         build::forget_arguments(&session.context)?;
     }
@@ -86,6 +88,7 @@ pub async fn run(
     let project = session.project()?;
     let intent = Intent {
         skips_builds: args.no_build,
+        // Ask before updating to a tag's newer image, unless a flag has already decided that.
         asks_about_tags: args.pull.is_none() && !args.no_recreate,
         removes_orphans: args.removes_orphans,
         ..Intent::new(Command::Up, Caller::detect(args.yes))
@@ -102,13 +105,15 @@ fn with_compose_adjustments(global: &GlobalFlags, args: &UpArgs) -> Result<Globa
     if Modules::are_there(&Context::new(&global)?) || global.compose.has_file_or_name_flags() {
         global.compose.add(&args.files);
     }
+    // Naming a service on the command line enables its Compose profile.
     let adjustments = &mut global.compose.adjustments;
     adjustments.named.extend(args.services.iter().chain(&args.exit_code_from).cloned());
     adjustments.overrides.extend(args.scale.iter().map(|(name, count)| {
         (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))
     }));
 
-    // If the command waits for a service to exit, that service must not restart.
+    // If the command waits for a service to exit, that service must not restart. With
+    // `--abort-on-container-exit` (`aborts`), this applies to all services, which is written `*`.
     let exit_trigger = args.exit_code_from.clone().or(args.aborts.then(|| "*".to_owned()));
     adjustments
         .overrides
@@ -291,6 +296,7 @@ fn exited_services_to_rerun(
     let modules = &draft.modules;
     let is_exit_awaited = |name: &str| match &args.exit_code_from {
         Some(requested) => modules.service(requested).is_ok_and(|awaited| awaited == name),
+        // `--abort-on-container-exit` awaits every Compose service that this deploy covers.
         None => args.aborts && draft.concerns(name) && modules.needs.contains_key(name),
     };
     let exited = before.services.iter().filter(|service| {
@@ -315,6 +321,8 @@ fn services_to_recreate(
         let name = project.short_name(name).into_owned();
         // As in Compose, the services that the named ones need keep their containers.
         let is_named = named.is_none_or(|named| named.contains(&name));
+        // `recreates` is `--force-recreate`. `renewed` lists the services to which `-V` gives new
+        // anonymous volumes.
         args.recreates && is_named || draft.renewed.contains(&name)
     });
     recreated
@@ -426,8 +434,10 @@ fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
             .any(|task| task.wanted && task.version == service.version && is_old(task))
 }
 
-/// Waits for the service `named` (`--exit-code-from`) to exit, and returns its exit code. Without a
-/// name, waits for any service of `deployment`, which is what `up` has just deployed.
+/// Waits for the service `named` (`--exit-code-from`) to exit, and returns its exit code.
+///
+/// Without a name, waits for any service that `up` has just deployed (`deployment`). Jobs that
+/// other services wait for do not count, because they are expected to exit.
 ///
 /// # Errors
 /// The cluster does not answer, or a service cannot run, so that the wait might never end.
@@ -456,7 +466,8 @@ async fn until_one_ends(
             if is_awaited && let Some(code) = exit_code_of(service) {
                 codes.push(code);
             } else if let Some(problem) = service.condition().blocking_cause() {
-                // Another service ends the wait too if it fails to start, which stops its update.
+                // Fail if an awaited service cannot run. Also fail if another long-running service
+                // could not start, which the cluster reports as `UpdateStopped`.
                 let has_failed_to_start = problem.reason == Reason::UpdateStopped;
                 if is_awaited || (should_keep_running && has_failed_to_start) {
                     let summary = format!("service {name} does not run");

@@ -95,8 +95,11 @@ pub async fn run(
     wait_options.deadline.limit(start_stop::start(session, &all_names, true)).await.map(drop)
 }
 
-/// Gets the user's confirmation for the part of `full_plan` that needs no new version: starting
-/// services and, with `only_removes`, removing orphans. Fails if the user declines.
+/// Asks for the confirmation that `disco up` needs when it keeps the deployed version of the
+/// project. Fails if the user declines.
+///
+/// Most changes in `full_plan` will not happen then, so they are left out. If `only_removes` is
+/// set, the command removes orphaned services, and those removals are kept.
 async fn confirm_without_version(
     planner: &mut Planner,
     full_plan: Plan,
@@ -107,7 +110,10 @@ async fn confirm_without_version(
     lines.retain(|line| {
         only_removes && matches!(line.change, Some(PlannedChange::ServiceRemoved { .. }))
     });
+    // Also keep the findings about bind mounts that other programs use, because the command may
+    // start services that mount them.
     let plan = Plan { lines, reply, shared_folders, second_writer_error, ..Plan::default() };
+    // Run the safety checks with an empty draft, because the folder's files are not deployed.
     let concerns = review(&plan, &Draft::default(), &planner.intent);
     let prompt = question(&plan, draft, &planner.intent);
     if !planner.consent.confirm_plan(concerns, &prompt).await? {

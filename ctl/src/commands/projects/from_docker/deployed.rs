@@ -47,11 +47,11 @@ pub struct UploadVolume {
 }
 
 impl Deployed {
-    /// Describes a stack as the cluster runs it. Starts from the Compose file, which is among the
-    /// project's source files (`modules`). Then overrides each deployed service's image, mounts and
-    /// ports with those of its spec.
+    /// Describes a stack as the cluster runs it, so that it can be compared with Docker's
+    /// containers. Starts from the Compose file in `modules`, the project's source files. Then
+    /// takes each deployed service's image, mounts and ports from its spec.
     ///
-    /// `record` describes the stack's move from Docker to the cluster. `specs` belong to the
+    /// `record` was stored when the stack moved from Docker to the cluster. `specs` belong to the
     /// services in `status`, in the same order. `folder` is the project folder.
     pub fn new(
         modules: &Modules,
@@ -69,7 +69,8 @@ impl Deployed {
         // Docker's containers still have the old value.
         let set_by_hand_ms = secret_change_times(&stack, modules);
 
-        // A value from `disco secret set` cannot be read back, so it cannot be compared.
+        // The cluster never reveals a value from `disco secret set`, so the stack holds only a
+        // placeholder for it. Remove those, because they cannot be compared.
         remove_placeholder_secrets(&mut stack);
 
         let mut services = BTreeMap::from_iter(std::mem::take(&mut stack.services));
@@ -91,7 +92,7 @@ impl Deployed {
             deployed.resolve_paths(options, record.is_local, folder);
         }
 
-        // For a deployed service, use its spec.
+        // For a deployed service, overwrite the Compose file's options with those in its spec.
         for (name, spec) in names.into_iter().zip(specs) {
             deployed.take_spec(services.entry(name).or_default(), spec);
         }

@@ -79,13 +79,16 @@ pub async fn firewall(host: &Host) -> Result<String, Failure> {
         .await
 }
 
-/// Returns a digest of the names, contents, links and executable bits of the files at `path` on the
-/// host, to compare with `PackedFiles::listing`. It is empty if the path is missing or too large
-/// for an upload.
+/// Returns a digest of the files at `path` on Docker's machine, to check whether they equal the
+/// files that Disco uploads from the project folder. It covers names, contents, links and
+/// executable bits. The format must match `PackedFiles::listing`, which describes the local side.
 ///
 /// The script hashes a sorted list with a line for each link (`l PATH TARGET`), each executable
 /// file (`x PATH`), and each file's checksum. A single file is listed under the name `.`.
 pub async fn digest_of_files(host: &Host, path: &str) -> Result<String, Failure> {
+    // Return an empty string if the path is missing. Do the same if `du` shows that it is far above
+    // the size limit for uploads, because it cannot match then. For a single file, `sed` replaces
+    // the name `-`, which `sha256sum` prints for its standard input.
     let script = format!(
         r#"path={}
         [ -e "$path" ] && [ "$(du -sbHl "$path" | cut -f1)" -le {} ] || exit 0
@@ -244,17 +247,19 @@ fn pack(host: &Host, volume: &str) -> String {
     with_tools(host, &format!("{TAR} -C /0 -b 128 -cf /pipe ."), &call)
 }
 
-/// Tests, before any downtime, that Docker's volumes can be copied, by packing an empty one into a
-/// tar stream. The stream passes through a named pipe, which must be in a folder that Docker can
-/// mount. This tries each folder in `PIPES`, such as /tmp, and leaves the first that works in
-/// `host.pipes`.
+/// Tests, before any downtime, that Docker's volumes can be copied. It does so by packing an empty
+/// volume into a tar stream.
+///
+/// The stream passes through a named pipe, which must be in a folder that Docker can mount. `PIPES`
+/// lists the candidate folders, such as /tmp. The first that works is stored in `host.pipes`.
 pub async fn rehearse(host: &mut Host) -> Result<(), Failure> {
-    // Give the empty test volume the same name as the helper container.
+    // The test volume needs a name of its own. The name of Disco's helper container will do.
     let volume = helper_name(host);
     let mut first_failure = None;
     for pipe_folder in PIPES {
-        // `pack` builds the script that streams the volume through a pipe in this folder. The
-        // archive of an empty volume must list only `./`.
+        // `pack` returns a shell script that writes the volume's archive to standard output. The
+        // outer script creates the volume, runs that script, and checks that the archive lists only
+        // `./`.
         host.pipes = pipe_folder;
         let script = format!(
             "docker volume create {volume} >/dev/null; trap 'docker volume rm {volume} >/dev/null' EXIT

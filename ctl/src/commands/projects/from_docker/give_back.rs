@@ -132,8 +132,11 @@ impl Move<'_> {
         ))
     }
 
-    /// Checks that the stack can be stopped in the cluster and started in Docker, with the
-    /// containers in `list`. No flag overrides these checks.
+    /// Checks that the stack can be stopped in the cluster and started in Docker. No flag overrides
+    /// these checks.
+    ///
+    /// `inventory` has all of Docker's containers and networks, and `list` has the containers to
+    /// start.
     ///
     /// # Errors
     /// A `disco run` is still in progress, a container could not be started again after a stop (as
@@ -145,13 +148,15 @@ impl Move<'_> {
         inventory: &Inventory,
         list: &StartList<'_>,
     ) -> Result<(), Failure> {
-        // Do not interrupt a one-off command in the foreground. Those that were started with
-        // `--detach` are simply stopped along with the services.
+        // Find the stack's `disco run` commands, and do not interrupt one that runs in the
+        // foreground. Those that were started with `--detach` are simply stopped along with the
+        // services.
         let runs = steps::runs_of(self.session, &selection::names(&deployed.status)).await?;
         if let Some(run) = runs.iter().find(|run| !is_detached(run)) {
             return Err(Failure::negative(format!("nothing was moved: {run} is still running"))
                 .hint("wait for it to finish"));
         }
+        // Refuse if Docker would delete a container when it stops, as with `--rm`.
         inventory.of_project(&record.docker_project).into_iter().try_for_each(check_may_stop)?;
         for container in list.starting() {
             if let Some(network) = container.networks().find(|name| !inventory.has_network(name)) {
@@ -239,9 +244,10 @@ impl Move<'_> {
         Ok((returns, new_record.volumes))
     }
 
-    /// Checks that Docker's machine has enough free disk space for `copies`, each of which copies a
-    /// volume of the cluster to a volume or a host path of Docker. Returns lines for the plan, each
-    /// a subject and a text, that show how much is needed.
+    /// Checks that Docker's machine has enough free disk space for `copies`. Each copies a volume
+    /// of the cluster to a volume or a host path of Docker.
+    ///
+    /// Returns the needed space as `(subject, text)` lines for the plan that the user confirms.
     async fn check_dockers_room(
         &mut self,
         record: &TakenOver,
@@ -251,7 +257,8 @@ impl Move<'_> {
         let (to_paths, mut to_volumes): (Vec<_>, Vec<_>) =
             copies.iter().partition(|copy| copy.to.starts_with('/'));
 
-        // Count only the volumes that still need a backup. An earlier attempt may have made some.
+        // Each Docker volume is backed up before it is overwritten. If an interrupted attempt has
+        // already made a volume's backup, leave that volume out of the estimate.
         let finished_backups = &record.saved;
         to_volumes.retain(|copy| {
             copy.backup_volume.as_ref().is_some_and(|backup| !finished_backups.contains(backup))

@@ -82,8 +82,11 @@ impl Container {
         crate::args::units::moment_ms(text(&self.json["Created"])).unwrap_or(0)
     }
 
-    /// Wraps the output of `docker inspect` for a container. `stopped` lists the containers that a
-    /// move has stopped, with their original state, which Docker no longer shows.
+    /// Wraps the output of `docker inspect` for a container, and works out the state to which a
+    /// move back to Docker should restore it.
+    ///
+    /// A move to the cluster stops containers and turns off their restart policy. `stopped` has
+    /// their original state, even if somebody has started them again since.
     pub fn new(json: Value, stopped: &[FormerContainer]) -> Container {
         let policy = &json["HostConfig"]["RestartPolicy"];
         let restart = match (text(&policy["Name"]), policy["MaximumRetryCount"].as_u64()) {
@@ -105,6 +108,7 @@ impl Container {
             runs: json["State"]["Running"] == true,
             started_at: text(&json["State"]["StartedAt"]).into(),
             ports: ports.clone(),
+            // Only a move back sets this, for a container that did not run before the stack moved.
             is_added: false,
         };
 

@@ -128,10 +128,12 @@ async fn offer_move(
     stack: &Stack,
     args: &UpArgs,
 ) -> Result<bool, Failure> {
+    // Fetch the cluster's status, with its list of services reduced to those of this stack.
     let status = steps::services_of(session, modules, stack).await?;
     if status.services.len() >= stack.services.len() {
         return Ok(false);
     }
+    // Ask the nodes whether their Docker has containers or volumes of this stack.
     let reports = find(session, &status, &stack.name).await;
     let Some((node, report)) = reports.first() else { return Ok(false) };
     let containers = report.containers.iter().map(|name| format!("container {name}"));
@@ -150,8 +152,8 @@ async fn offer_move(
     if stack.own_volumes().any(exists_in_cluster) {
         return Ok(false);
     }
-    // A move starts the whole stack and then exits. That does not fit a command line that names
-    // services, or has a flag like `--watch` or `--build`.
+    // A move always starts the whole stack, and then the command ends. So do not offer it if the
+    // user has named services, or has passed a flag like `--watch` or `--build`.
     let may_ask = std::io::stdin().is_terminal() && !args.yes && args.fits_a_move();
 
     // The user may take long to answer, so drop the client's cache of the cluster's replies.
@@ -204,18 +206,19 @@ async fn open_host(
     args: &DockerArgs,
 ) -> Result<Host, Failure> {
     let status = steps::status(session).await?;
+    // Only releases that report service conditions also support these moves.
     let is_release_recent_enough = status.knows_conditions;
     if !is_release_recent_enough {
         return Err(Failure::negative("the cluster's release is too old for this")
             .hint("run `disco upgrade` and `disco upgrade --finish`"));
     }
 
-    // Prefer `--node`, and then the node of the earlier move, which may be gone after a restore.
+    // Start with `--node`, or else the node of the earlier move, if that is still in the cluster.
     let recorded_node =
         record.and_then(|record| status.nodes.iter().find(|node| node.id == record.node));
     let mut requested_node = args.node.clone().or(recorded_node.map(|node| node.id.clone()));
-    // If `disco` is connected through a node's local Unix socket, it runs on that node's machine.
-    // Use that node, unless the user has given an SSH login with `--ssh` (`args.login`).
+    // A connection through a node's Unix socket overrides that choice, because `disco` then runs on
+    // that node's machine. An SSH login from `--ssh` (`args.login`) turns this rule off.
     if session.context.socket.is_some() && args.login.is_none() {
         // An empty node id means the node that answers.
         let local_machine = session.client.machine("", None).await;
@@ -261,8 +264,9 @@ async fn give_all_back(
     args: &DockerArgs,
     yes: bool,
 ) -> Result<Exit, Failure> {
-    // Read the project's files with the variables that the cluster stores. That has checks which
-    // matter only for a deploy, so if it fails, read the local files alone.
+    // Read cluster.js and the Compose files (the `modules`), with the variables that the cluster
+    // stores. This can fail for reasons that matter only to a deploy. In that case, read the files
+    // without the cluster's variables.
     let modules = &match session.modules().await {
         Ok(modules) => modules,
         Err(failure) => Modules::collect(&session.context).or(Err(failure))?,

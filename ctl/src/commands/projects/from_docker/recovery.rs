@@ -45,6 +45,8 @@ impl Move<'_> {
         stopping: &[Vec<&Container>],
         failure: Failure,
     ) -> Failure {
+        // The final message says "Docker runs the stack again", or "has" if no container was
+        // running.
         let verb =
             if record.containers.iter().any(|container| container.runs) { "runs" } else { "has" };
         self.progress.line("giving the stack back to Docker");
@@ -60,6 +62,7 @@ impl Move<'_> {
             let _ = docker::stop(&self.host, stopping).await;
             steps::resume_docker(self.session, &self.host, record).await
         };
+        // `inside` puts a new summary in front of the original error.
         match resumption.await {
             Ok(()) => (failure
                 .inside(format!("the move has failed, and Docker {verb} the stack again")))
@@ -116,7 +119,8 @@ impl Move<'_> {
         }
 
         // Record the move as complete (`AtDisco`), so that the cluster's data counts as the newest.
-        // The caller then starts the services like a plain `up`.
+        // `Unneeded` tells the caller that nothing has to be moved, so it continues like a plain
+        // `up`.
         record.node.clone_from(&self.host.node.id);
         record.write(&mut self.session.client, &project, Phase::AtDisco).await?;
         Ok(Outcome::Unneeded)
@@ -194,10 +198,12 @@ impl Move<'_> {
     }
 }
 
-/// Returns whether `status` and the recent `events` leave it possible that a task of `services` has
-/// run. Tasks that are gone, such as those of a migration or a rolled-back version, show only in
-/// the events.
+/// Returns whether any task of `services` may have been started, and so may have written data.
+///
+/// `status` lists the current tasks. Tasks that are gone, such as those of a rolled-back version,
+/// show only in the recent `events`.
 pub fn shows_a_run(services: &[String], status: &v1::Status, events: &[v1::Event]) -> bool {
+    // This matches the `services`, and their one-off containers from `disco run`.
     let is_moved = |name: &str| steps::is_service_or_its_run(name, services);
     let moved_services = status.services.iter().filter(|service| is_moved(&service.name));
     let tasks = Vec::from_iter(moved_services.flat_map(|service| &service.tasks));
@@ -209,8 +215,8 @@ pub fn shows_a_run(services: &[String], status: &v1::Status, events: &[v1::Event
             && tasks.iter().all(|task| task.id != event.subject)
     };
 
-    // When in doubt, say yes: a full event log may have dropped entries, and a task on a lost node
-    // cannot report.
+    // When in doubt, say yes. A full event log may have dropped entries. A removed service may
+    // still have tasks (`ending_services`). A task on a lost node (`is_cut_off`) cannot report.
     let may_lack_events = events.len() >= EVENTS_KEPT;
     may_lack_events
         || events.iter().any(is_of_gone_task)

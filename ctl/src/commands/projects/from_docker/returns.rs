@@ -1,5 +1,5 @@
-//! Plans which volumes to copy back to Docker, from the pairs that a survey has found. It does no
-//! I/O.
+//! Plans which volumes to copy when a Compose stack moves from the cluster back to Docker. The
+//! input is a `Survey`, which has matched the cluster's volumes with Docker's. It does no I/O.
 
 use super::{
     deployed::Deployed,
@@ -94,13 +94,17 @@ pub fn plan<'a>(
     returns
 }
 
-/// Reports containers that would start on a volume which is not copied back, and so is outdated.
+/// Reports containers that would start on outdated data after the move back to Docker.
+///
+/// That happens if a volume was copied to the cluster by the `original_move`, but is not among the
+/// volumes that the survey's `record` will copy back.
 fn report_outdated_volumes(
     survey: &mut Survey<'_>,
     original_move: &TakenOver,
     inventory: &Inventory,
 ) {
     let Survey { record, differences, groups, .. } = survey;
+    // `groups` has the containers in their start order. `saved_state.runs` marks those that start.
     for container in groups.iter().flatten().filter(|item| item.saved_state.runs) {
         for origin in inventory.mounts(container).into_values() {
             if let Origin::Volume(volume) = origin

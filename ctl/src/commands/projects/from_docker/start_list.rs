@@ -4,9 +4,8 @@
 //! When a service is renamed, Compose leaves its old container beside the new one, on the same
 //! volume. A database's lock does not hold across containers, so only one of them may ever run.
 //!
-//! 1. The containers of the stack's current services start.
-//! 2. A container whose service was never moved to the cluster starts if it ran before that move.
-//! 3. All others stay stopped, and so does the second of two duplicates that write the same data.
+//! The containers of the stack's current services start. So do containers that ran before the move,
+//! and whose service the cluster never had. If two duplicates write the same data, only one starts.
 
 use super::{
     deployed::{Deployed, is_in_file},
@@ -30,12 +29,12 @@ pub struct StartList<'a> {
     pub second_writers: Vec<(&'a Container, &'a Container)>,
 }
 
-/// Marks the Docker containers that should run after the stack has moved back to Docker. A later
-/// step applies the rules above to these candidates. `record` describes the earlier move to the
-/// cluster, and `deployed` is the stack as the cluster has it now.
+/// Sets `saved_state.runs` on the Docker containers that should run after the stack has moved back
+/// to Docker. A later step removes duplicates. `record` describes the earlier move to the cluster,
+/// and `deployed` is the stack as the cluster has it now.
 ///
 /// Suppose that `web` ran in Docker before the move, and `worker` was stopped. The user has since
-/// started `worker` in the cluster. Then both containers are marked.
+/// started `worker` in the cluster. Then both containers should run.
 pub fn mark_wanted(inventory: &mut Inventory, deployed: &Deployed, record: &TakenOver) {
     // If the move failed early, the stack never ran in the cluster. Ignore the state of the
     // cluster's services in that case.
@@ -57,8 +56,9 @@ pub fn mark_wanted(inventory: &mut Inventory, deployed: &Deployed, record: &Take
         // The move back restores each container's `saved_state`, so put the decision there.
         container.saved_state.runs = should_start;
 
-        // Mark a container that did not run before the move, like `worker`. A later step checks
-        // that it does not write to the same data as another container.
+        // Set `is_added` if the move never saw this container, or if it starts now although it was
+        // stopped then, like `worker`. A later step checks that such a container does not write to
+        // the same data as another one.
         container.saved_state.is_added = match recorded {
             None => true,
             Some(recorded) => {
@@ -260,7 +260,8 @@ fn is_sharing_intended(pair: [(&Container, &str); 2], deployed: &Deployed) -> bo
     let first_name = service_of(first, deployed);
     let second_name = service_of(second, deployed);
 
-    // Both services must still be part of the stack, and of its Compose file.
+    // Both services must still exist, in the cluster's stack (`options`) and in the Compose file
+    // (`is_still_intended`).
     let Some(first_options) = deployed.options(&first_name) else { return false };
     let Some(second_options) = deployed.options(&second_name) else { return false };
     if !is_still_intended(&first_name, deployed) || !is_still_intended(&second_name, deployed) {

@@ -205,13 +205,16 @@ pub async fn stop_services(
 ) -> Result<Vec<String>, Failure> {
     let before = services_of(session, modules, stack).await?;
     let names = selection::names(&before);
+    // `runs_of` finds the services' one-off containers from `disco run`. Stop only the detached
+    // ones, so as not to interrupt a command in the foreground.
     let mut to_stop = runs_of(session, &names).await?;
     to_stop.retain(|name| is_detached(name));
     to_stop.extend_from_slice(&names);
     selection::change(session, &to_stop, Change::ServicesStop).await?;
 
     let count_remaining = |status: &v1::Status| {
-        // Count the tasks of `disco run` too, because they write to the same volumes.
+        // Wait for all `disco run` containers, including those in the foreground, because they
+        // write to the same volumes.
         let services =
             status.services.iter().filter(|service| is_service_or_its_run(&service.name, &names));
         let tasks = services.flat_map(|service| &service.tasks);

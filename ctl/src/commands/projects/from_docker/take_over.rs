@@ -126,8 +126,9 @@ impl Move<'_> {
         record: &mut TakenOver,
         initial_status: &v1::Status,
     ) -> Result<Outcome, Failure> {
-        // A plain `up` may have finished the move with newer images, which Docker's must not
-        // replace.
+        // Only wait for the services if the move is already complete (`AtDisco`). Do the same if a
+        // plain `up` has since deployed newer images, because deploying again would restore
+        // Docker's old ones.
         let status = services_of(self.session, self.modules, self.stack).await?;
         let is_docker_image =
             |name| record.services.values().any(|service| service.image.as_ref() == Some(name));
@@ -136,10 +137,14 @@ impl Move<'_> {
         if record.phase == Phase::AtDisco || has_newer_images {
             return self.until_running(&status).await;
         }
+        // Deploy the services. On failure, `after_start` adds a hint that the move cannot simply be
+        // undone.
         let index = self
             .start(record, initial_status, &Interruption::catch())
             .await
             .map_err(after_start)?;
+        // `index` is the deploy's Raft log index. The empty set means that there are no ports to
+        // check.
         self.finish(record, index, BTreeSet::new()).await?;
         Ok(Outcome::Moved)
     }
@@ -170,8 +175,13 @@ impl Move<'_> {
         initial_status: &v1::Status,
         reachable_ports: BTreeSet<u16>,
     ) -> Result<Outcome, Failure> {
+        // Catch Ctrl-C, so that Docker can be restarted first. `interruption.ends` awaits a future,
+        // but fails on Ctrl-C.
         let interruption = Interruption::catch();
+        // Record that the move is under way, so that an interrupted command can be repeated.
         record.write(&mut self.session.client, project, Phase::Between).await?;
+        // `stopping` holds the containers only while they are being stopped. After a failure,
+        // `resume` waits for those to stop, and then restarts the stack in Docker.
         let mut stopping = &groups[..0];
         let copy = async {
             remove_services(self.session, self.modules, self.stack).await?;
@@ -187,6 +197,7 @@ impl Move<'_> {
             Ok(status) => status,
             Err(failure) => return Err(self.resume(record, stopping, failure).await),
         };
+        // Record when the last volume was copied, by the cluster's clock.
         record.filled_ms = before.volumes.iter().map(|volume| volume.made_ms).max().unwrap_or(0);
 
         // Start the services. On failure, return to Docker only if no task may have run.
@@ -197,6 +208,8 @@ impl Move<'_> {
             }
             Err(failure) => failure,
         };
+        // If the deploy has begun, try to undo it. `withdraw` returns false if a task may have run.
+        // The cluster may then have newer data than Docker, so the stack must stay here.
         if record.has_data() && self.withdraw(record, &before).await != Ok(true) {
             return Err(after_start(failure));
         }
@@ -288,12 +301,12 @@ impl Move<'_> {
         self.session.changed(&v1::WriteReply::default(), message).map(|_| Outcome::Moved)
     }
 
-    /// Makes the user confirm the move if the services would lose the settings of an override file,
-    /// like compose.override.yaml.
+    /// Reports if the services would lose the settings of an override file, like
+    /// compose.override.yaml. Such a "difference" blocks the move until the user accepts it.
     ///
-    /// The project's script, cluster.js, can skip that file with `override: "local"`. `disco init
-    /// --host` writes that option, possibly without knowing that Docker on the server uses the
-    /// file.
+    /// The option `override: "local"` in cluster.js means that the file is meant only for the
+    /// user's own machine, and is skipped here. `disco init --host` writes that option, possibly
+    /// without knowing that Docker on the server uses the file.
     fn compare_override(&self, survey: &mut Survey) {
         let cluster_js = &self.modules.texts[modules::ENTRY];
         let imports = modules::stacks_of(cluster_js);
@@ -307,7 +320,7 @@ impl Move<'_> {
             containers.flat_map(|container| container.label("project.config_files").split(','));
         let Some(file) = files_in_docker.find(|file| is_override(file)) else { return };
 
-        // Nothing is lost if an override file is among the stack's source files all the same.
+        // Nothing is lost if the stack still reads an override file in some other way.
         let is_override_read_anyway = self.stack.sources.keys().any(is_override);
         if skips_override && !is_override_read_anyway {
             let difference =
@@ -394,8 +407,9 @@ impl Move<'_> {
     /// Completes the survey's plan for the move to the cluster, shows it, and returns whether the
     /// user confirms it. Changes nothing in Docker's stack or the cluster's services.
     ///
-    /// `at_docker` is the record of an earlier move, if it says that Docker has the newest data.
-    /// Replacing the cluster's volumes is then expected, and needs no `--accept`.
+    /// If the stack was in the cluster before and has since returned to Docker, `at_docker` is the
+    /// record of that. Docker's data is then known to be newer, so overwriting the cluster's
+    /// volumes needs no `--accept`.
     ///
     /// # Errors
     /// A difference is not accepted, the cluster refuses the plan, or the node lacks disk space.
@@ -451,13 +465,15 @@ impl Move<'_> {
         images.retain(|name, _| status.images.iter().all(|image| image.name != *name));
         let image_sizes = images.values().filter_map(|image| Some(2 * image["Size"].as_u64()?));
         let node = &self.host.node.name;
+        // `check_room` fails if the space is too small, and otherwise returns a line for the plan.
         lines.insert(check_room(image_sizes.chain(sizes).sum(), self.host.room().await?, node)?);
         let question = format!("Take `{}` over from Docker on {node}?", record.docker_project);
         confirm(self.session.out, lines, differences, self.args, self.yes, &question).await
     }
 
-    /// Removes the volumes that another stack uses from the survey's copies, and reports each one.
-    /// `stack_services` are the full names of this stack's services.
+    /// Keeps the move from overwriting a volume that another stack in the cluster uses. Removes
+    /// each such volume from the list of volumes to copy, and reports it. `stack_services` are the
+    /// full names of this stack's services.
     fn skip_volumes_of_other_stacks(
         &self,
         survey: &mut Survey<'_>,
@@ -468,10 +484,13 @@ impl Move<'_> {
         let Survey { record, differences, .. } = survey;
         record.volumes.retain(|copied| {
             let name = &copied.name;
+            // A shared volume, such as an `external` one, is visible across projects.
             let is_shared = self.stack.shared_volumes.contains(name);
             let belongs_to_other_stack = status.volumes.iter().any(|volume| {
                 let owner = ProjectName::from_full_name(&volume.name);
                 let has_others = volume.used_by.iter().any(|user| !stack_services.contains(user));
+                // A volume of the same name conflicts in two cases: it is in this project and other
+                // services use it, or it is in another project and is shared.
                 owner.short_name(&volume.name) == *name
                     && if owner == *project { has_others } else { is_shared }
             });
@@ -484,8 +503,10 @@ impl Move<'_> {
         });
     }
 
-    /// Asks the cluster what the move would change, and adds all but routine updates to the survey.
-    /// The images are not copied yet, so the request has placeholders for them.
+    /// Asks the cluster what the move would change, and adds all but routine updates to the
+    /// survey's plan. The images are not copied yet, so the request has placeholders for them.
+    ///
+    /// `at_docker` is the record of an earlier move, if the stack has since returned to Docker.
     async fn add_planned_changes(
         &mut self,
         survey: &mut Survey<'_>,
@@ -500,16 +521,19 @@ impl Move<'_> {
         let mut planner = self.planner(&preview, Caller::detect(self.yes)).await?;
         let plan = planner.request_plan(self.session).await;
 
-        // If planning fails, report an unaccepted difference first: it may be the cause, and has
-        // the more useful hint.
+        // If planning fails, first report any mismatch with Docker that the user has not allowed
+        // with `--accept`. It may be the cause, and has the more useful hint.
         let plan =
             plan.or_else(|failure| differences.check(&self.args.accepted).and(Err(failure)))?;
         planner.consent.warn(&review(&plan, &planner.draft, &planner.intent));
+        // `guard` classifies a change by its risk. `Guard::Update` is a routine update.
         let major_changes = plan
             .lines
             .into_iter()
             .filter(|item| item.guard(&planner.intent, false) != Guard::Update);
         for line in major_changes {
+            // `VolumeLeft` normally warns that a service switches from `volume` to `new`, and
+            // leaves its data behind. Reword that if the data was copied to `new` by way of Docker.
             let outcome = match (line.change, at_docker) {
                 (
                     Some(PlannedChange::VolumeLeft { volume, service, new, .. }),
@@ -533,8 +557,9 @@ impl Move<'_> {
     async fn prepare(&mut self, survey: &mut Survey<'_>) -> Result<(), Failure> {
         self.copy_images(survey).await?;
 
-        // Planning the deployment builds the missing images, and returns the services' specs. The
-        // user has confirmed the move already, so plan as with `--yes`.
+        // Planning the deployment builds the missing images. The reply has the services' encoded
+        // specs in `chosen`. The user has confirmed the move already, so `Caller::Yes` suppresses
+        // any prompt.
         let project = self.session.project()?;
         let mut planner = self.planner(&survey.record, Caller::Yes).await?;
         let encoded_specs =
@@ -550,6 +575,7 @@ impl Move<'_> {
         };
         let record = &survey.record;
         let volumes = record.volumes.iter().map(|copied| project.full_name(&copied.name));
+        // `folder_for` turns a mount's source, like `./data`, into its absolute path on the node.
         let folders = record.folders.keys().filter_map(|source| record.folder_for(source));
         let mut expected_mounts = volumes.chain(folders.map(|path| path.display().to_string()));
         match expected_mounts.find(|name| !is_mounted(name)) {
@@ -614,8 +640,8 @@ impl Move<'_> {
         let project = self.session.project()?;
         let status = steps::status(self.session).await?;
 
-        // Some services may mount an empty volume that pins them to this node. Create that volume
-        // too, as a copy without a source.
+        // A service runs on the node that has its volume. So the plan may have given some services
+        // an empty volume (`anchor`), only to keep them on this node. Create that volume too.
         let pinning_volume = anchor(&record.stack);
         let mut mounts = record.services.values().flat_map(|service| &service.mounts);
         let is_pinned = mounts.any(|mount| mount.starts_with(&pinning_volume));
@@ -625,6 +651,7 @@ impl Move<'_> {
             self.progress.line(format!("copying volume {name}"));
             let name = project.full_name(name);
             let replaces = status.volumes.iter().any(|volume| volume.name == name);
+            // Copy Docker's volume `from` into the cluster. With `None`, the new volume is empty.
             docker::copy_out(&self.host, from, &name, replaces).await?;
         }
         if steps::has_run_since(record, &docker::containers(&self.host).await?) {
@@ -657,8 +684,8 @@ impl Move<'_> {
             // `ends` awaits the future, but abandons it and fails on Ctrl-C.
             let approved_plan = interruption.ends(planning).await?;
 
-            // If somebody has deployed another version since then, the confirmation no longer
-            // holds. Continue only if the user really passed `--yes`, which accepts any plan.
+            // If somebody has deployed another version since the user confirmed the move, that
+            // confirmation no longer holds. Continue only if `--yes` is on the command line.
             let status = steps::status(self.session).await?;
             if !self.yes
                 && steps::version_of(&status, &project)
@@ -672,6 +699,7 @@ impl Move<'_> {
             record.write(&mut self.session.client, &project, Phase::Starting).await?;
             self.progress.line("starting the services");
             let mut sent = approved_plan.send(self.session).await?;
+            // Wait for the services, and give those that had failed before one more attempt.
             let mut options = WaitOptions { retries: true, ..Default::default() };
             interruption.ends(sent.wait(self.session, &mut options)).await?;
             Ok(sent.index.unwrap_or(0))

@@ -158,8 +158,11 @@ impl Findings {
     }
 }
 
-/// Adapts `cluster_js` to the server, and adds the public name `site`. `session` is the SSH login
-/// on the server. There is none for a cloud provider, and `next_step` then stays as it is.
+/// Adapts the script `cluster_js` to run on a server, and adds the domain name from `--public`
+/// (`site`). `session` is the SSH login on the server, or `None` for a cloud provider.
+///
+/// Returns what to tell the user. That includes `next_step`, the advice on which command to run
+/// next. The caller passes a default, which is replaced if there is a `session`.
 async fn adapt_script(
     context: &Context,
     out: Out,
@@ -216,6 +219,7 @@ fn adapt_imports(
             *next_step = "Docker on the server has this stack: `disco up --from-docker` takes \
                         it over, with its data";
         }
+        // As in Compose, compose.override.yaml is read only if no files to `merge` are listed.
         let may_have_override = old_options.merge.is_none() && !is_dockerfile(&file);
         let skips_override = may_have_override && used_override != Some(true);
         if may_have_override {
@@ -224,16 +228,21 @@ fn adapt_imports(
         let mut new_options =
             ReadOptions { binds_ports_to_localhost: false, skips_override, ..old_options.clone() };
         let stack = modules::stack(context, &file, &new_options)?;
+        // With `--public`, Disco's reverse proxy (the ingress) needs port 80, so the stack must
+        // give that port up.
         new_options.ingress_has_port_80 |= has_site && site::publishes_port_80(&stack);
         stacks.push(stack);
+        // Write the new options into the script's `import` statement.
         *cluster_js = script::with_reading(cluster_js, &old_options, &new_options)?;
     }
     Ok(stacks)
 }
 
-/// Returns a note about the server's Docker projects that are not among `stacks`, because one of
-/// them may be this folder's stack under another name. `is_in_docker` means that Docker has one of
-/// `stacks` under the same name.
+/// Returns a note that lists the Compose projects in the server's Docker, other than this folder's
+/// `stacks`. Only the keys of `docker_projects` are used.
+///
+/// `is_in_docker` means that one of `stacks` was found in Docker. If none was, it may run there
+/// under another name, so the note explains how to take it over.
 fn other_stacks_note(
     docker_projects: &BTreeMap<String, bool>,
     stacks: &[Stack],

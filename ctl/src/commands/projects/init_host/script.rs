@@ -91,8 +91,9 @@ pub fn is_project_of_stack(text: &str, stack: &str) -> bool {
 /// project has a function `init()` instead, which configures the cluster. So this replaces that
 /// line with the `init()` of the script `example`. `stack` is the stack's name, here `shop`.
 pub fn as_first_project(text: &str, stack: &str, example: &str) -> String {
-    // Keep the script unless that line has exactly the stack's name, which is the default on the
-    // user's machine. With any other name, the project there would lose access to its volumes.
+    // Without that line, the project on the user's own machine is named after the stack. So remove
+    // the line only if it gives that same name. Otherwise the local project would be renamed, and
+    // lose access to its volumes.
     if !is_project_of_stack(text, stack) {
         return text.to_owned();
     }

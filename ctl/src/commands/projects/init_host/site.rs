@@ -114,8 +114,9 @@ impl Site {
     /// Returns the options that route this website's domain to the container port `port` of
     /// `service`.
     ///
-    /// The port is left out if Disco would choose it anyway. These options go into cluster.js,
-    /// where they would override later edits of the Compose file.
+    /// The options go into cluster.js, and take precedence over the Compose file. So the port is
+    /// left out if Disco would choose it anyway. A later change of the port in the Compose file
+    /// then still takes effect.
     fn public_options(&self, stack: &Stack, service: &Candidate, port: Option<u16>) -> Value {
         let first_listed_port = port_entries(service.options).find_map(tcp_port);
         let exposed_port = stack.exposed.get(&full_name(&stack.name, service.name)).copied();
@@ -124,12 +125,14 @@ impl Site {
             return json!({ "public": self.name });
         }
 
-        // With Compose's `network_mode`, a container has no address of its own, and is reached only
-        // at ports that are listed in `ports`.
+        // The option `network` comes from Compose's `network_mode`. Such a container has no address
+        // of its own, and is reached only at ports that are listed in `ports`. So list the port
+        // there.
         let has_network_mode = service.options.contains_key("network");
         if has_network_mode && first_listed_port.is_none() {
             return json!({ "public": self.name, "ports": [port] });
         }
+        // Otherwise use the long form of `public`, which can name the port.
         json!({ "public": { "names": self.name, "port": port } })
     }
 

@@ -96,6 +96,9 @@ struct Owner {
 
 /// Returns the service that owns the anonymous `volume`, or `None` if it is a named volume. `users`
 /// are the services that mount it.
+///
+/// An old volume hides the files that a new image has at the same path. The result's `hidden_files`
+/// is the text that names those files in a warning, or `None` if no warning is needed.
 fn owner_of(draft: &Draft, volume: &str, mut users: impl Iterator<Item = String>) -> Option<Owner> {
     // Count how often the Compose files mount this volume.
     let stacks = &draft.modules.stacks;
@@ -125,8 +128,8 @@ fn owner_of(draft: &Draft, volume: &str, mut users: impl Iterator<Item = String>
     }
     let service = users.find(|user| is_named_like_image_volume(volume, user))?;
 
-    // Warn only for an image that the user builds. In a pulled image, a `VOLUME` usually holds a
-    // database rather than files from the image.
+    // Request the warning only for an image that the user builds. In a pulled image, a `VOLUME`
+    // usually holds a database rather than files from the image.
     let hidden_files = if draft.is_built(&service) { Some("a `VOLUME`".to_owned()) } else { None };
     Some(Owner { service, hidden_files })
 }

@@ -212,8 +212,11 @@ impl Planner {
         plan.reply.warnings.extend(self.unsupported_options_warning());
         plan.is_remote = session.context.remote_cluster().is_some();
         plan.opened_ports = origin::opened_ports(draft, &plan.reply, current_status);
+        // Note if the plan replaces a version that this folder has never seen, such as a
+        // colleague's.
         plan.unseen_version_warning = self.unseen_version_warning(session, plan).await;
 
+        // Note if the plan replaces every service that the project has now.
         let deployed_services =
             rollout::scope::declared(current_status, project).map(|service| service.name.as_str());
         plan.replaces_all_services = plan.replaces(deployed_services);
@@ -332,10 +335,12 @@ impl Planner {
         // Build the question for the user. Some commands, such as a rollback, never ask it.
         let Some(question) = guards::login(registry, user, &self.intent) else { return Ok(false) };
 
-        // The user may take long to answer, so drop the client's cache of the cluster's replies.
+        // The client caches the cluster's replies in a "read group". End it, because the user may
+        // take long to answer, and the replies would be outdated by then.
         session.client.end_read_group();
         if !self.consent.accepts(&question).await? {
-            // The user has declined, or there is no terminal on which to ask.
+            // The user has declined, or there is no terminal on which to ask. The message is meant
+            // for the second case, but is printed in both.
             session.out.say(plain(&format!(
                 "on a terminal, `disco` offers to give the cluster your `docker login` as {user} at \
                  {registry}"
@@ -361,12 +366,13 @@ impl Planner {
         self.check_cluster_supports_selection(&reply)?;
 
         let mut plan = Plan::new(reply);
+        // Commands like `disco up` use brief output by default.
         if compact::is_on() {
             plan.shorten();
         }
 
-        // `consent` applies the rules for which problems a command may continue with. An error in
-        // cluster.js stops most commands here, but an emergency rollback must still work.
+        // If cluster.js has thrown an error, `script_error` is `Some`. `check_not_refused` then
+        // fails for most commands, but lets an emergency rollback continue.
         let script_error = guards::failed_script(&plan, &self.draft, &self.intent);
         self.consent.check_not_refused(script_error.as_slice())?;
 
@@ -483,14 +489,15 @@ fn build_policy(intent: &Intent, consent: &Consent, context: &Context) -> BuildP
         return BuildPolicy::Never;
     }
 
-    // Some commands, such as `disco bootstrap`, never ask about builds.
+    // A `Guard` is a safety check, and has a `level` only for the commands that it applies to. For
+    // example, `disco bootstrap` never asks about builds.
     let command_asks_about_builds = Guard::NodeBuild.level(intent.command).is_some();
     if consent.allows_build() || !command_asks_about_builds {
         return BuildPolicy::Anywhere;
     }
 
-    // A node on the user's own machine is not worth an extra question. `disco apply` is the
-    // exception: it asks for confirmation in any case, and includes the build in that question.
+    // Do not interrupt the user just to ask about a build on their own machine. `disco apply` asks
+    // for confirmation anyway, so it can include the build in that question.
     if is_own_machine(context) && intent.command != Command::Apply {
         return BuildPolicy::Anywhere;
     }

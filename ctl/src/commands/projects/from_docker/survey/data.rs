@@ -96,8 +96,10 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// For a move back to Docker, reports the mounts that the service has gained, and which its
-    /// `container` therefore lacks. `container_mounts` says whether the container mounts a path.
+    /// For a move back to Docker, reports the mounts that were added to the service while it ran in
+    /// the cluster, and which its old `container` therefore lacks.
+    ///
+    /// `container_mounts(path)` returns whether the container has a mount at `path`.
     fn report_gained_mounts(
         &mut self,
         options: &Options,
@@ -106,6 +108,9 @@ impl<'a> Survey<'a> {
     ) {
         let gained = mounts(options).filter(|mount| !container_mounts(mount.target));
         for DeclaredMount { source, target, .. } in gained {
+            // Ignore the empty volume that Disco adds to keep a service on one node. Also ignore
+            // system paths, which hold no data. A volume's name is never a system path, so it
+            // passes that test.
             if target != PINNING_VOLUME_TARGET && Origin::BindMount(source).may_have_data() {
                 let difference = format!(
                     "{} lacks {source} at {target}; {COMPOSE_CREATE_HINT}",
@@ -123,6 +128,7 @@ impl<'a> Survey<'a> {
     /// Returns false if the service and the container would see different folders, or if `source`
     /// is already paired with another `path`.
     fn add_folder(&mut self, source: &str, path: &str, service: &str, target: &str) -> bool {
+        // The plan that the user confirms gets the line "folder PATH", followed by this text.
         let mut outcome = "is used where it is".to_owned();
 
         // When moving back to Docker, find out where the service has had these files.
@@ -145,7 +151,8 @@ impl<'a> Survey<'a> {
         }
         self.lines.insert((format!("folder {path}"), outcome));
 
-        // The key has `~` for the home folder, so that it also fits other users' checkouts.
+        // Record which host folder `source` stands for. `portable` replaces the home folder in
+        // `source` with `~`, so that the record also fits other users' checkouts.
         let recorded_path = self.record.folders.entry(portable(source)).or_insert(path.into());
         *recorded_path == path
     }
@@ -156,7 +163,9 @@ impl<'a> Survey<'a> {
     /// Disco keeps that data in a volume. Docker's container instead mounts the host folder `path`,
     /// like `/app/data`, at `target`, here `/var/data`. So the data must be copied to that folder.
     ///
-    /// Returns false only if the caller must report that the volume and `path` do not correspond.
+    /// Returns false if `path` cannot be the destination of this volume, which the caller must
+    /// report. If the copy is possible but unsafe, this function reports that itself, and returns
+    /// true.
     fn pair_volume_with_bind_mount(
         &mut self,
         volume: &UploadVolume,
@@ -231,14 +240,16 @@ impl<'a> Survey<'a> {
     }
 
     /// Plans the mounts of service `name` when Docker has no container that shows where their data
-    /// is, as after `docker compose down`. A named volume is then paired with Docker's volume of
-    /// the same name, if there is one. A path cannot be paired, so any data that may be left behind
-    /// is reported.
+    /// is, as after `docker compose down`.
+    ///
+    /// A named volume is paired with Docker's volume of the same name, if there is one. For a bind
+    /// mount, this only reports data that may be left behind.
     pub(super) fn add_mounts_without_container(&mut self, name: &str, options: &Options) {
         // This is the stack as the cluster runs it, or `None` when moving to the cluster.
         let deployed = self.deployed_if_moving_back();
         for DeclaredMount { source, target, is_writable } in mounts(options) {
-            // Skip the empty volume that only pins the service to a node.
+            // Disco may have added an empty volume to keep the service on one node. It has no data
+            // to move.
             if target == PINNING_VOLUME_TARGET {
                 continue;
             }
@@ -267,11 +278,14 @@ impl<'a> Survey<'a> {
         self.record.volumes.iter().any(|volume| volume.name == name)
     }
 
-    /// Reports a difference if the absolute path of the bind mount `source` on Docker's machine is
-    /// unknown. Call this only for a `service` without a container, which would show that path.
+    /// Reports a problem if we cannot tell which folder on Docker's machine the bind mount `source`
+    /// means. Normally the container of `service` shows that, so call this only if there is no
+    /// container.
     ///
     /// On a remote server, `./data` depends on where Compose was run, and `~/data` on who ran it.
     fn report_unknown_host_path(&mut self, source: &str, service: &str) {
+        // The folder is known if Docker runs on this machine, or if the move has already recorded
+        // it.
         let is_docker_on_this_machine = self.record.is_local;
         if is_docker_on_this_machine || self.record.folder_for(source).is_some() {
             return;
@@ -306,8 +320,10 @@ impl<'a> Survey<'a> {
             }
         }
 
+        // No volume was paired. What that means depends on the direction of the move.
         let Some(deployed) = self.deployed_if_moving_back() else {
-            // The stack moves to the cluster, so this is only worth a line in the plan.
+            // The stack moves to the cluster, and Docker has nothing to copy. Tell the user in the
+            // plan, but do not block the move.
             self.lines.insert((format!("volume {name}"), "gets nothing from Docker".into()));
             return;
         };

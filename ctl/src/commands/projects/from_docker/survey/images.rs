@@ -18,14 +18,17 @@ use serde_json::Value;
 
 impl<'a> Survey<'a> {
     /// Makes the service `name` keep the exact image of its `container`, so that the move does not
-    /// also update it. Without a container, uses Docker's image with the declared tag. Returns that
-    /// image's `docker inspect` output, or null if Docker lacks it.
+    /// also update it. Without a container, uses Docker's image with the tag from the Compose file.
+    ///
+    /// The choice is stored in `service`, the service's entry in the record of the move. Returns
+    /// the image's `docker inspect` output, or null if Docker lacks it.
     pub(super) fn add_image(
         &mut self,
         name: &str,
         container: Option<&Container>,
         service: &mut TakenService,
     ) -> &'a Value {
+        // Find the image's tag: the container's, or else the one in the Compose file.
         let declared = tag_of(self.stack, name);
         let docker_tag =
             container.map(|existing| text(&existing.json["Config"]["Image"])).or(declared);
@@ -51,7 +54,8 @@ impl<'a> Survey<'a> {
         self.lines.insert((subject, format!("stays Docker's {docker_tag} until {until}")));
         self.images.insert(copied_image_name.clone(), image);
 
-        // Record that the copied image stands in for the declared tag, until that tag is edited.
+        // Later deploys use the copied image for as long as the Compose file has the tag
+        // `stands_for`.
         service.image = Some(copied_image_name);
         service.stands_for = declared.map(str::to_owned);
         image
@@ -73,10 +77,12 @@ impl<'a> Survey<'a> {
         let image =
             self.docker.images.iter().find(|item| item["Id"] == *id).unwrap_or(&Value::Null);
 
-        // A service that builds its image has no tag.
+        // This is the name of the service's image in the cluster, or `None` if the service builds
+        // it.
         let cluster_tag = tag_of(self.stack, name);
 
-        // Compare digests, because Docker may have pulled the tag again.
+        // Compare digests rather than tags, because Docker may have pulled the tag again. Try the
+        // image's registry digests, and its id.
         let mut digests = list(image.get("RepoDigests")).iter().chain([id]).map(text);
         let has_same_digest = deployed.service(name).is_some_and(|service| {
             digests.any(|digest| digest.rsplit('@').next() == Some(&service.image_digest))

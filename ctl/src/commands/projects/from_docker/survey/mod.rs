@@ -123,7 +123,8 @@ impl<'a> Survey<'a> {
     /// When moving to the cluster, a service adopts the image, folders and ports of its container.
     /// When moving back, the containers cannot be changed, so any mismatch is a difference.
     ///
-    /// `record` is new, or comes from an earlier move of this stack. Its lists are filled afresh.
+    /// `record` is the stored description of the move. It may come from an earlier move of this
+    /// stack, so its lists of volumes, folders, services and containers are rebuilt.
     ///
     /// # Errors
     /// Stopping one of the containers would be irreversible, as with `docker run --rm`.
@@ -134,8 +135,8 @@ impl<'a> Survey<'a> {
         direction: Direction<'a>,
     ) -> Result<Survey<'a>, Failure> {
         // A move to the cluster concerns all containers of the Compose project. A move back
-        // concerns those that Docker will manage again (`resumed`). That includes containers which
-        // stay stopped, and only get their restart policy back.
+        // concerns only the `resumed` ones, which are started or at least get their restart policy
+        // back.
         let containers = match direction {
             Direction::ToCluster { .. } => docker.of_project(&record.docker_project),
             Direction::ToDocker { list: start_list, .. } => start_list.resumed.clone(),
@@ -257,6 +258,8 @@ impl<'a> Survey<'a> {
     /// For a move to the cluster, makes the service run on the machine where its Docker
     /// `containers` did, with their ports. Reports if it would have fewer replicas than there are
     /// running containers.
+    ///
+    /// The results go into `service`, the service's entry in the record of the move.
     fn add_placement(
         &mut self,
         name: &str,
@@ -278,8 +281,9 @@ impl<'a> Survey<'a> {
         }
         let has_ports = self.add_ports(name, options, containers, has_other_nodes, service);
 
-        // A service must stay on this machine if it uses the machine's ports, files or network. A
-        // service always runs where its volume is, so give it an empty volume if it has none.
+        // If the service uses this machine's ports, files or network, it must stay here. The
+        // cluster always runs a service on the node that has its volume. So if the service has no
+        // volume, pin it by mounting an empty one, the `anchor`.
         let needs_machine =
             has_ports || options.contains_key("volumes") || options.contains_key("network");
         let has_volume = self.record.volumes.iter().any(|volume| volume.service == name);
@@ -351,6 +355,7 @@ impl<'a> Survey<'a> {
     /// Reports how the move affects Docker's containers outside the stack: they may lose a network
     /// that they share with the stack's containers (`members`), or use a volume that is copied.
     fn report_effects_on_other_containers(&mut self, members: &[&Container]) {
+        // This is true for a move from Docker to the cluster, and false for a move back.
         let moves_to_disco = self.deployed_if_moving_back().is_none();
         for outsider in self.docker.outsiders(&self.record.docker_project) {
             let name = outsider.name();
@@ -362,6 +367,8 @@ impl<'a> Survey<'a> {
                 let shares_namespace = mode.is_some_and(|name_or_id| {
                     name_or_id == member.saved_state.id || name_or_id == member.name()
                 });
+                // For the message, take the shared network's name. With `--network container:NAME`,
+                // take that container's name instead.
                 if let Some(network) = shared_network.or(shares_namespace.then_some(member.name()))
                     && moves_to_disco
                 {

@@ -56,8 +56,9 @@ impl Survey<'_> {
             published =
                 ports::as_in_docker(&declared, bindings, has_other_nodes, ingress_has_port_80);
 
-            // Save the override for later deploys. It ends when the user edits the Compose file's
-            // `ports`, so also save those exactly as they are written.
+            // Save the override for later deploys. The service publishes `opened` in place of
+            // `declared`. `written` is the Compose file's `ports` verbatim. The override ends when
+            // the user changes or removes one of those entries.
             let written = written_ports(self.stack, name).to_vec();
             service.ports = Some(TakenPorts { written, declared, opened: published.clone() });
         }
@@ -95,7 +96,8 @@ impl Survey<'_> {
             || deployed.service(name).is_some_and(|service| !service.public.is_empty());
 
         // On the user's own machine, the cluster binds `8080:80` to localhost, while Docker binds
-        // it to all addresses. Allow that for a container that did not run before the move.
+        // it to all addresses. This difference is not reported for a container that did not run
+        // before the stack moved to the cluster (`is_added`).
         let is_new_container = container.saved_state.is_added;
         let allows_more_addresses = self.record.is_local && is_new_container;
         let container = container.name();
@@ -111,7 +113,7 @@ impl Survey<'_> {
 
         // Second, report ports at which the container is more exposed than the service.
         for &port in &docker_ports {
-            // Docker's ports 80 and 443 only take over from the cluster's reverse proxy.
+            // The service was already reachable at ports 80 and 443, through the reverse proxy.
             if uses_reverse_proxy && port.is_http_or_https() {
                 continue;
             }

@@ -1,8 +1,8 @@
 //! Compares the variables and the command of a service with those of its Docker container, before a
 //! Compose stack moves from Docker to the cluster, or back to Docker.
 //!
-//! Each mismatch goes into `differences`, and blocks the move until the user accepts it. When
-//! moving back, some secrets may be stored only in the cluster, and so cannot be compared.
+//! A mismatch goes into `differences`, and blocks the move until the user accepts it. Mere
+//! information goes into `lines`, the plan that the user confirms.
 
 use super::{COMPOSE_CREATE_HINT, Options, Survey, file_of};
 use crate::{
@@ -23,22 +23,24 @@ impl<'a> Survey<'a> {
         container: &Container,
         image: &Value,
     ) {
-        // When moving back, first list the secrets for which the container may have an outdated
-        // value.
+        // When the stack moves back to Docker, tell the user which secrets may have changed since
+        // the container was created.
         self.list_possibly_outdated_secrets(name, options, container);
 
-        // Work out the service's environment. A value that only the cluster has cannot be compared,
-        // so treat it as equal.
+        // Work out the service's environment: the image's defaults, overridden by the option `env`.
         let in_container = variables(&container.json);
         let mut in_service = variables(image);
         for (variable, value) in options.get("env").and_then(Value::as_object).into_iter().flatten()
         {
             match self.resolve_text_or_secret(value) {
                 Some(value) => in_service.insert(variable, value),
+                // This secret is stored only in the cluster and cannot be read, so treat it as
+                // equal.
                 None if self.is_known_only_to_cluster(value) => in_service.insert(
                     variable,
                     in_container.get(variable.as_str()).copied().unwrap_or_default(),
                 ),
+                // There is no value, so the variable counts as unset.
                 None => in_service.remove(variable.as_str()),
             };
         }
@@ -49,7 +51,8 @@ impl<'a> Survey<'a> {
         let mut differing = Vec::from_iter(names);
         differing.retain(|variable| in_service.get(variable) != in_container.get(variable));
 
-        // Docker provides secrets and configs as bind mounts of single files.
+        // Docker provides secrets and configs as bind mounts of single files. Compare each with the
+        // content that the service has at the same path (`file_of`).
         for (target, origin) in self.docker.mounts(container) {
             if let Origin::BindMount(host_path) = origin
                 && let Some(file) = file_of(options, target)
@@ -100,8 +103,9 @@ impl<'a> Survey<'a> {
         // stack moved to the cluster, whichever was later.
         let since_ms = container.created_ms().max(deployed.moved_ms);
 
-        // Collect every value that can refer to a secret, with a label that says where it
-        // is used.
+        // Collect every value that can refer to a secret, with a label for the message: the
+        // variable's name, the file's path, or the option's name. A file may be given as an object,
+        // whose value is then in the field `content`.
         let mut values = Vec::new();
         for option in ["env", "files"] {
             let entries = options.get(option).and_then(Value::as_object).into_iter().flatten();
@@ -115,6 +119,7 @@ impl<'a> Survey<'a> {
 
         for (usage, value) in values {
             let Some(secret) = value["secret"].as_str() else { continue };
+            // `set_by_hand_ms` has the time at which `disco secret set` last changed each secret.
             let outcome = if deployed.set_by_hand_ms.get(secret).is_some_and(|ms| *ms > since_ms) {
                 "goes back to Docker's OLDER value, from before `disco secret set`"
             } else if self.is_known_only_to_cluster(value) {
@@ -128,8 +133,11 @@ impl<'a> Survey<'a> {
     }
 
     /// Reports if the service `name` and its `container` differ in their command, their user, or
-    /// their write access to mounts. That happens if Docker was given an additional Compose file.
-    /// `image` supplies the defaults, and without it nothing is reported.
+    /// their write access to mounts. For example, the container may have been created with a second
+    /// Compose file that Disco was not given.
+    ///
+    /// `image` is the image's `docker inspect` output, which supplies the defaults. If it is null,
+    /// nothing is reported.
     pub(super) fn compare_process(
         &mut self,
         name: &str,
