@@ -150,10 +150,13 @@ fn overview() -> String {
     for (title, specs) in groups() {
         let _ = writeln!(text, "\n{title}:");
         for family in specs.chunk_by(|a, b| a.words[0] == b.words[0]) {
+            // A command like `node ls` contributes its second word. A one-word command has none,
+            // and contributes its summary instead.
             let parts: Vec<&str> = family
                 .iter()
                 .map(|spec| spec.words.get(1).copied().unwrap_or(spec.summary))
                 .collect();
+            // Wrap after ten subcommands, and indent further lines to the second column (15).
             let lines: Vec<String> = parts.chunks(10).map(|words| words.join("|")).collect();
             let parts = lines.join(&format!("|\n{:15}", ""));
             let _ = writeln!(text, "  {:11}  {parts}", family[0].words[0]);

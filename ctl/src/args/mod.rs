@@ -224,14 +224,17 @@ impl PartialCommandLine {
         };
 
         if let Some(operand) = spec.operands.get(self.arguments.operands.len()) {
-            // If `$NAME` is unset in `secret set $NAME "$VALUE"`, the secret arrives as the name.
+            // Error messages must not repeat an operand that is a secret. Even the name in `secret
+            // set $NAME "$VALUE"` may be one: if `$NAME` is unset, the value takes its place.
+            // `Expected::Unknown` therefore also hides words that look like hexadecimal ids.
             let expected =
                 if sets_secret(self.spec) { Expected::Unknown } else { expected_for(operand.name) };
             redactor.hide_if_secret(&word, expected);
         }
         self.arguments.operands.push(word);
 
-        // A nested command line, as in `disco exec`, has flags that `disco` must not parse.
+        // The remaining words may be another program's command line, as in `disco exec web ls -l`
+        // or `disco add docker run …`. Take them as they are, without parsing their flags.
         let next = spec.operands.get(self.arguments.operands.len());
         if next.is_some_and(|next| next.takes_rest)
             || (spec.words == ["add"] && table::is_docker_line(&self.arguments.operands))
@@ -335,8 +338,9 @@ fn take_rest(parsed: &mut ParsedArguments, parser: &mut lexopt::Parser) -> Resul
     Ok(())
 }
 
-/// Collects the flags that apply to any command. `compose_flags` has Compose's flags from before
-/// the command, like `-f`, and `parsed` has all others.
+/// Collects the flags that apply to any command. `compose_flags` has Compose's own flags from
+/// before the command, like `-f`, and `parsed` has all others. The result's field `compose` draws
+/// on both, because some of Disco's flags also affect how Compose files are deployed.
 fn global(parsed: &ParsedArguments, compose_flags: &ParsedArguments) -> GlobalFlags {
     GlobalFlags {
         dir: parsed.value("dir").or(compose_flags.value("project-directory")).map(PathBuf::from),
@@ -349,12 +353,17 @@ fn global(parsed: &ParsedArguments, compose_flags: &ParsedArguments) -> GlobalFl
         verbose: parsed.switch("verbose"),
         no_color: parsed.switch("no-color"),
         compose: ComposeFlags {
+            // Whether the command leaves alone the services that its Compose files do not list.
+            // Compose-style commands set this later.
             spares_orphans: false,
+            // What the project may have in common with the app's other environments, like staging.
             shared: parsed.values("share").to_vec(),
+            // Paths to upload even though containers on this machine have written to them.
             sent_files: parsed.values("send-files").to_vec(),
             files: compose_flags.values("file").to_vec(),
             env_files: compose_flags.values("env-file").to_vec(),
             name: compose_flags.value("project-name").map(str::to_owned),
+            // Changes to make to each Compose file as it is read.
             adjustments: CommandOverrides {
                 profiles: [compose_flags, parsed].map(|parsed| parsed.values("profile")).concat(),
                 variables: VariableFlags::new(

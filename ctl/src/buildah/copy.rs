@@ -78,8 +78,8 @@ fn rewrite_flags(rewriter: &mut Rewriter, step: &mut Instruction, from: &str, so
                 None => step.flags.push(flag),
             },
             ("--exclude", pattern) => step.flags.extend(exclusions(rewriter, pattern, sources)),
-            // `--link` has a side effect in BuildKit: it resets the owner of existing destination
-            // folders. Keep the flag if the user has chosen that owner with `--chown`.
+            // In BuildKit, `COPY --link --chown=app` also makes `app` the owner of destination
+            // folders that exist already. The user may rely on that, so keep `--link`.
             ("--link", "true") if has_chown => {
                 // Buildah finds a `--link` step in its cache only if the step before it has made a
                 // layer. A `RUN` that does nothing makes one.
@@ -88,8 +88,8 @@ fn rewrite_flags(rewriter: &mut Rewriter, step: &mut Instruction, from: &str, so
                 }
                 step.flags.push(flag);
             }
-            // Otherwise drop `--link`, to avoid that cache problem. Existing destination folders
-            // then keep their owner, whereas BuildKit would make root their owner.
+            // Without `--chown`, drop `--link`, because it can defeat Buildah's cache. Warn of the
+            // one difference: BuildKit would make root the owner of existing destination folders.
             ("--link", "true") => rewriter.warn(
                 "on a node, `--link` without `--chown` does not give existing folders to root",
             ),

@@ -56,14 +56,14 @@ fn translate_reference(rewriter: &mut Rewriter, text: &mut &str) -> String {
     translate_operator(rewriter, name, operator)
 }
 
-/// Translates the first half of a variable reference whose `operator` Buildah lacks: `-`, `+`, `?`
-/// or `:?`. The outcome is decided here, from the value that the variable `name` has so far.
+/// Translates a reference like `${A-x}`, whose `operator` Buildah lacks: `-`, `+`, `?` or `:?`. The
+/// value that the variable `name` has so far decides whether the result is that value or `x`.
 ///
-/// The result has an open brace, because the caller copies the second half unchanged. For
-/// `${A-x}`, this function replaces `${A-`, and the caller appends `x}`.
+/// Returns only the replacement for the text up to the operator, here `${A-`. The caller appends
+/// the remaining `x}`, which closes the result's last brace.
 fn translate_operator(rewriter: &mut Rewriter, name: &str, operator: &str) -> String {
-    // The caller always appends `x}`, so an unwanted `x` must be swallowed. This opening turns the
-    // reference into `${A}${DISCO_NONE:+x}`, which expands to just the value of `A`.
+    // This is the text `${A}${DISCO_NONE:+`. With `x}` appended, it expands to the value of `A`,
+    // and `x` is discarded.
     let only_value = format!("${{{name}}}${{DISCO_NONE:+");
     match (operator, rewriter.values().get(name)) {
         // `A` has a value, so the default or error message `x` is not needed.
@@ -74,7 +74,8 @@ fn translate_operator(rewriter: &mut Rewriter, name: &str, operator: &str) -> St
             rewriter.warn(&format!("on a node, the build does not stop if {name} has no value"));
             only_value
         }
-        // Only `+` gets here. `${A+x}` with `A` set becomes `${DISCO_NONE:-x}`, which gives `x`.
+        // The arms above have handled the other operators, so this is `${A+x}` with `A` set. It
+        // becomes `${DISCO_NONE:-x}`, which gives `x`.
         (_, Some(_)) => "${DISCO_NONE:-".into(),
         // `${A-x}` or `${A+x}` with `A` unset becomes `${A:-x}` or `${A:+x}`. That differs only if
         // the base image sets `A` to an empty value, so look for `"A="` in its JSON configuration.

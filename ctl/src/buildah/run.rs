@@ -119,9 +119,13 @@ fn fix_mount_source(rewriter: &mut Rewriter, mount: &mut Mount) -> Result<(), St
     let local_path: Option<PathBuf> =
         context_folder.map(|folder| folder.join(&source).components().collect());
 
+    // Buildah's cache does not notice changes to files in a stage or behind a symbolic link. For
+    // such a mount, make the step run again whenever any input of the build changes.
     if cache_misses_changes(mount, local_path.as_deref()) {
         rerun_after_any_change(rewriter)?;
     }
+    // If a single file is mounted writable, Buildah gives the step an empty file, so make such a
+    // mount read-only. An empty `source` means the root folder, which cannot be a single file.
     let is_root_folder = source.is_empty();
     if mount.kind == "bind" && mount.is_writable == Some(true) && !is_root_folder {
         fix_writable_file(rewriter, mount, local_path.as_deref());

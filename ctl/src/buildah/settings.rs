@@ -44,11 +44,15 @@ pub fn expose(rewriter: &mut Rewriter, step: Instruction) {
         let value = evaluate(word, rewriter.values());
         let is_plain = !value.contains(|c: char| c == '-' || c == ':' || c.is_uppercase());
         match value.split_whitespace().map(single_ports).collect::<Option<Vec<_>>>() {
+            // The word needs expanding, and all its ports are valid.
             Some(listed) if !is_plain => ports.extend(listed.concat()),
+            // Keep a plain word as it is. Keep an invalid one too, and leave it to Buildah.
             _ => ports.push(word.to_owned()),
         }
     }
 
+    // An `EXPOSE` without ports has nothing to expand, so copy the original step. Otherwise the new
+    // steps below replace it.
     if ports.is_empty() {
         rewriter.emit(&step);
     }

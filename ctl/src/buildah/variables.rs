@@ -51,7 +51,8 @@ pub fn split_dependent_arguments(step: Instruction, escape: char) -> Vec<Instruc
 /// BuildKit: Buildah's cache does not notice changed values, and in Buildah an `ENV` of the same
 /// name wins over the argument.
 pub fn arg(rewriter: &mut Rewriter, mut step: Instruction) {
-    // Hash what the arguments' values depend on. The hash serves as a cache key below.
+    // Hash this step's text and the values of the arguments that it mentions. The hash is added to
+    // the step below, so that a changed value invalidates Buildah's cache.
     let values_digest = fingerprint(rewriter, &step.operands);
     let is_before_first_stage = rewriter.stage.number == 0;
 
@@ -66,13 +67,15 @@ pub fn arg(rewriter: &mut Rewriter, mut step: Instruction) {
         let Some(value) = value_of(rewriter, &argument) else { continue };
         warn_if_platform_overrides(rewriter, &name, &value);
 
-        // An `ARG` before the first `FROM` is global. A stage sees it only after repeating
-        // `ARG NAME`, so save the hash for the cache key of that later step.
+        // An `ARG` before the first `FROM` is global: a stage imports it with `ARG NAME`. Save its
+        // value and its hash for that import.
         if is_before_first_stage {
             rewriter.fingerprints.insert(name.clone(), values_digest.clone());
             rewriter.globals.insert(name, value);
             continue;
         }
+        // The argument belongs to the current stage. Record its value for later steps, and its
+        // declaration for stages that are derived from this one.
         warn_if_base_image_overrides(rewriter, &name);
         env_overrides.extend(override_env(rewriter, &argument, &value));
         rewriter.stage.values.insert(name, value);
@@ -185,10 +188,11 @@ pub fn inherit_arguments(rewriter: &mut Rewriter) {
 
     for argument in &arguments {
         let name = &argument.name;
+        // Evaluate the argument again, as Buildah does when it is declared in the new stage.
         let value = value_of(rewriter, argument).unwrap_or_default();
         if let Some(assignment) = override_env(rewriter, argument, &value) {
-            // An `ENV` variable has the same name, and would win in Buildah. So assign the
-            // argument's value to that variable.
+            // An `ENV` variable has the same name, and Buildah would use it instead of the
+            // argument. An extra `ENV` step gives that variable the argument's value.
             rewriter.insert("ENV", assignment);
         } else if let Some(default) = &argument.default {
             let needs_expansion = default.contains(['"', '\'', '$', '\\']);
@@ -201,8 +205,8 @@ pub fn inherit_arguments(rewriter: &mut Rewriter) {
         rewriter.stage.values.insert(name.clone(), value);
     }
 
-    // If `B` has changed since `ARG A="$B"`, declaring `A` again gives it a new value, whereas
-    // BuildKit keeps the old one. Warn of that.
+    // Evaluating again can give another value than the parent stage had: `B` may have changed since
+    // `ARG A="$B"`. BuildKit would keep the old value, so warn.
     for (name, value) in &parent_values {
         if rewriter.stage.values.get(name) != Some(value) {
             rewriter.warn(&format!("on a node, the default of {name} is computed again here"));

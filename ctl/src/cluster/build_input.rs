@@ -245,8 +245,12 @@ impl BuildInput {
         format!("{version_check}exec env{} \"$@\"{}\n", quoted(variables), quoted(arguments))
     }
 
-    /// Replaces the path of each local context in `build` with its folder on the node.
-    /// `folder_numbers` has the index of each in `self.folders`, the main context first.
+    /// Replaces the path of each local context in `build` with its numbered folder on the node.
+    /// `folder_numbers` has one number for each local context, the main context first.
+    ///
+    /// Contexts are identified by their ignore file. If another ignore file has come to apply since
+    /// the contexts were listed, no listed context matches. The number is then `None`, which is an
+    /// error.
     fn use_node_folders(
         recipe: &BuildRecipe,
         build: &mut BuildSpec,
@@ -303,7 +307,8 @@ impl Folder {
         architecture: &str,
         sends_all_files: bool,
     ) -> io::Result<Folder> {
-        // Listings are stored under keys that have the form of paths.
+        // `key` identifies the context in the local cache of listings. It is derived from the path
+        // of the context's ignore file, like `app/.dockerignore`.
         let key = sources.key();
         let listing = recipe.listings.of(sources)?;
 
@@ -311,9 +316,9 @@ impl Folder {
         // project then share that folder, instead of each leaving one behind.
         let path_in_project = key.strip_prefix(recipe.folder).unwrap_or(&key);
         let name = digest_of(path_in_project.as_os_str().as_bytes()).hex()[..16].to_owned();
-        // Load the listing that was last sent. Each architecture has a node of its own, and so its
-        // own listing. `base` is the id of that upload, which the node must still have in its
-        // cache.
+        // Load the listing of the previous upload. Each architecture is built on a node of its own,
+        // and so has its own listing. Each upload gets a random id, and `base` is that of the
+        // previous one. The node must still have that upload in its cache.
         let sent_key = key.join(architecture).join("sent");
         let last_sent = if sends_all_files { None } else { recipe.listings.load(&sent_key) };
         let (base, sent_listing) = last_sent.unzip();

@@ -86,8 +86,9 @@ pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
 /// client has the permission, the build needs nothing that exists only on this machine, and the
 /// builder image is available.
 ///
-/// `planned` is the cluster's report on its ability to build, and is returned on success. It is
-/// `None` while the cluster still works as an older release, which has no builds on nodes.
+/// `planned` is the part of the cluster's reply to a plan that says whether and how it can build.
+/// It is returned on success. It is `None` while the cluster still works as an older release, which
+/// has no builds on nodes.
 fn check_nodes_can_build<'a>(
     recipe: &BuildRecipe,
     planned: Option<&'a PlannedBuilds>,
@@ -96,6 +97,7 @@ fn check_nodes_can_build<'a>(
         Failure::negative("building on a node requires the cluster's upgrade to be finished")
             .hint("run `disco upgrade`, or install a builder")
     })?;
+    // The error names the missing permission, and says why builds need one (`BUILD_RISK`).
     if !planned.may_build {
         return Err(Failure::negative(Permission::Builds.missing(BUILD_RISK))
             .coded(ErrorCode::own("denied")));
@@ -138,8 +140,8 @@ fn check_nodes_can_build<'a>(
             .hint(format!("{workaround}, or build on your machine")));
     }
 
-    // Builds run in Disco's own builder image, unless the user has configured another. Looking for
-    // that image's archives fails if neither the cluster nor this machine has the image.
+    // Builds run in Disco's own builder image, unless the user has configured another. Check that
+    // the cluster or this machine has that image. Its archives are not needed yet.
     if has_usual_builder(planned) {
         builder_image::archives(planned, &recipe.architectures)?;
     }

@@ -25,6 +25,7 @@ pub async fn containers<'a>(
         // The list comes in pages. The cursor is the name of the last container so far.
         let mut cursor = Some(String::new());
         while cursor.is_some() {
+            // Ask the node about its machine. The reply includes the containers after `cursor`.
             let page = client
                 .machine(&node.id, cursor)
                 .await
@@ -35,6 +36,7 @@ pub async fn containers<'a>(
                 None
             };
 
+            // If the node does not answer, the manager replies with an empty node id.
             if page.node.is_empty() {
                 listing.gaps.push(format!(
                     "node {} does not answer, so Docker's containers there are missing",

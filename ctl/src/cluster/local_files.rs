@@ -210,11 +210,13 @@ pub fn as_mounted(typed: &str) -> String {
     format!("./{}", Vec::from_iter(parts).join("/"))
 }
 
-/// Packs one mounted path, reading the saved `copies` in place of the paths that they stand for.
-/// Returns `None` for a writable folder that has nothing to upload.
+/// Packs one mounted path for upload. Returns `None` for a writable folder that has nothing to
+/// upload. `declared_in` is the Compose file that declares the mount, if any.
 ///
-/// `is_unsent` says that files written by a local run are left out. `declared_in` is the Compose
-/// file that declares the mount, if any.
+/// The user may have tried the project on this machine with `disco --local up`, a "local run".
+/// Files that its containers wrote must not reach the server, and `is_unsent` says that this path
+/// has such files. `copies` pairs paths with saved copies that have only the user's files, and
+/// those copies are packed instead.
 async fn pack_path(
     context: &Context,
     out: Out,
@@ -228,8 +230,8 @@ async fn pack_path(
     match smol::unblock(move || PackedFiles::with_copies(&folder, &name, &copies)).await {
         Ok(Some(packed)) => return Ok(Some(packed)),
         Ok(None) => {}
-        // The folder may hold large or unreadable files from a trial on this machine. That is no
-        // error, because the service already has its data in a volume.
+        // Packing can fail on large or unreadable files that a local run has left. That is only a
+        // warning if the service already has its data in a volume.
         Err(failure)
             if is_writable && has_volume && resolve_in_project(&context.folder, path)?.is_dir() =>
         {
@@ -320,11 +322,12 @@ fn warn_of_contents(out: Out, path: &str, packed: &PackedFiles) {
 /// administrator, because a direct mount gives a container access to a path on the host.
 /// `DISCO_UPLOAD` and `--socket` force an upload.
 fn are_nodes_here(context: &Context, planned: &v1::PlanReply) -> Result<bool, Failure> {
-    // The cluster's reply to a plan states the caller's role only in its section about builds.
+    // The reply has no field of its own for the caller's role. The flag `is_admin` is a part of its
+    // encoded information about builds.
     let is_admin =
         codec::decode::<PlannedBuilds>(&planned.node_builds).is_ok_and(|builds| builds.is_admin);
-    // `knows_scopes` serves as a version test: it is false if the nodes run an older release, or
-    // if their upgrade is not finished.
+    // Direct mounts need a recent release. The reply's flag `knows_scopes` is about another
+    // feature, but is true only if the nodes run such a release and their upgrade is finished.
     let is_recent_release = planned.knows_scopes;
     let is_upload_forced = context.socket.is_some()
         || std::env::var_os(UPLOAD_VARIABLE).is_some_and(|value| !value.is_empty());
@@ -350,16 +353,19 @@ fn add_direct_mount(
     let absolute = disco_compose::plain_path(&context.folder.join(path));
     let refuse = || Failure::negative(format!("{declared_in}: cannot mount {path}"));
 
-    // This check fails if the path does not exist, or leads to a cluster's private keys. A missing
-    // path is fine, unless its name looks like that of a file.
+    // `guard::outside` fails if the path does not exist, or leads to a cluster's private keys. Only
+    // these errors matter here. A missing folder is fine, but a missing `app.conf` is probably a
+    // mistake.
     match guard::outside(&context.folder, &absolute) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_named_like_a_file(path) => {
+            // The name may mean a folder after all, so the hint also suggests creating one.
             let suggests_mkdir = true;
             return Err(missing(path, suggests_mkdir, declared_in));
         }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(refuse().caused_by(&error)),
         _ => {}
     }
+    // A subfolder like `.disco` may hold a cluster's keys. Hide it from the container.
     hide_key_folders(&context.folder, &absolute, list);
 
     let absolute = absolute

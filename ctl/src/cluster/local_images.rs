@@ -293,8 +293,8 @@ async fn build_here(
         let mut built = recipe.run(builder, architecture, known_layers.as_deref()).await;
 
         // The assumption is wrong if Docker's image store has been switched since. So after a
-        // failure, really ask Docker, and if it cannot export a layout, retry without omitting
-        // layers.
+        // failure, ask again with `false`, which makes the call really query Docker. If Docker
+        // cannot export a layout, retry without omitting layers.
         let trusts_last_build = false;
         if built.is_err()
             && known_layers.is_some()
@@ -645,7 +645,7 @@ struct Uploads {
 
 impl Uploads {
     /// Builds `recipe` on this machine, and pushes the result as `name` if it has changed. Returns
-    /// the image's new record.
+    /// the image's new record (`Sent`) for `.disco/images`.
     ///
     /// `last` is the previous record. `has_same_bases` says that the images which the Dockerfile
     /// uses have not changed since then.
@@ -659,23 +659,30 @@ impl Uploads {
         has_same_bases: bool,
     ) -> Result<Sent, Failure> {
         let out = self.out;
+        // Add `.disco` to `.dockerignore`, so that the cluster's keys cannot end up in the image.
         recipe.hide_keys(out)?;
-        // After a change of a base image, no hint may say that the build is needless.
+        // Hash the sources for the new record. This also compares them with the last record, and
+        // may tell the user that `--no-build` would do. That would be wrong if a base image has
+        // changed, so pass no record then.
         let comparable = if has_same_bases { last } else { None };
         let new_record = Sent::before_build(recipe, comparable, out);
+        // Build, and record the ids of the local images that the Dockerfile uses.
         let images_before = self.lookup.current_ids(recipe, builder, out).await;
         let images = build_here(client, name, recipe, builder, last).await?;
         let used = self.lookup.after_build(recipe, builder, &images_before, out).await;
+        // This build may have rebuilt a base image that other images share, and given it a new id.
+        // Update their records, or these images would trigger each other's rebuild forever.
         for entry in self.records.values_mut().filter_map(|it| it.used_images.as_mut()) {
             entry.follow_bases(&images_before, &used);
         }
 
-        // Upload only if the build has produced other image ids than last time.
+        // Upload only if the image ids differ from those of the last build (`last.source`).
         let ids: String = images.iter().map(|image| image.id.as_str()).collect();
         let digest = match last {
             Some(last) if last.source == ids && !last.digest.is_empty() => last.digest.clone(),
             _ => send_all_built(client, out, name, &images, self.has_mixed_architectures).await?,
         };
+        // Remember whether Docker could export an OCI layout, so that the next build need not ask.
         let is_from_layout = images.iter().any(|image| image.layout.is_some());
         Ok(Sent { digest, source: ids, is_from_layout, used_images: Some(used), ..new_record })
     }
@@ -716,9 +723,12 @@ async fn send_archive_if_changed(
     Ok(Sent { digest, source: id, ..Sent::default() })
 }
 
-/// Builds `recipe` on a node, and returns `record` with the new image's digest. If the build needs
-/// more files than the recipe's filtered context has, repeats it with the whole context. `last` is
-/// the record of the previous build.
+/// Builds `recipe` on a node, and returns `record`, the image's entry for `.disco/images`, with the
+/// new digest. `last` is the entry of the previous build. `planned` is the cluster's report on how
+/// it can build.
+///
+/// The first attempt may send only the part of the context that the Dockerfile seems to need
+/// (`context_patterns`). If that is not enough, a second attempt sends the whole context.
 async fn build_on_node(
     client: &mut Client,
     out: Out,
@@ -732,6 +742,8 @@ async fn build_on_node(
         if let Some(digest) = node_builder::build(client, out, project, &recipe, planned).await? {
             return Ok(Sent { digest, ..record });
         }
+        // `None` means that the build needs more files. Drop the filter, and hash the sources
+        // again.
         recipe.context_patterns.clear();
         record = Sent::before_build(&recipe, last, out);
     }
@@ -757,8 +769,9 @@ async fn send_all_built(
 /// Pushes a locally built image under `name`, and returns its digest in the cluster. The data comes
 /// from the image's OCI layout if it has one, and otherwise from a command like `docker save`.
 ///
-/// `adds_to_image` is `None` for an ordinary image. A multi-architecture image takes one push per
-/// architecture: the first passes an empty string, and each later one the digest of the one before.
+/// `adds_to_image` is `None` for an ordinary image. A multi-architecture image is pushed one
+/// architecture at a time. The first push passes `Some("")` to start the image. Each later push
+/// passes the digest that the previous push returned, to add to that image.
 async fn send_built(
     client: &mut Client,
     out: Out,

@@ -125,13 +125,15 @@ fn judge(
     for (node, report) in reports {
         for SharedFolder { service, path, other: other_user, is_second_writer, .. } in report.shared
         {
-            // `kinds_allowed` is the cluster's feature level, which rises when an upgrade is
-            // finished. Below `ONLY_WRITER`, the option that allows other writers is unavailable.
-            // So do not block existing services then, which may share on purpose.
+            // An existing service may share a folder on purpose. The user says so with
+            // `other_writers`, but that option works only once the cluster's feature level
+            // (`kinds_allowed`) has reached `ONLY_WRITER`. Until that upgrade, do not block
+            // existing services.
             let is_exempt = status.kinds_allowed < kinds::ONLY_WRITER
                 && status.services.iter().any(|existing| existing.name == service);
             let service = ProjectName::from_full_name(&service).short_name(&service).into_owned();
             let node = node.name.clone();
+            // `other_user` describes the other container that mounts the folder.
             if is_second_writer && !is_exempt {
                 causes.push(format!("{service} mounts {path} on {node}, and so does {other_user}"));
             } else {

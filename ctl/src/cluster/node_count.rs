@@ -199,7 +199,9 @@ impl Progress {
         self.voters == most - (1 - most % 2)
     }
 
-    /// Formats the progress towards `nodes` nodes, like `2 of 3 nodes ready, 1 vote`.
+    /// Formats the progress towards `nodes` nodes, like `2 of 3 nodes ready, 1 vote`. The "votes"
+    /// are the number of Raft voters. Nodes that an administrator has stopped, and nodes that are
+    /// being removed, are mentioned if there are any.
     fn line(&self, nodes: u32) -> String {
         let plural = if self.voters == 1 { "" } else { "s" };
         let leaving = match self.leaving(nodes) {

@@ -1,10 +1,8 @@
-//! The cluster's status, for commands that wait for something. A node sends the status after each
-//! change.
+//! Follows the cluster's status, for commands that wait for something.
 //!
-//! Each wait begins with an ordinary read of the status. After that read, the changes arrive on a
-//! stream. Whenever a stream ends, another ordinary read follows. Because of these reads, the time
-//! limits, the errors and the choice of the node are the same as for other requests. No change is
-//! lost between a read and the next stream, because each stream begins with the current status.
+//! A node streams the current status, and then a new one after each change. Before the first
+//! stream, and whenever a stream fails, the watch reads the status with an ordinary request. That
+//! request takes care of timeouts, errors and finding a working node.
 
 use super::client::{CallError, Client};
 use crate::compat::conditions::complete;
@@ -50,6 +48,7 @@ impl StatusWatch {
     /// Returns the first status at once. After that, it returns the next status, or the same one
     /// again after [`QUIET`].
     pub async fn next(&mut self, client: &mut Client) -> Result<&v1::Status, CallError> {
+        // Wait for what the node sends on the stream. The first call skips the stream.
         let sent = match &self.last {
             Some(_) => self.poll_stream(client).await,
             None => StreamResult::NeedsRead,
@@ -60,8 +59,8 @@ impl StatusWatch {
             // This is the first call, or the stream has failed or has been silent for too long.
             (_, last) => {
                 let status = self.read(client).await?;
-                // If the read shows a change that the stream has not sent, open a new stream. This
-                // is harmless if the old stream was merely slower than the read.
+                // If the read shows a change that the stream should have sent, the stream may be
+                // stuck. Drop it, so that the next call opens a new one.
                 if last.is_some_and(|last| differs_in_streamed_fields(last, &status)) {
                     self.stream = None;
                 }
@@ -87,9 +86,12 @@ impl StatusWatch {
         }
     }
 
-    /// Waits up to [`QUIET`] for a new status on the stream, which it opens if necessary. Returns
-    /// `StreamResult::NeedsRead` if the stream has failed or has been silent for too long; the caller must
-    /// then use an ordinary read.
+    /// Waits a quarter of a second (`QUIET`) for a new status on the stream, which it opens if
+    /// necessary. Returns `Unchanged` if none arrives.
+    ///
+    /// Returns `NeedsRead` if the stream has failed, or if no status has arrived for several
+    /// seconds (`SILENT_MAX`). The caller must then check with an ordinary read that the cluster
+    /// still answers.
     async fn poll_stream(&mut self, client: &mut Client) -> StreamResult {
         let stream = match &mut self.stream {
             Some(stream) => stream,
@@ -121,6 +123,7 @@ impl StatusWatch {
                 ..
             }))) => {
                 self.last_received_at = Some(Instant::now());
+                // `complete` fills in the fields that a node of an older release leaves out.
                 StreamResult::Changed(Box::new(complete(status)))
             }
             Some(_) => {

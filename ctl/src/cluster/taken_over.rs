@@ -108,10 +108,8 @@ pub fn first_page() -> v1::KvList {
     v1::KvList { prefix: TAKEN_OVER_KEYS.into(), ..Default::default() }
 }
 
-/// Reads the migration records of `project` from its key-value store, where every checkout finds
-/// the same ones. The cluster reads a part of them too (`docker_moves.rs` in the core).
-///
-/// In the result, a service no longer uses Docker's image if the user has pushed a newer one.
+/// Reads the migration records of `project`. They are in the cluster's key-value store, so that
+/// every checkout finds the same ones.
 pub async fn read_all(
     client: &mut Client,
     project: &ProjectName,
@@ -119,6 +117,7 @@ pub async fn read_all(
     let mut records: Vec<TakenOver> = Vec::new();
     let mut list = first_page();
     loop {
+        // Read one page of records. `false` means that the answer must not be stale.
         let page = match client.look_up(false, project, Query::KvList(list.clone())).await {
             Ok(read_reply::Result::KvPage(page)) => page,
             // An earlier release denies this read to logins that may only deploy. It has no such
@@ -141,6 +140,8 @@ pub async fn read_all(
         }
     }
 
+    // A migrated service keeps the image that it had in Docker only until the user pushes a new
+    // image under the same tag. Adjust the returned records for such pushes.
     for record in &mut records {
         let mut pushed_later = client.status(false).await?.images;
         pushed_later.retain(|image| image.pushed_ms > record.at_ms);
@@ -215,7 +216,7 @@ pub async fn kept_paths(
 
     // Ignore a read error: planning has read the same records, and has reported it.
     for mut record in read_all(client, project).await.unwrap_or_default() {
-        // The paths of `--send-files` are uploaded, so they need no entry.
+        // With `--send-files PATH`, the user asks to upload a path after all, so it needs no entry.
         record.forget_folders_in(&draft.sent_paths);
         let stacks = draft.modules.stacks.iter().filter(|stack| stack.name == record.stack);
         let services = stacks.flat_map(|stack| &stack.services);
@@ -226,7 +227,8 @@ pub async fn kept_paths(
             let local_path = context.folder.join(path);
             let Some(node_path) = record.folder_for(path) else { continue };
             let is_mounted = mounts_inside().next().is_some();
-            // If the node mounts this very folder, local edits do arrive.
+            // If the node is on this machine (`is_local`) and mounts this very folder, edits do
+            // arrive.
             let is_same_folder = record.is_local && node_path == local_path;
             if is_mounted && has_files(&local_path) && !is_same_folder {
                 plan_entries.push(PlannedChange::PathKept {
@@ -248,9 +250,12 @@ fn has_files(path: &Path) -> bool {
     entries.flatten().any(|entry| !is_placeholder(&entry))
 }
 
-/// Updates the migration records after `draft` has been applied. Removes the paths of
-/// `--send-files` from them, so that later applies upload these paths without the flag. Also marks
-/// an unfinished migration as complete.
+/// Updates the migration records after `draft` has been applied, and marks an unfinished migration
+/// as complete.
+///
+/// A record lists the paths that use Docker's folders on the node instead of being uploaded. With
+/// `--send-files PATH`, the user switches a path to uploading. This function makes that permanent,
+/// by removing the path from the record.
 pub async fn note_applied(
     client: &mut Client,
     project: &ProjectName,
@@ -273,9 +278,9 @@ pub async fn note_applied(
         let mut record = before.clone();
         let has_removed_paths = record.forget_folders_in(&draft.sent_paths);
 
-        // The migration is complete if the apply was not limited to some services (`scope.only`),
-        // and the newest data is in this cluster rather than in Docker (`has_data`). That also
-        // cancels any return to Docker that was begun.
+        // The stack now runs in Disco (`AtDisco`) if the apply covered all services, and the newest
+        // data is in this cluster rather than in Docker (`has_data`). That also cancels any return
+        // to Docker that was begun.
         let applies_all_services = draft.scope.only.is_empty();
         if applies_all_services && record.has_data() {
             record.phase = Phase::AtDisco;
@@ -385,11 +390,11 @@ impl TakenOver {
     }
 
     /// Fails unless this cluster has the stack's newest data, because its services would otherwise
-    /// start with stale data. The data is here from the time when the migration starts the services
-    /// (`Starting`). The error names the command that resolves the problem.
+    /// start with stale data. The error names the command that resolves the problem.
     pub fn check_has_data(&self) -> Result<(), CallError> {
         let stack = &self.stack;
         let reason = match self.phase {
+            // The data has been moved, and the services are starting or running in Disco.
             Phase::Starting | Phase::AtDisco => return Ok(()),
             Phase::Between => format!(
                 "the move of `{stack}` was interrupted: `disco up --from-docker` runs it here, and \
@@ -404,8 +409,10 @@ impl TakenOver {
     }
 
     /// Rewrites this record's stack in `draft`, so that its services use the folders, ports and
-    /// images that they had in Docker. `is_move` is true for the migration itself, in which
-    /// Docker's images also replace builds.
+    /// images that they had in Docker.
+    ///
+    /// `is_move` is true during the migration itself. Even a service with `build` then runs the
+    /// image that it had in Docker, instead of being built again.
     pub fn adjust_draft(&self, draft: &mut Draft, is_move: bool) {
         let Some(stack) = draft.modules.stacks.iter_mut().find(|stack| stack.name == self.stack)
         else {
@@ -417,6 +424,8 @@ impl TakenOver {
         let mut effective = self.clone();
         effective.forget_folders_in(&draft.sent_paths);
         for (name, options) in &mut stack.services {
+            // Exclude the service's bind mounts from the upload, and point them to Docker's
+            // folders.
             effective.list_docker_folders(options, &mut draft.files);
             effective.move_folders(options);
 
@@ -429,8 +438,8 @@ impl TakenOver {
             // Look up what the migration has recorded for this service.
             let service = self.service(name, tag);
             let keeps_image = match tag {
-                // Keep Docker's image while the Compose file names the same tag as at the
-                // migration.
+                // `stands_for` is the tag that the Compose file named at the migration. Keep
+                // Docker's image until the user changes that tag.
                 Some(tag) => service.stands_for.as_deref() == Some(tag),
                 // A built service uses Docker's image only during the migration itself.
                 None => is_move,
@@ -439,8 +448,9 @@ impl TakenOver {
             service.adjust_options(options, ports_in_file, keeps_image);
         }
 
-        // The cluster receives the stack as generated JavaScript, so replace the old text with a
-        // new one. Compare texts, because with `disco -f FILE` the name differs from the file's.
+        // The cluster receives the stack as a generated JavaScript module, so generate it again.
+        // Find the old module by its text, because with `disco -f FILE` it is not named after the
+        // file.
         let old_text = script::module(&original);
         for text in draft.modules.texts.values_mut().filter(|text| **text == old_text) {
             *text = script::module(stack);

@@ -129,18 +129,18 @@ pub fn remember(
     project: &ProjectName,
     modules: &Modules,
 ) -> Result<(), Failure> {
-    // Compute the file's new content. `known.memory` is its content before this apply, and
-    // `variables` is what the apply has sent.
+    // `Memory` is the file's content. Compute the new content from the old one, `known.memory`, and
+    // from the variables that the apply has sent.
     let memory = modules.known.next_memory(&modules.variables);
     let Some(file) = memory_file(context, project) else { return Ok(()) };
 
-    // The salt also gives the folder its id, by which the cluster remembers who sent a secret. So a
-    // folder that has sent secrets needs the file even if it has no variables.
+    // The cluster remembers which folder sent each secret, by an id that is derived from the salt
+    // in this file. So a folder that has sent secrets needs the file even if it has no variables.
     let has_file = || matches!(context.json::<Memory>(&file), Ok(Some(_)));
     let needs_salt = !modules.secrets.is_empty() && !has_file();
     let has_changed = memory != modules.known.memory;
-    // The id is empty if the command has read the configuration offline, without loading the file.
-    // Its blank `Memory` must not replace the file.
+    // A command that reads the configuration offline never loads the file, and leaves that id
+    // (`checkout_id`) empty. Its blank `Memory` must not replace the file.
     let has_folder_id = !modules.known.checkout_id.is_empty();
     if (has_changed || needs_salt) && has_folder_id {
         context.write_secret_json(&file, &memory)?;
@@ -156,9 +156,9 @@ fn memory_file(context: &Context, project: &ProjectName) -> Option<String> {
 /// Refuses an apply that seems to lose the value of a deployed variable. `has_env` says whether the
 /// folder has a `.env` file.
 ///
-/// This is the fallback if an old release (up to commit 88f832cc) has deployed the current version,
-/// and stored no list of its variables. The only sign of a loss is then a secret that would be
-/// removed or changed.
+/// Normally the cluster has a manifest, a list of the deployed variables, to compare with. An old
+/// release (up to commit 88f832cc) stored none. The only sign of a loss is then a secret that would
+/// be removed or changed.
 async fn check_without_manifest(
     client: &mut Client,
     context: &Context,
@@ -166,9 +166,8 @@ async fn check_without_manifest(
     modules: &Modules,
     has_env: bool,
 ) -> Result<(), Failure> {
-    // A gap is the empty place that an unset variable leaves in a value, as in
-    // `user:${PASSWORD}@db`. Gaps in a folder without `.env` suggest a checkout that never had the
-    // values.
+    // The folder seems to have the values if it has a `.env`, or if it needs none because there are
+    // no `gaps`. These are unset variables inside a longer value, like `user:${PASSWORD}@db`.
     let seems_to_have_values = has_env || modules.variables.gaps.is_empty();
     // A folder that has applied before, and has missed no later deployment, has current variables.
     if seems_to_have_values && knows_deployed_version(client, context, project, modules).await? {
@@ -177,6 +176,7 @@ async fn check_without_manifest(
 
     // Do a dry run in the cluster, and look at the secrets that it would remove or change.
     let planned = client.plan(Draft::new(modules.clone()).request(project)).await;
+    // `into_no` sets the exit status to 1, because 2 has another meaning for `disco plan`.
     let planned = planned.map_err(|e| e.failure("cannot plan").into_no())?;
     for encoded_change in planned.changes.iter().filter_map(|change| change.coded.as_ref()) {
         if let Some(PlannedChange::SecretsChanged { stack, removed, changed, .. }) =
@@ -203,8 +203,9 @@ async fn knows_deployed_version(
         && version::unseen(client, context, project, modules, has_changes).await.is_none())
 }
 
-/// Returns the variables without a value, here or in the cluster, whose absence may be the reason
-/// why secrets of `stack` would be changed or `removed`.
+/// Returns the unset variables to blame if a deploy would change or remove secrets of `stack`.
+/// These variables have a value neither in this folder nor in the cluster. `removed` names the
+/// secrets that would be removed, and `has_env` says whether the folder has a `.env` file.
 fn variables_that_may_explain_loss<'a>(
     modules: &'a Modules,
     has_env: bool,
@@ -212,6 +213,7 @@ fn variables_that_may_explain_loss<'a>(
     removed: &[String],
 ) -> Vec<&'a str> {
     let may_explain_loss = |name: &&str| {
+        // `gaps` has the unset variables that leave a hole in a value like `user:${PASSWORD}@db`.
         let is_part_of_longer_value = modules.variables.gaps.contains(*name);
         // A variable's own secret is named `STACK-VARIABLE`.
         let is_its_secret_removed = removed.contains(&format!("{stack}-{name}"));
@@ -247,11 +249,14 @@ fn check_secret_changes(
 
     let lacking = variables_that_may_explain_loss(modules, has_env, stack, removed);
 
+    // If the folder no longer has the stack at all, its secrets are removed on purpose.
     let is_stack_in_folder = modules.stacks.iter().any(|local_stack| local_stack.name == stack);
     if lost.is_empty() || lacking.is_empty() || !is_stack_in_folder {
         return Ok(());
     }
 
+    // An upgraded cluster stores the variables at the next apply, and later checkouts need no
+    // `.env`. The hint says so.
     Err(Failure::negative(format!("this folder lacks {}", lacking.join(", ")))
         .because(format!("the project would lose the secrets {}", lost.join(", ")))
         .hint(

@@ -29,8 +29,9 @@ pub fn is_commit() -> bool {
     std::env::var_os(COMMIT_VARIABLE).is_some()
 }
 
-/// Returns the log index of the deployed version if applying `draft` would change nothing, so that
-/// the apply can be skipped. `planned` is the result of the cluster's dry run of `draft`.
+/// Detects an apply that would only repeat the deployed version, and can be skipped. Returns that
+/// version's log index, or `None` if `draft` changes anything. `planned` is the result of the
+/// cluster's dry run of `draft`.
 ///
 /// Somebody may stop or scale a service after that dry run. Skipping is still correct: the outcome
 /// is the same as if this apply had come first.
@@ -46,6 +47,8 @@ pub async fn repeated(
     if planned.same_as_version != Some(deployed_log_index) {
         return None;
     }
+    // Compare the Compose variables too. The deployed ones were fetched from the cluster when the
+    // draft was made.
     let deployed_variables = &modules.known;
     let new_variables = draft.manifest();
     if deployed_variables.is_changed_by(&new_variables) {

@@ -1,9 +1,8 @@
 //! Works out what a command applies to: the project folder, its cluster, and its Compose files.
 //!
-//! A folder either has a cluster of its own, or runs on the shared node: a single node on this
-//! machine that runs all of the user's other folders, much as the Docker daemon does. The folder's
-//! script, cluster.js, normally imports the Compose files. Flags like `-f` and `-p` override it
-//! for one command, and never edit it.
+//! A folder without a cluster of its own runs on the shared node: one local node per user, much
+//! like the Docker daemon. The folder's script, cluster.js, normally imports the Compose files.
+//! Flags like `-f` and `-p` override that script for one command, and never edit it.
 
 use super::{
     context::{CLUSTER, ComposeInvocation, Context, JOURNAL, Replacement},
@@ -56,15 +55,16 @@ impl Context {
         let mut context = Context {
             folder: absolute,
             socket: global.socket.clone(),
-            // Where to find the binary of the node daemon, if not in the default places.
+            // The node daemon's executable, and a folder with its builds for other architectures.
             discod: global.discod.clone().or_else(|| variable("DISCO_DISCOD")),
             binaries: global.binaries.clone().or_else(|| variable("DISCO_BINARIES")),
             project: global.project.clone(),
+            // The Compose files and project that this command selects, filled in below.
             call: ComposeInvocation::default(),
             node: None,
             is_local_run: false,
         };
-        // `--local` tries a project on the shared node, although it is meant for a server.
+        // With `--local`, a project that is normally deployed to a server runs on the shared node.
         context.is_local_run = context.runs_locally(global.local);
         // Work out which Compose files and project the flags select.
         context.call =
@@ -111,7 +111,8 @@ impl Context {
     }
 
     /// Checks whether this folder runs its project on the shared node. If so, sets `self.node` to
-    /// that node's folder. May also set `self.project`, if the folder's files name no project.
+    /// the path of that node's state folder. May also set `self.project`, if the folder's files
+    /// name no project.
     fn attach_to_shared_node(&mut self) {
         let Ok(shared_node) = Machine::of_user() else { return };
         let projects = self.projects_on_shared_node(&shared_node);
@@ -121,7 +122,8 @@ impl Context {
         };
 
         // After `disco -f other.yaml up`, a plain `disco logs` finds no file that names a project.
-        // If the folder has just one project on the node, use that one.
+        // If the folder has just one project on the node, use that one. `call.directory` is the
+        // directory of the selected Compose file, so it is `None` if there is no such file.
         let has_compose_file = self.call.directory.is_some();
         let has_script = modules::Modules::are_there(self);
         if !has_compose_file
@@ -216,16 +218,19 @@ pub fn files_of_env_file(folder: &Path) -> Option<ComposeFiles> {
     let absolute = |name: &str| plain_path(&folder.join(name)).display().to_string();
     let mut paths: Vec<String> = listed.split(&separator).map(absolute).collect();
 
+    // The folder also has a default Compose file, like `compose.yaml`.
     if let Some(default_path) = usual_file(folder) {
         // An existing deployment must not silently switch to other files.
         if has_deployed_default_file(folder) {
             return None;
         }
-        // The list adds to the default file, and does not replace it.
+        // The list includes the default file. The Compose loader reads `COMPOSE_FILE` itself when
+        // it loads that file, and merges the others.
         if paths.contains(&default_path) {
             return None;
         }
     }
+    // `is_of_env_file` records that `.env`, and not a `-f` flag, has chosen these files.
     let mut files =
         ComposeFiles { first: paths.remove(0), is_of_env_file: true, ..Default::default() };
 
@@ -266,7 +271,7 @@ impl ComposeInvocation {
         has_cluster: bool,
     ) -> Result<ComposeInvocation, Failure> {
         let script = fs::read_to_string(context.folder.join(ENTRY)).ok();
-        // The result for all cases in which no Compose file is chosen here.
+        // Start from an invocation that has the flags, but selects no Compose file.
         let without_file =
             ComposeInvocation { flags: flags.clone(), ..ComposeInvocation::default() };
         // Flags like `-f` and `-p` take precedence over everything else.
@@ -286,8 +291,9 @@ impl ComposeInvocation {
             return Ok(ComposeInvocation { directory: compose_directory, ..without_file });
         }
 
-        // After `disco -f other.yaml up`, a command without flags should find that project again.
-        // Choose no file here, or the folder's Dockerfile would become a second project.
+        // Suppose that the folder has a Dockerfile but no default Compose file, and that the user
+        // has run `disco -f other.yaml up`. A command without flags means that project. Selecting
+        // the default here would turn the Dockerfile into a second project.
         if is_run_by_flags(&context.folder) {
             return Ok(without_file);
         }
@@ -317,8 +323,8 @@ impl ComposeInvocation {
         }
     }
 
-    /// Sets the override files and the env files in `options`. They come from the flags, or from
-    /// `COMPOSE_FILE` in `.env` if neither `-f` nor the `imports` of cluster.js name a file.
+    /// Adds to `options` the files that are read along with the main Compose file: the override
+    /// files that are merged into it (`options.merge`), and the env files.
     fn add_further_files(
         &self,
         context: &Context,
@@ -329,6 +335,8 @@ impl ComposeInvocation {
         let paths = |paths: &[String]| {
             paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>()
         };
+        // If neither `-f` nor the `imports` of cluster.js name a Compose file, `COMPOSE_FILE` in
+        // `.env` may list several. That `.env` may then have to be passed explicitly too.
         if flags.files.is_empty()
             && imports.is_empty()
             && let Some(files) = files_of_env_file(&context.folder)
@@ -336,6 +344,7 @@ impl ComposeInvocation {
             options.merge = files.merge.as_deref().map(paths).transpose()?;
             options.env_files = paths(&files.env_files)?;
         }
+        // Flags take precedence. Each `-f` after the first names an override file.
         if let [_, override_files @ ..] = &flags.files[..] {
             options.merge = Some(paths(override_files)?);
         }

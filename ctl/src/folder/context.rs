@@ -215,9 +215,9 @@ impl Context {
             .with_context(|| format!("cannot make {}", self.disco().display()))
     }
 
-    /// Returns the path of the node daemon's executable: the one that the user has named with
-    /// `--discod` or `DISCO_DISCOD`, or else the one that is installed beside this command-line
-    /// client.
+    /// Returns the path of `discod`, the node daemon's executable. That is `self.discod` if the
+    /// user has set it, with `--discod` or `DISCO_DISCOD`. Otherwise the daemon must be in the same
+    /// folder as the running command-line client, `disco`.
     ///
     /// # Errors
     /// There is no such file, or this is macOS, where the daemon does not run.

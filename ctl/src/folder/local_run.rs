@@ -2,8 +2,9 @@
 //! that only the user's files are sent to a server.
 //!
 //! In a local run, containers mount the project's folders directly, so a database may fill `./data`
-//! with test data. Each writable mount therefore has a saved copy in `.disco/local-run/`, which
-//! receives only the user's changes.
+//! with test data. So `.disco/local-run/` has a saved copy of each writable mount, with only the
+//! user's files. It also has a record that lists these mounts and the files that the run has
+//! written.
 
 use super::{
     files::replace_file,
@@ -117,11 +118,13 @@ pub fn adopt(folder: &Path, paths: &[String]) -> Result<(), Failure> {
     let Some(mut run) = LocalRun::open(folder)? else { return Ok(()) };
     for root in run.record.roots.clone() {
         for path in paths {
-            // `root` is a writable mount, and `contains(a, b)` means that `b` is inside `a`.
-            // Take whichever of the two paths lies inside the other, and skip unrelated paths.
+            // `root` is a writable mount. Adopt all of it if it lies inside `path`, and only `path`
+            // if that lies inside the mount. `contains(outer, inner)` fails if the two are
+            // unrelated.
             let overlap = if contains(path, &root) { &root } else { path };
             if contains(&root, overlap) {
-                // Forget that the run wrote these files, and add them to the saved copy.
+                // Forget that the run wrote the files under `overlap`, and add them to the saved
+                // copy.
                 run.record.written.retain(|name, _| !is_in(overlap, name));
                 run.update_saved_copy(overlap, Author::User).map_err(failed)?;
             }
@@ -137,8 +140,8 @@ fn failed(error: io::Error) -> Failure {
 }
 
 impl LocalRun {
-    /// Locks the local run's record and brings it up to date. Returns `None` if the folder has no
-    /// such record.
+    /// Locks the record of the folder's local run, and updates it and the saved copies with the
+    /// file changes since the last command. Returns `None` if the folder has no such record.
     pub fn open(folder: &Path) -> Result<Option<LocalRun>, Failure> {
         let home = folder.join(STATE_FOLDER).join(TRACKING_FOLDER);
         if !home.exists() {
@@ -153,12 +156,13 @@ impl LocalRun {
             };
             let mut run = LocalRun { folder: folder.to_owned(), record, _lock: lock };
 
-            // Decide who has changed files since the last command. If no containers were running,
-            // it was the user. Otherwise it may have been either, and each change is judged
+            // `is_active` says that the run's containers may have been running since the last
+            // command. If not, all changes are the user's. Otherwise each change is judged
             // separately.
             let author = if run.record.is_active { Author::Unknown } else { Author::User };
             for root in run.record.roots.clone() {
-                // Stop tracking a path that has grown too large to be uploaded anyway.
+                // Update the saved copy of each writable mount. Stop tracking a mount that has
+                // grown too large to be uploaded anyway.
                 let is_small_enough = run.update_saved_copy(&root, author)?;
                 if !is_small_enough {
                     run.record.roots.remove(&root);
@@ -182,13 +186,15 @@ impl LocalRun {
     pub fn written_in(&self, path: &str) -> Option<String> {
         let mut names = Vec::from_iter(self.record.written.keys().filter(|name| is_in(path, name)));
 
-        // Leave out readable folders, because the files in them are listed one by one.
+        // Leave out readable folders, because the files in them are listed one by one. The record
+        // stores paths as strings, which `path_of` decodes.
         let is_readable_folder =
             |name: &String| fs::read_dir(self.folder.join(path_of(name))).is_ok();
         names.retain(|name| !is_readable_folder(name));
         let shown = |name: &&String| format!("./{}", path_of(name).display());
         let first_names = names.iter().take(WithheldFiles::NAMES_MAX).map(shown).collect();
-        // Use the same format as other messages about files that are not uploaded.
+        // Build a `WithheldFiles` only for its `list` method, so that the text matches other
+        // messages about files that are not uploaded. `restart_limit` plays no part in that.
         let files = WithheldFiles {
             path: path.into(),
             count: names.len() as u64,
@@ -216,8 +222,10 @@ impl LocalRun {
     }
 
     /// Compares `path` with its saved copy, and attributes each change to the user or to the local
-    /// run. The user's changes are applied to the copy, and the run's are recorded. Pass
-    /// `Author::User` if the run has been inactive, so that all new changes must be the user's.
+    /// run. The user's changes are applied to the copy, and the run's are recorded.
+    ///
+    /// With `Author::User`, all new changes are the user's. With `Author::Unknown`, the author of
+    /// each is guessed from the file's owner, its type and its state in git.
     ///
     /// Returns false, without recording the changes, if the user's files are too large to send.
     fn update_saved_copy(&mut self, path: &str, mut author: Author) -> io::Result<bool> {
@@ -236,6 +244,7 @@ impl LocalRun {
             copies: &copies,
             author,
             previously_written: &self.record.written,
+            // Git is asked only if a guess needs it.
             git: OnceCell::new(),
             written: BTreeMap::new(),
             edited: Vec::new(),
@@ -248,7 +257,8 @@ impl LocalRun {
             return Ok(false);
         }
 
-        // Record the run's changes, and apply the user's edits to the saved copy.
+        // Replace the record's entries under `path` with the run's changes that were just found.
+        // Then apply the user's edits to the saved copy.
         self.record.written.retain(|name, _| !is_in(path, name));
         self.record.written.extend(written);
         for (name, metadata) in edited {
@@ -290,10 +300,11 @@ impl Comparison<'_> {
     /// Decides whether the file or folder `name` was last changed by the user or by the local run,
     /// and does the same for everything inside it. `metadata` is `None` if it no longer exists.
     ///
-    /// The run's changes are recorded in `self.written`, and the user's in `self.edited`.
+    /// Changes by the run's containers are added to `self.written`. Changes by the user are added
+    /// to `self.edited`, for the caller to apply to the saved copy.
     fn visit(&mut self, name: &Path, metadata: Option<Metadata>) {
-        // `original` is the live entry in the project folder. `copy` is the user's last known
-        // version of it, which was saved earlier.
+        // `original` is the entry as it is now in the project folder. `copy` is its counterpart in
+        // the saved copy.
         let [original, copy] = [self.folder, self.copies].map(|top| join(top, name));
         // Stop at the size limit, since such a path cannot be uploaded anyway.
         let is_too_large = self.total_user_bytes > LOCAL_FILES_BYTES_MAX;
@@ -308,9 +319,9 @@ impl Comparison<'_> {
         let children = if is_folder { entries(&original) } else { Some(BTreeSet::new()) };
         let is_unchanged = current_stamp == metadata_hash(&copy, copy_metadata.as_ref());
 
-        // The entry is the user's if it equals the saved copy, if it changed while no local run was
-        // active (so no container can have written it), or if the change looks like a person's
-        // edit. An unreadable folder, such as a database's, always counts as the run's.
+        // The entry is the user's if it equals the saved copy, or if it changed while no container
+        // was running. Otherwise `is_edit` guesses from its owner, its type and git. An unreadable
+        // folder, such as a database's, always counts as the run's.
         let is_readable = children.is_some();
         let belongs_to_user = is_readable
             && (is_unchanged
@@ -346,9 +357,11 @@ impl Comparison<'_> {
         self.visit_children(name, &original, children, metadata.is_none());
     }
 
-    /// Visits the `children` of the project's folder `name`, whose full path is `path`. If that
-    /// folder `is_deleted`, this also decides who deleted it: the user, if all deletions inside it
-    /// were the user's.
+    /// Visits the `children` of the project's folder `name`, whose full path is `path`.
+    ///
+    /// If the folder `is_deleted`, the caller has provisionally decided who deleted it. This
+    /// function revises that: if the user has deleted its contents, the user has deleted the folder
+    /// too.
     fn visit_children(
         &mut self,
         name: &Path,
@@ -366,8 +379,7 @@ impl Comparison<'_> {
         let has_changes_by_run = self.written.len() != written_before;
         let has_edits_by_user = self.edited.len() != edited_before;
         if is_deleted && has_edits_by_user && !has_changes_by_run {
-            // `visit` may have attributed the folder's deletion to the run, so correct that.
-            // `None`, in place of metadata, means deleted.
+            // Move the folder from the run's changes to the user's. `None` means deleted.
             self.written.remove(&key(name));
             self.edited.push((name.to_owned(), None));
         }
@@ -390,9 +402,11 @@ impl Comparison<'_> {
         let is_owned_by_user =
             metadata.is_none_or(|metadata| metadata.uid() == rustix::process::geteuid().as_raw());
         let extension = name.extension().and_then(OsStr::to_str).unwrap_or_default();
+        // `tracked` maps each file that git tracks to whether it differs from git's index.
         let is_modified_in_git = self.git.get_or_init(|| tracked(self.folder)).get(name);
         match is_modified_in_git {
-            // The file matches git's index, as after a checkout or a pull.
+            // The file has changed, and now matches git's index. So git has written it, in a
+            // checkout or a pull by the user.
             Some(false) => true,
             // Git tracks the file, and it is modified. Services mostly write binary files.
             Some(true) => is_owned_by_user && !is_binary(&self.folder.join(name)),

@@ -120,13 +120,18 @@ impl Machine {
         })
     }
 
-    /// Removes a project's ownership record. `folder` is the owner's current location. If it owns
-    /// no other project, also removes the files that `disco up` has left in its `.disco`.
+    /// Removes this node's record of which project folder owns `project`. `folder` is the current
+    /// path of that project folder, whereas `self.folder` is the node's state folder.
+    ///
+    /// If `folder` owns no other project, also removes the two marker files that `disco up` has
+    /// left in its subfolder `.disco`.
     pub fn release(&self, project: &str, folder: &Path) -> Result<(), Failure> {
         let path = self.folder.join(PROJECT_RECORDS_FOLDER).join(project);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         if !self.owners().values().any(|owner| owner.is_same_folder(folder)) {
             let disco_folder = folder.join(STATE_FOLDER);
+            // One marker says that `.env` chooses the Compose file, the other that this node is
+            // used.
             let _ = fs::remove_file(disco_folder.join(FOLLOWS_ENV_FILE));
             let _ = fs::remove_file(disco_folder.join(SHARED_NODE_MARKER));
 

@@ -55,8 +55,9 @@ pub fn of_other_users() -> BTreeSet<LocalCluster> {
 /// be another user's, or one that was started with another `HOME`. If `project` is given, other
 /// projects are ignored.
 ///
-/// Each node records the folders of its projects. If these records cannot be read, the result is a
-/// guess from the marker file that `disco up` leaves in `folder`.
+/// Each node records the folders of its projects, so these records are searched first. Another
+/// user's records may be unreadable. But `disco up` leaves a marker file in `folder`. If no
+/// readable node accounts for that marker, the result is one of the unreadable nodes.
 pub fn find_other_node_of_folder(folder: &Path, project: Option<&str>) -> Option<LocalCluster> {
     let marker_file = folder.join(STATE_FOLDER).join(SHARED_NODE_MARKER);
     let marker_owner = fs::metadata(&marker_file).ok().map(|metadata| metadata.uid());
@@ -86,13 +87,12 @@ pub fn find_other_node_of_folder(folder: &Path, project: Option<&str>) -> Option
         }
     }
 
-    // No readable node has the folder. Guess an unreadable one only if a marker shows that
-    // `disco up` has run in this very folder.
+    // No other readable node has the folder. Without a genuine marker, nothing suggests that it
+    // runs anywhere.
     if marker_owner.is_none() || is_marker_copied {
         return None;
     }
-    // If our own node runs any project of this folder, the marker may come from that `disco up`. It
-    // is then no evidence of another node.
+    // If our own node runs any project of this folder, that explains the marker.
     let any_project = None;
     if my_node.is_some_and(|node| runs_folder(&node, folder, any_project)) {
         return None;

@@ -28,8 +28,8 @@ pub fn reaches_image(
     context: Option<&str>,
     file: &str,
 ) -> bool {
-    // Treat the build context as a stage that contains only the file, and follow the file's copies
-    // through the Dockerfile's `steps`.
+    // Each `Stage` lists in `copies` the paths at which it contains the file. Treat the build
+    // context as a stage that has the file at its original path, and then simulate the `steps`.
     let in_context = Stage { copies: [resolve(&[], file)].into(), ..Stage::default() };
     let mut stages: Vec<Stage> = Vec::new();
     for (verb, words) in steps.iter().filter_map(|step| step.split_first()) {
@@ -39,7 +39,8 @@ pub fn reaches_image(
             "FROM" => operands.first().map(String::as_str),
             _ => flags.iter().find_map(|flag| flag.strip_prefix("--from=")),
         };
-        // A `COPY` without `--from` reads the main context, so there both values are `None`.
+        // Find the stage that this step reads from. `from` and `context` are both `None` if a plain
+        // `COPY` reads the main context and the file is in that context.
         let source = if from == context {
             Some(&in_context)
         } else {
@@ -66,9 +67,11 @@ pub fn reaches_image(
 }
 
 impl Stage {
-    /// Simulates a `COPY` or `ADD` from `source` into this stage, for one file with secrets. That
-    /// file is at the paths `source.copies`, and its new paths are added to `self.copies`. `flags`
-    /// and `operands` are the words of the instruction.
+    /// Simulates a `COPY` or `ADD` from the stage `source` into this stage. `flags` and `operands`
+    /// are the words of the instruction.
+    ///
+    /// Only one secret file is tracked, but it may have been copied to several paths, which each
+    /// stage lists in `copies`. This adds its new paths to `self.copies`.
     fn copy(&mut self, source: &Stage, flags: &[String], operands: &[String]) {
         // The operands are either a JSON list or plain words. The last one is the destination.
         let joined = operands.join(" ");
@@ -82,9 +85,8 @@ impl Stage {
             let mut excluded = flags.iter().filter_map(|flag| flag.strip_prefix("--exclude="));
             excluded.any(|pattern| components_after_match(pattern, names).is_some())
         };
-        // Paths are lists of components. If a pattern matches a folder that contains the
-        // file, `subpath` is the rest: `["conf", ".env"]` for the pattern `app` and
-        // `app/conf/.env`.
+        // Paths are lists of components. `subpath` is the file's path below the matched folder. For
+        // example, `COPY app /srv` with the file `app/conf/.env` gives `["conf", ".env"]`.
         for file in source.copies.iter().take(COPIES_MAX) {
             for mut subpath in
                 patterns.iter().filter_map(|pattern| components_after_match(pattern, file))

@@ -1,13 +1,9 @@
-//! Finds the `discod` program that matches a machine's architecture.
+//! Finds the node daemon's executable, `discod`, for a machine's CPU architecture.
 //!
-//! If the user names programs (`disco upgrade BINARY`), `disco` considers only these programs.
-//! Otherwise, if the user names a folder (`--binaries` or `$DISCO_BINARIES`), `disco` searches only
-//! this folder. Without either, the search begins with `--discod` and continues in the folder of
-//! `disco` and in the project folder. In a folder, the program may be `discod-ARCH`, `ARCH/discod`
-//! or `discod`.
-//!
-//! The name of a file does not say reliably which architecture the program is for. So `disco` reads
-//! the architecture from the ELF header.
+//! The candidates are the files or the folder that the user has named, if any. Otherwise they are
+//! the path in `--discod`, the files beside the running client, and those in the project folder. In
+//! a folder, the program may be `discod-ARCH`, `ARCH/discod` or `discod`. File names are
+//! unreliable, so the architecture is read from the ELF header.
 
 use crate::{
     folder::files::read_whole,
@@ -115,6 +111,8 @@ impl SearchPaths {
         let candidates = self.candidates(arch);
         let mut mismatches = Vec::new();
         for path in &candidates {
+            // Read the ELF header's `e_machine`. `None` means that the file is missing or no
+            // program.
             match machine_of(path) {
                 Some(actual_arch) if actual_arch == arch => return Ok(path.clone()),
                 Some(actual_arch) => {
@@ -124,6 +122,9 @@ impl SearchPaths {
             }
         }
         let failure = Failure::error(format!("there is no discod for {arch} machines"));
+        // Explain the failure. List the programs for other architectures, if there were any.
+        // Otherwise list the files that the user has named (`self.files`), or else the paths that
+        // were searched.
         let failure = match mismatches.is_empty() {
             true if !self.files.is_empty() => self
                 .files

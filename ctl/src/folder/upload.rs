@@ -318,6 +318,10 @@ impl PackedFiles {
     }
 
     /// Writes the files as the tar archive that is the image's layer.
+    ///
+    /// With `Attributes::Exact`, the files keep their owners and modification times. Otherwise all
+    /// times are zero and the current user's files belong to root, so that every checkout of the
+    /// same files gives the same bytes.
     fn write_layer(&self, to: &mut impl Write, attributes: Attributes) -> io::Result<()> {
         let user_id = rustix::process::geteuid().as_raw();
         for Entry { path, name, mode, owner, modified, what: entry_kind } in &self.entries {
@@ -404,7 +408,9 @@ impl Scan {
         children.retain(|entry| !has_keys(&entry.path()));
         for entry in children {
             let copy = if entry.path().is_symlink() { None } else { self.copy_of(&entry.path()) };
-            // A path that its copy lacks was created by a local run, and is not sent.
+            // If the project has run on this machine (`disco --local up`), its containers may have
+            // written to this folder. It then has a saved copy with only the user's files, which is
+            // packed instead. Skip the paths that are missing from that copy.
             if copy.as_ref().is_some_and(|copy| !copy.exists()) {
                 continue;
             }

@@ -55,7 +55,8 @@ fn skipped(unusable: &[String]) -> String {
 }
 
 impl SshError {
-    /// Whether another attempt may succeed, because the machine may still be starting.
+    /// Whether this error may go away by itself, so that another attempt is worthwhile. A machine
+    /// that is still booting may refuse the connection, drop it, or never answer (`Silent`).
     pub fn may_pass(&self) -> bool {
         matches!(
             self,

@@ -332,7 +332,8 @@ impl Machine {
              artifacts/{sha256}\" | timeout 10 sha256sum -c >/dev/null 2>&1 && echo there || true",
             unit::DATA_DIR
         );
-        // Both commands run as the node's user (`as_node`), not as root.
+        // `as_node` runs a command as the node's user, not as root. It takes a description for
+        // errors, the command, the command's `$1`, its standard input, and a timeout.
         let check =
             self.as_node("check for a stored discod binary", &check_command, "", Vec::new(), QUICK);
         if check.await?.trim() == "there" {
@@ -340,7 +341,7 @@ impl Machine {
         }
 
         // Send the compressed binary on standard input. The machine unpacks it, and pipes it into
-        // the shell script `KEEP_PROGRAM`, which stores it.
+        // the shell script `KEEP_PROGRAM`, which stores it under the digest in `$1`.
         let (unpack_command, stdin) = self.packed(program.bytes.clone()).await?;
         let command = format!("{unpack_command} | (\n{})", unit::KEEP_PROGRAM);
         self.as_node("store a discod binary", &command, sha256, stdin, UPLOAD_MAX).await?;

@@ -1,5 +1,5 @@
-//! Compares the option `allow` of client.js with the provider's firewall, and keeps an edit of that
-//! option from locking its author out unawares.
+//! Compares the option `allow` of client.js, the address ranges that may reach the nodes, with the
+//! provider's firewall. Asks for confirmation if a change would lock the user out.
 
 use crate::{
     project::Project,
@@ -19,10 +19,11 @@ pub struct AccessChanges {
 }
 
 impl AccessChanges {
-    /// Compares the ranges that client.js has `allowed` to reach the nodes' port with the
-    /// provider's firewall. `removable` and `fixed` are the sources that have access now, in rules
-    /// that Disco may and may not remove. Ranges are compared by value, because EC2 stores
-    /// `10.0.0.5/8` as `10.0.0.0/8`.
+    /// Computes which ranges to open and close, so that the firewall admits the `allowed` ranges.
+    ///
+    /// The ranges that are open now come in two lists: Disco may close those in `removable`, but
+    /// must leave those in `fixed`. Ranges are compared by value, because EC2 stores `10.0.0.5/8`
+    /// as `10.0.0.0/8`.
     ///
     /// # Errors
     /// An allowed range is invalid.

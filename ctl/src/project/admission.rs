@@ -140,6 +140,8 @@ pub async fn regain(project: &mut Project) -> Result<(), Failure> {
 async fn renew_if_refused(project: &mut Project) -> Result<bool, Failure> {
     let Some(old_identity) = project.context.identity()? else { return Ok(false) };
     let client = project.cluster_client()?;
+    // Test the certificate with a quick status request, for which stale data (`true`) will do.
+    // Retry for two seconds if a node responds, and not at all otherwise.
     client.set_time_limits(TimeLimits {
         if_reachable: Duration::from_secs(2),
         if_unreachable: Duration::ZERO,
@@ -153,6 +155,7 @@ async fn renew_if_refused(project: &mut Project) -> Result<bool, Failure> {
         .progress
         .line("the cluster refuses this folder's certificate; asking a node for a new one");
     project.context.remove_identity()?;
+    // The provider knows how to reach a manager's machine, and gets the new certificate there.
     let outcome = project.backend()?.readmit(project).await;
     if project.context.identity()?.is_none() {
         project.context.write_identity(&old_identity)?;

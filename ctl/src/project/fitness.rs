@@ -209,6 +209,8 @@ impl MachineFacts {
         name: &str,
         mut warn: impl FnMut(&'static str, String, &str),
     ) {
+        // The machine may itself be a container, like LXC, with only the user ids `0..count`. The
+        // ingress, Disco's reverse proxy, needs the id `USER_INGRESS` (99,999) to be among them.
         if let Some(count) = self.user_ids.filter(|count| *count <= u64::from(USER_INGRESS)) {
             warn(
                 "few_user_ids",

@@ -110,8 +110,9 @@ pub fn reached_at(instance: InstanceObservation) -> String {
 }
 
 impl Project {
-    /// Locks the folder and reads its journal, the record of the steps that created its cluster, if
-    /// there is one. `backend_for` returns the implementation for a provider's name.
+    /// Opens the project folder for a command that manages the cluster's machines. Locks the
+    /// folder, and reads its journal if it has one. `backend_for` is a function that returns the
+    /// implementation of a provider, given a name like `aws`.
     ///
     /// # Errors
     /// Another `disco` holds the lock, the journal is damaged, or another folder created the
@@ -128,15 +129,19 @@ impl Project {
             out,
             spawner: spawner.clone(),
             progress: Progress::new(out),
+            // The folder's cluster, with its provider and journal. It is loaded below, if it
+            // exists.
             settled: None,
             consent: ConsentFlags::default(),
             skips_steps: false,
             backup: None,
+            // The backup storage that a restore has opened.
             places: Default::default(),
             restored: None,
             drill: None,
             failed_step: None,
             intent: PlannedSteps::default(),
+            // Firewall ranges that must stay open until the bootstrap ends.
             ranges_to_close_at_end: Vec::new(),
             scale_calls: 0,
             backend_for,
@@ -279,7 +284,8 @@ impl Project {
     /// # Errors
     /// client.js names a different cluster or provider than before, or a file cannot be written.
     pub fn take_options(&mut self, options: &Options) -> Result<(), Failure> {
-        // If the folder already has a cluster, its provider and its name must stay the same.
+        // `settled` holds the folder's cluster, if it has one. Its provider and name must not
+        // change.
         if let Some(existing) = &self.settled
             && existing.cluster.provider != options.provider
         {
@@ -296,6 +302,7 @@ impl Project {
         self.check_name(&options.name)?;
         // The option `setup` names a shell script that prepares each new machine.
         let setup_script = options.setup(&self.context)?;
+        // Let the provider's implementation store the options that are specific to it.
         let backend = (self.backend_for)(&options.provider)?;
         backend.take_options(&self.context, options)?;
         self.choose_cluster_id(&options.name, &options.provider)?;
@@ -439,8 +446,9 @@ impl Project {
             && let Some(identity) = self.context.identity()?
         {
             let mut addresses = self.context.addresses()?;
-            // The stored addresses may be outdated, so also try those of the instances that the
-            // provider reports. `reached_at` prefers an instance's public address.
+            // The stored addresses may be outdated. So if the folder has a cluster (`settled`),
+            // also ask its provider for the instances. `reached_at` returns the address at which
+            // this machine can reach an instance, preferably the public one.
             if let Some(instances) = self.settled.as_ref().and_then(|s| s.provider.describe().ok())
             {
                 addresses.extend(instances.into_iter().map(reached_at));

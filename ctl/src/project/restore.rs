@@ -50,15 +50,18 @@ pub struct RestoreSource {
 }
 
 impl Project {
-    /// Checks that client.js suits the backup that is being restored. The cluster must have the
-    /// backup's name, because the restored cluster.js runs only under that name. If the backups use
-    /// `to: "s3"`, the provider must be AWS.
+    /// Checks that the options in client.js, the user's script that creates the machines, suit the
+    /// backup that is being restored.
+    ///
+    /// The new cluster must have the old one's name, because the backup's cluster.js, the script
+    /// that declares the services, runs only under that name.
     pub fn check_restored_options(
         &self,
         Options { name, provider, .. }: &Options,
     ) -> Result<(), Failure> {
         let Some(backup) = &self.backup else { return Ok(()) };
-        // The cluster's "own" buckets are those of the backups with `to: "s3"`.
+        // With `to: "s3"`, Disco has set up a bucket for the backups (`own_buckets`). Nodes reach
+        // it through their IAM role, so they must be on AWS.
         if provider != "aws"
             && let Some(bucket) = backup.own_buckets().next()
         {
@@ -85,9 +88,9 @@ impl Project {
     /// Fails if this project folder already manages a cluster, unless a restore created that
     /// cluster.
     pub fn check_may_restore(&self) -> Result<(), Failure> {
-        // `settled` is the folder's cluster, if it has one, with the journal of the steps that set
-        // it up. A restore may proceed if no step has begun, if the cluster was restored, or if the
-        // restore step was interrupted. Anything else is an ordinary cluster.
+        // `settled` holds the folder's cluster, if any, and its journal. Refuse if that is an
+        // ordinary cluster: its setup has begun, and it has neither a finished nor an interrupted
+        // restore.
         match &self.settled {
             Some(settled)
                 if !settled.journal.is_new()
@@ -142,13 +145,15 @@ impl Project {
         if !is_first_node_installed {
             self.backend()?.ssh_install(self).await?;
         }
-        // Let the new nodes read the backup storage, which also holds container images.
+        // Let the new nodes read the backup storage. This returns the container images stored
+        // there.
         let images = self.open_backup_storage(&mut backup)?;
         // Save the backup locally, so that a repeated restore uses the same one.
         self.save_chosen_backup()?;
 
         match &mut self.drill {
-            // Isolate the trial cluster from the real one. Its host paths become named volumes.
+            // Isolate the trial cluster from the real one. `make_drill` turns host paths in the
+            // backup into named volumes, and the drill keeps the returned list of volumes.
             Some(drill) => drill.volumes = backup.state.make_drill(),
             // Decide whether mounted files, like `./site`, come from that storage or from the
             // user's project folder.
@@ -157,8 +162,8 @@ impl Project {
         let sent = self.cluster_client()?.restore(&codec::encode(&backup), nodes).await;
         self.record_restore_result(sent.context("the cluster does not accept the backup"))?;
 
-        // The restored secrets have the buckets' old access keys. If the restore needed a new key
-        // to open a bucket, store that key in the secret.
+        // The restored secrets have the buckets' old access keys. `new_keys` has any newer key that
+        // was needed to open a bucket, along with the name of its secret. Update those secrets.
         for (SecretName { project, name }, key) in std::mem::take(&mut self.places.new_keys) {
             let set = Change::SecretSet(v1::SecretSet { name, value: key.as_bytes().into() });
             let written = self.cluster_client()?.change(&project, set).await;
@@ -181,14 +186,14 @@ impl Project {
         let source_cluster_ids = backup.clusters();
         self.grant_access_to_backup_folders(&source_cluster_ids);
 
-        // On AWS, `adopt_buckets` lets the new nodes read the old S3 buckets, and returns the AWS
-        // client that it used. It may also point `backup` to a new bucket, so note the old one
-        // first.
+        // Note the S3 bucket that Disco set up for the old cluster, if any. The next call replaces
+        // it in `backup` with the new cluster's bucket.
         let old_bucket = backup.own_buckets().next().cloned();
+        // On AWS, let the new nodes read the old buckets. This returns the AWS client that it used.
         let aws_client = self.backend()?.adopt_buckets(self, backup)?;
 
-        // `places.open` has the folders and buckets that this machine could open when the restore
-        // began. If there are none, try the old bucket with that AWS client's credentials.
+        // Use the folders and buckets that this machine opened when the restore began. If there are
+        // none, try the old bucket with the AWS client's credentials.
         let mut storages = self.places.open.clone();
         if storages.is_empty()
             && let (Some(bucket), Some(aws_client)) = (old_bucket, aws_client)
@@ -251,7 +256,8 @@ impl Project {
         stored_images: Option<&StoredImages>,
     ) {
         let folder_project = modules::project(&self.context).ok();
-        // Caches, by digest, whether the storage has an image completely.
+        // Records, by digest, whether the storage has all of an image. This avoids repeated
+        // lookups, and is used again at the end.
         let mut completeness = BTreeMap::new();
         let mut is_stored = |image| {
             let look_up = || stored_images.is_some_and(|stored| stored.is_whole(image));
@@ -259,9 +265,9 @@ impl Project {
         };
 
         let original_images = backup.state.images.clone();
-        // `adopt_files` calls the closure for each mount, and points the mount to the image that it
-        // returns. After `None`, the user has to upload the files with a deploy. `mount.packed` is
-        // the image that was originally uploaded.
+        // For each mount, the closure returns the image to use: the originally uploaded one
+        // (`mount.packed`), or one of the local files. If it returns `None`, the mount has no files
+        // until the user deploys again.
         backup.adopt_files(|service, mount| {
             if let Some(uploaded) = mount.packed
                 && is_stored(uploaded.image)
@@ -281,9 +287,9 @@ impl Project {
             local_files.matches(mount).then_some(digests)
         });
 
-        // `state.images` has one entry for `./site`, even if two versions of a service mount it.
-        // `adopt_files` may have overwritten that entry for the sake of the older version. So put
-        // back each original entry whose image is in the storage.
+        // Two versions of a service may mount `./site` with different content, but `state.images`
+        // has only one entry for that path. `adopt_files` may have set it to the older version's
+        // image. So put back each original entry whose image is in the storage.
         for (name, image) in original_images.into_iter().flatten() {
             if completeness.get(&image.digest) == Some(&true) {
                 backup.state.images.get_or_insert_default().insert(name, image);

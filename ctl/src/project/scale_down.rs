@@ -13,9 +13,9 @@ use crate::{
 use proto::{states::NodeState, v1};
 use std::io::{IsTerminal as _, stdin};
 
-/// Returns the nodes that scaling down to `nodes` might terminate although they hold something that
-/// would be lost, so that the user can be warned. That is either backups, or, on a draining node,
-/// removed volumes that could still be recovered.
+/// Returns the nodes that might be terminated, with a loss of data, if the cluster shrinks to
+/// `nodes` machines. The caller warns the user about them. The data at risk is backups, and on a
+/// draining node also removed volumes that could still be recovered.
 ///
 /// The leader terminates lost and drained machines first, then machines without data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
@@ -24,10 +24,13 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
     if surplus == 0 {
         return Vec::new();
     }
+    // Count the machines that can go without any loss: they have no backups and no volumes, and are
+    // not the leader.
     let expendable_count = machines.iter().filter(|node| is_expendable(status, node)).count();
 
     let mut endangered = Vec::new();
     for node in &status.nodes {
+        // The leader never terminates a node that holds a live volume.
         if !machines.contains(&node.id.as_str()) || is_protected_by_volume(status, node) {
             continue;
         }

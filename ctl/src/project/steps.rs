@@ -35,6 +35,7 @@ pub async fn scale(
     yes: bool,
 ) -> Result<(), Failure> {
     let mut nodes = requested;
+    // This does nothing unless a restore is in progress.
     project.send_backup(nodes).await?;
     if let Some(status) = status_before_scaling(project).await? {
         // If the cluster scales itself within a range, a repeated bootstrap must not take away the
@@ -48,12 +49,15 @@ pub async fn scale(
         } else {
             nodes = project.confirm_rescale(SCALE, requested, status.desired_nodes, yes).await?;
         }
+        // Fail if removing machines would lose files in bind mounts. Then find the nodes that may
+        // be removed although they hold backups, and ask the user about them.
         scale_down::check_folders(project.cluster_client()?, &status, nodes).await?;
         let leaving_with_backups =
             project.backend()?.endangered(&project.context, &status, nodes)?;
         scale_down::confirm(project.out, yes, &status, &leaving_with_backups).await?;
     }
-    // Record the script's number, so that the next run can tell whether the user has edited it.
+    // Record the count that client.js has requested, so that the next run can tell whether the user
+    // has edited it.
     project.record_scale(requested)?;
     // The name of this step does not contain the number of nodes. If it did, an interrupted step
     // "scale to 3" would stay unfinished in the journal, even after a later step "scale to 2" had
@@ -95,6 +99,7 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     if !setup::was_ever_set(&project.context) {
         return Ok(());
     }
+    // Give the cluster ten seconds to answer, and otherwise skip the update.
     let Some(status) = project.status(TimeLimits::both(Duration::from_secs(10))).await? else {
         return Ok(());
     };
@@ -102,14 +107,14 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     if !launches_machines {
         return Ok(());
     }
+    // Compare the cluster's script with the copy that this bootstrap has saved in `.disco`.
     let saved_script = setup::kept(&project.context)?;
     if status.launch.get(SETUP) == saved_script.as_ref() {
         return Ok(());
     }
 
-    // The launch parameters are sent as a whole, so read the others from the project folder.
-    // `launches_with` also serves upgrades, which pass it new `discod` binaries for future
-    // machines. There are none here.
+    // The launch parameters are sent as a whole, so the others are needed too. `launches_with`
+    // returns them, after recording any new `discod` binaries. There are none here.
     let new_binaries = &[];
     let Some(parameters) = project.backend()?.launches_with(&project.context, new_binaries)? else {
         return Ok(());
@@ -122,8 +127,9 @@ pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
     if let Err(error) =
         project.cluster_client()?.write(write_request::Op::Configure(configure)).await
     {
-        // If the cluster has no script yet, it may be too old for one, and needs `disco upgrade`.
-        // That command sends the saved script too, and would fail likewise. So delete the script.
+        // A cluster that has no script yet may be too old to accept one, and the user must run
+        // `disco upgrade`. But an upgrade also sends the saved copy, and would be refused for the
+        // same reason. So delete the saved copy, by saving `None`.
         if !status.launch.contains_key(SETUP) {
             setup::keep(&project.context, None)?;
         }

@@ -79,16 +79,16 @@ fn way_to_add_site(context: &Context, free_name: Option<&str>) -> String {
         }
     };
 
-    // A file like `compose.override.yaml` usually has settings for development, and is merged by
-    // default. Naming the main file with `-f` keeps it off the server.
+    // A file like `compose.override.yaml` usually has settings for development, which do not belong
+    // on a server. It is merged by default, but not if `-f` names the main file.
     let has_override = OVERRIDES.iter().any(|file| context.folder.join(file).exists());
     let file_flag = match default_file(&context.folder) {
         Some(file) if has_override => format!(" -f {file}"),
         _ => String::new(),
     };
-    // The scripts client.js and cluster.js set up a separate cluster for this folder, so the user
-    // must move them away. But cluster.js may also hold the site's domain name (`public`). That has
-    // to move to the Compose file, under Disco's extension key `x-disco`.
+    // As long as the folder has client.js and cluster.js, it describes a cluster of its own. So the
+    // advice is to move both away. If cluster.js sets the site's domain (`public`), the user must
+    // copy that setting to the Compose file, under Disco's extension key `x-disco`.
     format!(
         "to add this folder to that cluster as another site, move client.js and cluster.js away, \
          and copy any `public` name to `x-disco` in the Compose file. Then run these \

@@ -98,17 +98,19 @@ pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) 
     ports::change(backend_of_folder(context), context, ports, |line| out.say(line));
 }
 
-/// Returns the line of a plan that says how an apply would change the nodes' disk size limit.
+/// Returns the line of a plan that says how an apply would change the size limit for cloud disks
+/// that hold volumes. Changes nothing.
 ///
-/// In a cloud, the nodes create the disks for volumes themselves, and their cloud permissions limit
-/// the size. An apply sets that limit to the largest `required` disk. A failure is only a warning.
+/// The nodes create these disks themselves, and their cloud permissions limit the size. An apply
+/// sets that limit to the largest `required` disk. A failure is only a warning.
 pub fn disk_change_or_warning(
     context: &Context,
     out: Out,
     required: Option<v1::WantedDisks>,
 ) -> Option<v1::PlannedChange> {
     let required = required?;
-    // Only the project folder that created the cluster can raise the limit.
+    // Warn if the limit must rise, but this folder only connects to a cluster that another folder
+    // has created. Only that other folder can raise it.
     if required.grows && matches!(context.own_cluster(), Ok(None)) {
         out.say(format!(
             "warning: this folder cannot let the nodes create disks of {} GiB; the new disks wait \
@@ -116,6 +118,7 @@ pub fn disk_change_or_warning(
             required.largest_gib
         ));
     }
+    // With `Mode::Plan`, `permit_disks` only reports what it would change.
     let change = backend_of_folder(context)
         .and_then(|backend| backend.permit_disks(context, required, disks::Mode::Plan));
     change.unwrap_or_else(|failure| {

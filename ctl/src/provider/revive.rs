@@ -54,6 +54,7 @@ pub async fn run(
     if project.status(probe_limits).await?.is_some() {
         return Ok(());
     }
+    // The ids of the instances that an administrator has stopped on purpose.
     let stopped = project.context.wanted_stopped()?;
     let (stopped_on_purpose, should_run): (Vec<_>, Vec<_>) = instances
         .into_iter()
@@ -64,6 +65,7 @@ pub async fn run(
         // Instances that were just started need time to boot. If there were none, wait only for an
         // election.
         let time_limits = if round.is_empty() { ELECTION_TIMEOUT } else { options.answers_within };
+        // Wait that long for a leader, whether or not any node can be reached at first.
         if let Some(status) = project.status(TimeLimits::both(time_limits)).await? {
             let leader =
                 status.nodes.iter().find(|n| n.leader).map_or("nobody", |n| n.name.as_str());
@@ -71,7 +73,8 @@ pub async fn run(
             return project.save_manager_addresses(&status);
         }
     }
-    // `silence_hint` uses this advice only if no node appears to be running.
+    // Prepare advice for the case that all nodes are lost. `silence_hint` gives other advice if
+    // some node appears to be running.
     let if_lost = format!("{}; {}", options.hint, all_lost_hint(&project.context));
     Err(Failure::negative("the instances run, but the cluster does not answer")
         .because("timed out waiting for a leader")

@@ -278,8 +278,8 @@ fn why_down(outage: &ServiceOutage) -> String {
     }
 }
 
-/// Returns advice for a `stranded` volume, which could not fail over if `node` were lost: how to
-/// enable a failover, and how to get the data back.
+/// Returns advice for a `stranded` volume, which would not move to another node automatically if
+/// `node` were lost. Says how to enable that failover, and how to get the data back by hand.
 fn remedies_for(stranded: &VolumeLoss, node: &str) -> Vec<String> {
     let name = &stranded.volume;
     let mut remedies = Vec::new();
@@ -287,7 +287,8 @@ fn remedies_for(stranded: &VolumeLoss, node: &str) -> Vec<String> {
     if name.starts_with('/') {
         remedies.push(format!("only a volume can fail over: move the files of {name} into one"));
     } else if stranded.reason.is_none() {
-        // No failover is configured. Otherwise `reason` would say why it does not work.
+        // `reason` says why a configured failover would not work. `None` means that none is
+        // configured, so say how to do that.
         remedies.push(
             "for a failover, put `x-disco: { volumes: { on_loss: { restore: 5m }, backup: { every: \
              5m } } }` at the top of the Compose file, or give these options to \
@@ -295,6 +296,7 @@ fn remedies_for(stranded: &VolumeLoss, node: &str) -> Vec<String> {
                 .into(),
         );
     }
+    // Even without a failover, the user may be able to restore a backup on another node.
     let has_node_to_restore_on = stranded.restore_on.is_ok();
     if has_node_to_restore_on {
         remedies.push(format!(

@@ -77,13 +77,15 @@ fn rewrite_in_compose_notation(line: &mut v1::PlannedChange) {
 /// Compose files: ports get Docker's order, and service names lose their prefix (`web` for
 /// `shop-web`). Returns `None` if the option contains neither ports nor service names.
 ///
-/// `change` consists of words separated by spaces, and begins with `-` if the option is removed.
+/// `change` includes the option's name, such as `ports` or `after.shop-db`, and its values, all
+/// separated by spaces. It begins with `-` if the option is removed.
 fn option_change_in_compose_notation(option: &str, change: &str) -> Option<String> {
     if option == "ports" {
         // Put the published port first in each mapping: `80=8080` becomes `8080:80`.
         return Some(Vec::from_iter(change.split(' ').map(published_first)).join(" "));
     }
-    // The values of these two options are service names, which are shortened.
+    // The values of these two options are service names. `names::shown` shortens each service name
+    // that it finds in a text.
     if matches!(option, "restart.with" | "place.avoid") {
         return Some(names::shown(change));
     }

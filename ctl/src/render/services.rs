@@ -145,7 +145,9 @@ fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     all.join(" ")
 }
 
-/// The text of the column `NOTE`: scheduled runs, updates and problems.
+/// Returns the text of the column `NOTE` in the table of services. It joins independent remarks, in
+/// this order: scheduled runs, manual scaling, the update, completed and sleeping tasks, and what
+/// the service is waiting for.
 fn note(service: &v1::Service) -> String {
     let mut notes = Vec::new();
     if !service.schedule.is_empty() {
@@ -162,8 +164,8 @@ fn note(service: &v1::Service) -> String {
         notes.push("scaled by hand".to_owned());
     }
 
-    // `roll` is the state of the rolling update: in progress (`Going`), halted by a failure
-    // (`Stopped`), or done. `roll_problem` is its error.
+    // `roll()` is the state of the rolling update. Report the most serious fact: an update that an
+    // error (`roll_problem`) has halted, a blocked or failed service, or an update in progress.
     match (service.roll(), service.condition()) {
         (Roll::Stopped, _) => notes.push(format!("update stopped: {}", service.roll_problem)),
         (_, Condition::Blocked(_) | Condition::Failed(_)) => notes.push(condition(service)),
@@ -171,7 +173,8 @@ fn note(service: &v1::Service) -> String {
         (Roll::Done, _) => {}
     }
 
-    // An update that has a problem but has not stopped was rolled back.
+    // A failed update either halts or is rolled back, and `roll_problem` keeps its error in both
+    // cases. The first case was reported above.
     if service.roll() != Roll::Stopped && !service.roll_problem.is_empty() {
         notes.push(format!("rolled back to the previous version: {}", service.roll_problem));
     }

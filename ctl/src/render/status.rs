@@ -20,9 +20,11 @@ const EVENTS_SHOWN: usize = 8;
 /// services, instances, previews and events.
 pub const EXPENDABLE: [ShrinkableBlock; 5] = [First(3), First(4), First(5), First(6), Last(8)];
 
-/// Renders the sections of `disco status` from top to bottom. An unused section is an empty string,
-/// so that each keeps its index when a small terminal shortens some of them. `traffic` has the
-/// public services' request rates, if they were measured.
+/// Renders the sections of `disco status` from top to bottom. `traffic` has the public services'
+/// request rates, if they were measured.
+///
+/// The caller refers to sections by index, to shorten them on a small terminal. So an unused
+/// section is an empty string, and is not left out.
 pub fn blocks(
     status: &v1::Status,
     public: &PublicSection,
@@ -35,6 +37,7 @@ pub fn blocks(
     let (of_previews, listed): (Vec<_>, Vec<_>) =
         status.services.iter().cloned().partition(|one| previews::has_service(status, &one.name));
     let names: Vec<String> = listed.iter().map(|service| service.name.clone()).collect();
+    // The TLS certificates, except those for the previews' host names.
     let mut certified = status.certificates.clone();
     certified.retain(|certificate| {
         of_previews.iter().all(|one| !one.public.contains(&certificate.name))
@@ -43,6 +46,8 @@ pub fn blocks(
     let block = |is_shown: bool, text: &dyn Fn() -> String| {
         if is_shown { format!("\n{}", text()) } else { String::new() }
     };
+    // `plain` makes text safe for the terminal. `with_flags` adds `--local` to any commands that
+    // the text suggests, if this command has that flag.
     let problems = || {
         let lines = (0..status.problems.len())
             .map(|index| super::restart_advice::problem_text(status, index))
@@ -55,6 +60,7 @@ pub fn blocks(
         format!("{}\n{}", paint.bold("last events"), lines.collect::<String>())
     };
 
+    // Notes about the nodes' helper processes that still run an older release.
     let outdated_processes = super::old_processes::lines(
         status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])),
     );

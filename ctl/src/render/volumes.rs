@@ -1,4 +1,7 @@
 //! Shows volumes: which node has which data, and who uses it.
+//!
+//! The API calls backups "copies". A volume's `copies` has one entry for each repository, a place
+//! that stores its backups.
 
 use super::services::name_of;
 use crate::terminal::{
@@ -39,6 +42,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     for volume in &status.volumes {
         let users =
             if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
+        // "PROVED" is the age of the newest backup that was verified by reading it back.
         let proved =
             volume.copies.iter().map(|backups| backups.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
@@ -53,7 +57,8 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         ]);
     }
 
-    // Volumes that are in the trash, have been replaced, or are still being imported.
+    // Data that no service can use: volumes that are in the trash, have been replaced, or are still
+    // being imported. Their names may repeat, so they are shown with a number, like `data.3`.
     for volume in &status.given_up_volumes {
         let note = disk(volume)
             .into_iter()
@@ -97,6 +102,10 @@ fn newest_backup_cell(volume: &v1::Volume, status: &v1::Status, now_ms: u64) -> 
 }
 
 /// Returns the NOTE column for a volume: the most important fact about its state.
+///
+/// The helpers return pieces of text. `disk`, `mirror` and `moves` describe the volume's cloud
+/// disk, its live replica and its move to another node. `shrunk` warns that the volume has lost
+/// most of its data, which is more urgent than a failed backup.
 fn volume_note(volume: &v1::Volume, status: &v1::Status) -> String {
     let is_moving = !volume.moves_to.is_empty();
     let backup_error = problem(volume).map(|reason| format!("no new backup: {reason}"));
@@ -150,14 +159,17 @@ fn backup_note(volume: &v1::Volume, status: &v1::Status) -> String {
 /// Says what happens next to a volume that is in the trash, was replaced, or is being imported.
 /// `deleted_ms` is the time at which its data will be deleted, or 0 if no deletion is scheduled.
 fn trash_note(volume: &v1::Volume, now_ms: u64) -> String {
+    // `Some` is the time left until the deletion. `None` means that it is overdue or not scheduled.
     match volume.deleted_ms.checked_sub(now_ms) {
         Some(_) if volume.import.is_some() => "its data is still arriving".to_owned(),
+        // Data that a backup has replaced is kept indefinitely, because it may be the newer one.
         None if volume.deleted_ms == 0 => format!(
             "replaced by a backup, which may be older; `disco volume restore {0}` brings this \
              data back, and `disco volume rm {0}` deletes it",
             numbered(volume)
         ),
         None => "its data is being deleted".to_owned(),
+        // `age(remaining, 0)` formats the remaining time as a duration.
         Some(remaining) if volume.replaced => {
             format!("moved or replaced; this old data is deleted in {}", age(remaining, 0))
         }
@@ -307,8 +319,9 @@ fn used_repositories(volume: &v1::Volume) -> impl Iterator<Item = &v1::VolumeCop
 pub fn copies(volume: &v1::Volume) -> Vec<ListedBackup<'_>> {
     let mut all = Vec::new();
     for repository in used_repositories(volume) {
-        // A repository's `at_ms` and `snapshot` describe its newest backup. `earlier` lists the
-        // others. After `disco restore`, `earlier` repeats the newest backup, so skip that entry.
+        // Each repository here has at least one backup. Its `at_ms` and `snapshot` describe the
+        // newest one, and `earlier` lists the others. In a restored cluster, `earlier` may have the
+        // newest one too, so filter it out to avoid listing it twice.
         let earlier = repository.earlier.iter().filter(|backup| backup.at_ms != repository.at_ms);
         all.extend(earlier.map(|backup| ListedBackup {
             at_ms: backup.at_ms,
@@ -330,6 +343,7 @@ pub fn copies(volume: &v1::Volume) -> Vec<ListedBackup<'_>> {
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
     for backup @ ListedBackup { at_ms, snapshot, place } in copies(volume) {
+        // `place` is the backup's repository. Add a warning if the backup may be unusable.
         let doubt = if place.damaged {
             " (may be damaged)"
         } else if backup.is_unverified() {
@@ -341,6 +355,7 @@ pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint
         table.row(&[
             &local_time::written(at_ms, local_time::zone(at_ms)),
             &age(now_ms, at_ms),
+            // Where the repository is: a node, a folder, or S3.
             &keeper_of(place, status),
             &snapshot,
         ]);

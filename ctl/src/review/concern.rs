@@ -114,8 +114,9 @@ impl Guard {
     /// | `Refusal` | always stops the command |
     ///
     /// `apply` confirms every change, whereas `up`, like Compose, makes routine changes without
-    /// asking. `FirstUp` and `FirstBootstrap` are a project's first deploy. That has little to
-    /// break, so several questions become notes.
+    /// asking. `FirstUp` and `FirstBootstrap` stand for `up` and `bootstrap` when they deploy a
+    /// project for the first time. There is little to break then, so several questions become
+    /// notes.
     pub fn level(self, command: Command) -> Option<Level> {
         use {Command::*, Guard as G, Level::*};
         Some(match (self, command) {
@@ -157,11 +158,13 @@ impl Guard {
             // A container outside of the cluster already writes to a service's data.
             (G::SecondWriter, Build | Restore) => return None,
             (G::SecondWriter, _) => Refusal,
-            // The plan does something that the user has ruled out. For example, it would restart a
-            // service although the command has `--no-recreate`.
+            // The plan has a side effect that the user has ruled out. For example, it would restart
+            // a service although the command has `--no-recreate`.
             (G::SideEffect, Up | FirstUp | Bootstrap | FirstBootstrap) => Refusal,
-            // Every rollback and restore asks. So does running restored data with an older image.
+            // Every rollback and restore asks: `G::Rollback` is the check, and `Rollback` the
+            // command. So does running restored data with an older image.
             (G::Rollback, Rollback) | (G::Restore | G::OlderImage, Restore) => Question,
+            // The command ignores every check that is not listed for it above.
             _ => return None,
         })
     }

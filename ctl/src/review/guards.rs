@@ -1,8 +1,8 @@
-//! The safety checks, called guards, that run before a deploy. These functions do no I/O.
+//! The safety checks that run before a deploy. These functions do no I/O.
 //!
-//! They read the `Draft` (the configuration to deploy, with the user's script cluster.js), the
-//! `Plan` (the changes that a dry run of it has found), and the `Intent` (the command and its
-//! flags). A guard that objects returns a `Concern`, which becomes a warning, a question or an
+//! They read the `Draft` (the configuration to deploy), the `Plan` (the changes that a dry run has
+//! found), and the `Intent` (the command and its flags). Each finding is reported under a `Guard`,
+//! a category of risk. The guard and the command decide whether it becomes a note, a question or an
 //! error.
 
 use super::{
@@ -37,16 +37,21 @@ pub fn review(plan: &Plan, draft: &Draft, intent: &Intent) -> Vec<Concern> {
         return concerns;
     }
 
-    // The remaining guards apply only if a new version will be stored.
+    // The remaining checks apply only if a new version will be stored. Notices are general
+    // information like prices, and warnings are about secrets, public ports and others' deploys.
     review_changes(plan, draft, intent, &mut add);
     add_notices(plan, draft, &mut add);
     add_warnings(plan, draft, &mut add);
-    // Every command but a rollback ignores this guard.
+    // Make every rollback ask for confirmation. For other commands, `add` drops this finding. An
+    // `Implied` message is not printed, because the prompt already says it.
     add(Guard::Rollback, Message::Implied("an earlier version is deployed"));
     concerns
 }
 
-/// Checks the services' data, protections, builds and files. Passes each finding to `add`.
+/// Checks the services' data, security options, builds and files. Passes each finding to `add`.
+///
+/// The `Message` variant says how a finding is shown: a `Line` in the list of changes, a `Remark`
+/// above that list, and an `Implied` one only through the confirmation prompt.
 fn review_services(
     plan: &Plan,
     draft: &Draft,
@@ -58,11 +63,13 @@ fn review_services(
         add(Guard::SecondWriter, Message::Failure(failure.clone()));
     }
 
-    // These services ask for a protection that Disco would not give them.
+    // These services have a security option in their Compose file that Disco cannot enforce.
     for (name, reason) in draft.unprotected() {
         let mut additions = plan.lines.iter().filter(|line| line.shown.sign == "+");
 
-        // Only warn about a service that is already running: a refusal would not make it safer.
+        // Refuse if the service is about to start: the plan adds it (`+`), or `disco run` runs it.
+        // Only warn about a service that is already running, since a refusal would not make it
+        // safer.
         if intent.command == Command::Run
             || additions.any(|line| service(&line.shown).as_ref() == Some(name))
         {
@@ -83,7 +90,7 @@ fn review_services(
     }
 }
 
-/// Passes each planned change to `add`, with the guard that matches the change's risk.
+/// Passes each planned change to `add`, as its printable line (`shown`) with its category of risk.
 fn review_changes(
     plan: &Plan,
     draft: &Draft,
@@ -102,7 +109,8 @@ fn review_changes(
         add(guard, Message::Line(line.shown.clone()));
     }
 
-    // Refuse changes that go beyond what the command has promised, such as `--no-recreate`.
+    // `intent.limit` restricts what the command may change, if it is set. With `--no-recreate`, for
+    // example, no service may restart. Refuse the first change that breaks the limit.
     if let Some(failure) = plan.changes().find_map(|change| side_effect(change, intent.limit?)) {
         add(Guard::SideEffect, Message::Failure(failure));
     }
@@ -134,7 +142,8 @@ fn add_warnings(plan: &Plan, draft: &Draft, add: &mut impl FnMut(Guard, Message)
              of its secrets changes"
         );
 
-        // If the plan has changes, those decide whether to ask.
+        // A plan with changes is confirmed according to those changes, so a notice is enough. An
+        // empty plan would ask nothing, so use a guard that asks.
         let guard = if plan.lines.is_empty() { Guard::SecretsNotCompared } else { Guard::Notice };
         add(guard, Message::Warning(text));
     }
@@ -149,6 +158,8 @@ fn add_warnings(plan: &Plan, draft: &Draft, add: &mut impl FnMut(Guard, Message)
         );
         add(Guard::VariableCleared, Message::Warning(text));
     }
+    // The deployed version is new to this folder, so it may be a colleague's work. If the deploy
+    // would remove all its services, also explain how to run this folder as a separate project.
     if let Some(unseen) = &plan.unseen_version_warning {
         let advice = if plan.replaces_all_services { AS_ANOTHER_SITE } else { "" };
         add(Guard::UnseenVersion, Message::Warning(format!("{unseen}{advice}")));
@@ -240,11 +251,13 @@ fn restart_error(change: &PlannedChange) -> Option<Failure> {
 fn other_change_error(change: &PlannedChange) -> Option<Failure> {
     use PlannedChange::*;
     let is_forbidden = match change {
-        // These occur if the added service is an existing service that the user has renamed.
+        // If the user renames a service, the new name looks like an added service. But the old
+        // service would be removed, or would share its volume with the new one.
         ServiceRemoved { .. } | VolumeShared { .. } => true,
+        // Resizing a volume is harmless, unless it restarts the services that use the volume.
         VolumeResized { restarts, .. } => *restarts,
-        // These occur if the user has also edited the cluster's options, its backup settings or its
-        // key-value entries. A deploy would apply such edits too.
+        // The user has also edited the cluster's options, its backup settings (`CopiesChanged`) or
+        // its key-value entries. A deploy would apply such edits too.
         ClusterChanged { .. } | CopiesChanged { .. } | KeyChanged { .. } => true,
         _ => false,
     };

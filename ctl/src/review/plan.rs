@@ -1,6 +1,5 @@
 //! Defines `Plan`, the list of changes that a deploy would make, and `Intent`, the command and
-//! flags that requested it. The safety checks, called guards, read both to decide what to warn
-//! about.
+//! flags that requested it. The safety checks read both to decide what to warn about.
 
 use super::concern::{Caller, Command, Guard};
 use crate::{render::plan::service, terminal::message::Failure};
@@ -153,8 +152,11 @@ impl Line {
         Line { shown: shown.clone(), change }
     }
 
-    /// Returns the guard that is responsible for this change. The riskier the change, the more
-    /// commands ask for confirmation. A change that this release cannot parse counts as major.
+    /// Returns this change's category of risk, called its guard. The guard decides which commands
+    /// ask for confirmation: `up` makes an `Update` without asking, but asks about a `MajorChange`.
+    ///
+    /// `is_remote` says that the cluster is not on this machine. A change that this release cannot
+    /// parse counts as major.
     pub fn guard(&self, intent: &Intent, is_remote: bool) -> Guard {
         use PlannedChange::*;
         let Some(change) = &self.change else { return Guard::MajorChange };
@@ -173,8 +175,8 @@ impl Line {
                 let only_adds = changed.is_empty() && removed.is_empty() && restarts.is_empty();
                 if is_remote && !only_adds { Guard::SecretChanged } else { Guard::Update }
             }
-            // Routine changes. `SourceChanged` is an image to rebuild, and `FilesHeld` says that
-            // local files are held back because they would replace files in the cluster.
+            // Routine changes. `SourceChanged` is an image to rebuild. `FilesHeld` only reports
+            // that some local files are not uploaded, to protect the cluster's version of them.
             ServiceAdded { .. }
             | ServiceChanged { .. }
             | SourceChanged { .. }

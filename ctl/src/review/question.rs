@@ -18,18 +18,21 @@ pub fn question(plan: &Plan, draft: &Draft, intent: &Intent) -> String {
     let actions = actions(plan);
     let rollback_version = intent.returns_to;
     let request = match (intent.command, rollback_version) {
+        // These commands deploy no version, so a build on a node is all that there is to confirm.
         (Command::Run | Command::Build, _) => return "Build on a node?".to_owned(),
         (Command::Rollback, Some(number)) => return format!("Roll back to version {number}?"),
         (Command::Rollback, None) => return "Roll back to the previous version?".to_owned(),
         _ if plan.awaits_build && actions.is_empty() => "build on a node, and deploy".to_owned(),
         _ if plan.awaits_build => format!("build on a node, and {actions}"),
         _ if actions.is_empty() => "no service changes. Store this folder's version".to_owned(),
+        // A bootstrap is mainly about machines, and changes the services in addition.
         (Command::Bootstrap, _) => format!("also {actions}"),
         _ => actions,
     };
 
     let mut reasons = Vec::from_iter(plan.lines.iter().filter_map(reason));
     reasons.dedup();
+    // If any change falls in the risk category for changed secrets, say what may break.
     let changes_secrets =
         plan.lines.iter().any(|line| line.guard(intent, plan.is_remote) == Guard::SecretChanged);
     if changes_secrets {

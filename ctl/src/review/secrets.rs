@@ -63,16 +63,19 @@ pub fn replaced_values_of_others(draft: &Draft, replaced_secrets: &[String]) -> 
 }
 
 /// Returns the deployed Compose variables that would lose their value, and that may have been set
-/// from another folder. `deployed` records how the current version was deployed.
+/// from another folder. `deployed` says how the current version was deployed, such as with which
+/// flags.
 fn replaced_variables_of_others(
     draft: &Draft,
     deployed: &Origin,
     replaced_secrets: &[String],
 ) -> BTreeSet<String> {
-    // The manifest is the cluster's list of the deployed variables.
+    // Besides the new variables, the draft has the deployed ones, as fetched from the cluster
+    // (`known.manifest`).
     let deployed_variables = &draft.modules.known.manifest.entries;
     let new_variables = draft.variables();
-    // The variables for which this deploy brings a different value.
+    // Each new variable has a verdict from its comparison with the deployed one. `Replaces` means
+    // that it has a different value.
     let overwritten_names = new_variables.names(Verdict::Replaces);
 
     let mut names = BTreeSet::new();
@@ -99,16 +102,18 @@ fn replaced_variables_of_others(
 /// Returns whether the deployed value of `variable` came from the user's folder, so that replacing
 /// it undoes nobody else's change.
 fn is_value_from_this_folder(draft: &Draft, deployed: &Origin, variable: &Entry) -> bool {
-    // The cluster stores, with each variable, the id of the folder that last deployed it (`giver`).
-    // `checkout_id` is this folder's id.
+    // `state` is what this folder knows about past deploys, and includes the folder's own id
+    // (`checkout_id`). The cluster stores with each variable the id of the folder that last
+    // deployed it (`giver`).
     let state = &draft.modules.known;
     let last_deployed_from = &variable.giver;
     if *last_deployed_from == state.checkout_id {
         return true;
     }
 
-    // Another folder, such as a CI job's, deployed the variable last. The value is still ours if we
-    // have applied the variable before, and nobody has changed its value since then.
+    // Another folder, such as a CI job's, deployed the variable last. The value is still ours if it
+    // has not changed since we last applied the variable. The time of our apply comes from this
+    // folder's records, and the time of the last change from the cluster.
     let last_applied_here_ms = state.memory.counted_ms.get(&variable.name);
     let last_changed_ms = variable.given_ms;
     let is_unchanged = last_applied_here_ms.is_some_and(|applied| *applied >= last_changed_ms);

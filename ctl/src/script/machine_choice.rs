@@ -56,12 +56,12 @@ impl MachineChoice {
         Ok(())
     }
 
-    /// Updates the kind of machines that the cluster launches, if client.js has not called
-    /// `start_instance()` in the real run. If the call's arguments depend on the script's
-    /// questions, the user is asked.
+    /// Applies the arguments of a `start_instance()` call that client.js has skipped in the real
+    /// run, so that the cluster launches such machines from now on. If the arguments depend on the
+    /// script's questions, the user is asked.
     ///
-    /// Call this before the cluster is scaled, and after the script has ended. Only the first call
-    /// has an effect.
+    /// This is called twice: before the cluster is scaled, and again when the script has ended, in
+    /// case it never scaled. Only the first call has an effect.
     pub async fn apply_skipped(&self, project: &mut Project) -> Result<(), Failure> {
         // The provider's options are stored only for an existing cluster that launches machines.
         let Some(options) = self.options.borrow().clone() else { return Ok(()) };
@@ -74,7 +74,8 @@ impl MachineChoice {
         let mut answers = self.answers.borrow().clone();
 
         // Each round makes dry runs with the known answers, and asks the user the first question
-        // that is still open. The rounds are limited in case the script asks forever.
+        // that is still open. In case the script asks forever, allow only as many rounds as a dry
+        // run allows assumed answers.
         for round in 0..=MAX_ASSUMED_YES_ANSWERS {
             let dry_runs = rehearsal::machine_request(&project.context, &answers).await;
             let possible_arguments = &dry_runs.choices;
@@ -102,6 +103,8 @@ impl MachineChoice {
                 return self.apply(project, current).await;
             }
 
+            // Every possible answer changes the machines, so the user must decide. Explain once why
+            // the script's question appears now.
             if round == 0 {
                 project.progress.line(
                     "client.js asks for other machines after a question; your answer decides only \

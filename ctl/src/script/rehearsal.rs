@@ -218,7 +218,8 @@ pub async fn rehearse(
     let has_assumed_answers = !simulator.questions.into_inner().is_empty();
     let has_requested_nodes = steps.nodes > 0;
 
-    // The result is final if it does not depend on assumed answers, or if it is a complete plan.
+    // If the script asked nothing, this is its only possible result. If it asked, accept the result
+    // if the script succeeded and requested nodes. The remaining cases try to recover.
     if !has_assumed_answers || (result.is_ok() && has_requested_nodes) {
         return Ok((result?, steps));
     }
@@ -233,8 +234,9 @@ pub async fn rehearse(
         return Ok((options, steps));
     }
 
-    // A yes led to no nodes: the question may have been "Stop here?", or have led to a call of
-    // `run`, which a dry run refuses. Try again with no for every question.
+    // The script requested no nodes, so "yes" was probably the wrong guess. The question may have
+    // been "Stop here?". Or the answer led to a call of `run`, which a dry run refuses. Run the
+    // script again, and answer "no" to everything.
     let simulator = Simulator::answering_no(out);
     let options = run_init_and_bootstrap(context, &simulator).await?;
     Ok((options, simulator.steps.into_inner()))
@@ -277,11 +279,11 @@ pub struct MachineRequest {
 }
 
 /// Finds the arguments that client.js would pass to `start_instance`, by dry runs. The script gets
-/// the user's real `answers`. Its other questions all get a no in the first run, and each further
-/// run says yes to one more of them.
+/// the user's real `answers`, and assumed answers for its other questions. With two such questions,
+/// the runs assume no/no, then yes/no, and then yes/yes.
 ///
-/// Returns the arguments that each run has found (`choices`), and the first unanswered `question`
-/// that the script asks before it calls `start_instance`.
+/// Returns the arguments that each run has found (`choices`). Also returns the first `question`
+/// before `start_instance` for which an answer had to be assumed.
 pub async fn machine_request(context: &Context, answers: &[(String, bool)]) -> MachineRequest {
     let mut request = MachineRequest::default();
     for max_yes_answers in 0..=MAX_ASSUMED_YES_ANSWERS {
@@ -295,7 +297,8 @@ pub async fn machine_request(context: &Context, answers: &[(String, bool)]) -> M
             request.choices.push(args);
         }
 
-        // Only questions before `start_instance` matter. Stop once all of those have had a yes.
+        // Ignore the questions after the call of `start_instance`, which cannot affect its
+        // arguments. If this run has said yes to all the others, a further run would be the same.
         let mut questions = simulator.questions.into_inner();
         questions.truncate(simulator.questions_before_machine.get().unwrap_or(usize::MAX));
         request.question = questions.first().cloned();

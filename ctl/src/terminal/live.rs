@@ -31,6 +31,9 @@ pub fn frame(blocks: Vec<String>, expendable: &[ShrinkableBlock]) -> String {
 /// Joins `blocks` into text that fits a terminal of `rows` and `columns`. If there are too many
 /// lines, shortens the `expendable` blocks in reverse order, and puts "… N more" in place of the
 /// removed lines. Whatever still does not fit is cut off.
+///
+/// Each `expendable` entry has the index of a block, and says which of its lines to keep:
+/// `First(3)` keeps the first lines of block 3, and `Last(3)` its last lines.
 fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns: usize) -> String {
     let mut blocks: Vec<Vec<String>> =
         blocks.iter().map(|block| block.lines().map(str::to_owned).collect()).collect();
@@ -46,9 +49,9 @@ fn fit(blocks: Vec<String>, expendable: &[ShrinkableBlock], rows: usize, columns
         // Remove one extra line, to make room for the line that says how many lines are missing.
         // Always keep the block's first two lines, which are an empty line and the heading.
         let retained_lines = block.len().saturating_sub(excess_rows + 1).max(2);
+        // Shorten the block only if that saves space, counting the added "… N more" line.
         if retained_lines + 1 < block.len() {
             let missing = block.len() - retained_lines;
-            // The variant says which end of the block to keep.
             let left_out = match expendable {
                 ShrinkableBlock::First(_) => retained_lines..block.len(),
                 ShrinkableBlock::Last(_) => 2..2 + missing,

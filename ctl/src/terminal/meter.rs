@@ -98,6 +98,8 @@ fn bar(progress: Option<(u64, u64)>, elapsed_ms: u64) -> String {
         Some(percent) => (0..percent * CELLS / 100, format!("{percent:3} %")),
         None => {
             let travel = CELLS - BLOCK;
+            // The step counter cycles through `0..2 * travel`. The position rises from 0 to
+            // `travel` in the first half of that cycle, and falls back in the second.
             let position = travel - (elapsed_ms / STEP_MS % (2 * travel)).abs_diff(travel);
             (position..position + BLOCK, format!("{:3} s", elapsed_ms / 1000))
         }

@@ -57,8 +57,8 @@ impl ShortNames {
         for (index, part) in text.split('`').enumerate() {
             let is_in_backticks = index % 2 == 1;
             let is_command = is_in_backticks && part.contains(' ');
-            // The user may paste a command, so keep its full names. `disco logs` and `disco
-            // service` are shortened like ordinary text.
+            // The user may paste a command, so keep its full names. The exceptions are `disco logs`
+            // and `disco service`, which accept short names.
             let is_verbatim = is_command
                 && !part.starts_with("disco logs ")
                 && !part.starts_with("disco service ");
@@ -69,8 +69,10 @@ impl ShortNames {
                 } else {
                     self.of_word(word)
                 });
-                // Track lists like "volumes `a`, b and c", whose names are not services. A space
-                // next to a backtick yields an empty word, which must not end the list.
+                // Decide whether the next word is in a list like "volumes `a`, b and c". A word
+                // like "volume" or "secrets" starts such a list. It continues after a quoted name,
+                // a comma or "and", and after the empty word that a space next to a backtick
+                // yields.
                 let starts_list = OTHER_KINDS.contains(&word.trim_end_matches('s'));
                 let continues_list = is_other_kind
                     && (is_in_backticks || matches!(word, "" | "and") || word.ends_with(','));

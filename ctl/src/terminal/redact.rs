@@ -87,8 +87,10 @@ impl Redactor {
                 self.always_hide(value);
             }
 
-            // Also judge the value by its looks. `Expected::Name` leaves hexadecimal ids visible.
-            // `Unknown` hides them, which is safer if the name suggests a secret or a key file.
+            // Also hide the value if it looks like a token. The second argument says what a
+            // harmless value would be. An ordinary variable may hold a `Name` or an id, so long
+            // hexadecimal strings like commit hashes stay visible. If the variable's name suggests
+            // a secret or a key file, assume nothing (`Unknown`), which hides those strings too.
             let is_suspicious_name = has_secret_name || ends_with_any(&name, &PATH_NAMES);
             self.hide_if_secret(
                 value,
@@ -103,12 +105,13 @@ impl Redactor {
         let value = value.trim();
 
         if let Some((name, assigned_value)) = assignment(value) {
-            // Error messages hide the value of a suspicious `NAME=VALUE`, whatever the value is.
+            // If `NAME` is suspicious, hide `VALUE` whatever it looks like. Most such values are no
+            // secrets, so `assignments` hides them only in errors, unlike `always_hide`.
             if is_suspicious_assignment(name, expected) {
                 self.assignments.push(value.to_owned());
             }
-            // Also examine `VALUE` by itself. Even if the whole argument should have been a path,
-            // nothing is known about what belongs after the `=`.
+            // Also examine `VALUE` by itself. `Expected::Path` has extra rules for text that should
+            // be a file's path. They do not apply to the part after `=`, so drop them.
             let expected = if expected == Expected::Path { Expected::Unknown } else { expected };
             return self.hide_if_secret(assigned_value, expected);
         }

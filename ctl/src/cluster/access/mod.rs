@@ -48,8 +48,9 @@ impl Access {
         }
     }
 
-    /// Builds the access data for the task that deploys a project from git, inside the cluster. The
-    /// cluster hands that task an `order` with its credentials and the managers' addresses.
+    /// Builds the access data for the task that deploys a project from git, inside the cluster.
+    /// `order` is the briefing that the cluster gives that task: the cluster's id and name, the
+    /// managers' addresses, and a certificate with its key.
     ///
     /// The order names no cloud provider and no fallback addresses (`seeds`), so those stay empty.
     pub fn of_briefing(order: &DeployOrder) -> Access {

@@ -266,8 +266,11 @@ impl Archive {
         }
     }
 
-    /// Runs [`Self::upload`] on a new thread, which reports a failure through `errors`. The thread
-    /// cannot be stopped while it waits for input, so it may live until the process exits.
+    /// Starts a thread that reads the archive and sends it in chunks to the channel `pieces`, which
+    /// feeds the request to the node. `ready` is the node's reply to the start of the push.
+    ///
+    /// The thread reports a failure through `errors`. It cannot be stopped while it waits for
+    /// input, so it may live until the process exits.
     fn spawn_upload(
         self,
         pieces: Sender<Vec<u8>>,
@@ -278,8 +281,9 @@ impl Archive {
     ) {
         std::thread::spawn(move || {
             let result = self.upload(&pieces, &bytes_read, &ready, compresses);
-            // If the node has ended the call, its reply explains the error. Otherwise pass `pieces`
-            // along to keep it open, because closing it would mean that the archive is complete.
+            // If `pieces` is closed, the node has ended the request, and its reply has the real
+            // error. Otherwise report this error. Dropping `pieces` would tell the node that the
+            // archive is complete, so hand the sender over with the error instead.
             if let Err(error) = result
                 && !pieces.is_closed()
             {
@@ -321,7 +325,8 @@ fn pack(
     known_layers: &[v1::FileInfo],
     compresses: bool,
 ) -> io::Result<()> {
-    // Anything else is compressed already, or is no archive, which the node will say.
+    // An uncompressed tar archive has `ustar` at offset 257. Any other input is copied unchanged:
+    // it is compressed already, or the node will reject it.
     let is_tar = first_bytes.get(257..262) == Some(b"ustar");
     let mut input = BufReader::with_capacity(PIECE, first_bytes.chain(rest));
     let mut copy = |to: &mut dyn Write| {

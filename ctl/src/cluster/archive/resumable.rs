@@ -19,13 +19,15 @@ impl Archive {
         if client.is_local() {
             return Ok(self);
         }
-        // `self.bytes` is the archive's size. That of a pipe is unknown, so a pipe is not copied.
+        // Create a temporary file, if there is room for the archive's size (`self.bytes`). The size
+        // of a pipe is unknown, so a pipe is not copied.
         let Some(mut copy) = self.bytes.and_then(temporary_file) else { return Ok(self) };
         let known_layers = ask_for_layers(client, name).await;
 
         smol::unblock(move || {
-            // Write a compressed copy without the layers that the cluster has. A retry produces
-            // the same copy, unless the cluster has gained or lost one of the layers.
+            // Write a gzipped (`true`) copy without the layers that the cluster has. `first_bytes`
+            // is the start of the archive, which was read from `file` earlier to detect the format.
+            // A retry produces the same copy, unless the cluster has gained or lost a layer.
             pack(&self.first_bytes, &self.file, &mut copy, &known_layers, true)?;
             copy.rewind()?;
             let mut hashing = HashingReader::new(&mut copy);

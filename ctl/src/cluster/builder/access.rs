@@ -7,20 +7,20 @@ use disco_spec::{BuildSpec, BuildValue};
 use std::{io::ErrorKind, path::PathBuf};
 
 impl BuildRecipe<'_> {
-    /// Checks every path that the build reads. Returns a list, for display, of what the build uses
-    /// from outside the project folder.
+    /// Checks every path that the build reads, and does the same for the builds of its base images
+    /// (`bases`). Returns a list, for display, of what they use from outside the project folder.
     ///
     /// # Errors
-    /// A path leads to a cluster's keys, or the build uses an outside resource that the modules do
-    /// not name. The build options come from the leader, which must not be able to request
-    /// arbitrary local data.
+    /// A path leads to a cluster's private keys. Or the build uses an outside file or variable that
+    /// is not mentioned in the project's modules, its scripts and Compose files.
     pub fn check(&self) -> Result<Vec<String>, Failure> {
+        // This call fails if a path leads to a cluster's keys.
         let outside_uses = self.outside_uses()?;
         let uses_of_bases =
             self.bases.iter().map(Self::check).collect::<Result<Vec<_>, _>>()?.concat();
 
-        // Only a base image has a `tag`. Its options come from this folder and not from the leader,
-        // so they can be trusted.
+        // The options for building a base image are read from local Compose files, and not sent by
+        // the leader, so they can be trusted. Only such a build has a `tag`.
         let is_base_image = self.tag.is_some();
         for (as_written, description) in &outside_uses {
             let mention = as_written.trim_start_matches("./");

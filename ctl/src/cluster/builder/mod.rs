@@ -76,12 +76,8 @@ impl Builder {
     /// files already exist there. That is far faster than `docker save`, but needs Docker with
     /// buildx and the containerd image store.
     ///
-    /// `docker info` is slow because it starts every plugin, so it is skipped if `did_last_time`
-    /// says that the previous build wrote a layout.
-    ///
-    /// The layout is a folder in `TMPDIR` or `/var/tmp`, and gets only the layers that the cluster
-    /// lacks. Other builders export the whole image. Docker then keeps the last build as its cache,
-    /// under a name like `disco-build:3fa85f641c2b`.
+    /// Finding that out takes a slow call of `docker info`. Pass `did_last_time` to skip that call
+    /// if the previous build has exported a layout.
     pub async fn can_export_oci_layout(self, did_last_time: bool) -> bool {
         if self.0 != "docker" || env::var("DOCKER_BUILDKIT").is_ok_and(|is_on| is_on != "1") {
             return false;
@@ -189,6 +185,7 @@ impl<'a> BuildRecipe<'a> {
         for name in self.named_images() {
             // Find the service in the project's Compose files whose `build` produces this image.
             let Some(producer) = self.draft.modules.builder_of(&name) else { continue };
+            // Read that service's `build` section. Skip the service if it has no valid one.
             let Some(Ok((_, build))) = producer.build.as_ref().map(BuildSpec::read) else {
                 continue;
             };
@@ -204,16 +201,16 @@ impl<'a> BuildRecipe<'a> {
             if is_pulled_instead {
                 continue;
             }
-            // If a service has both `image: nginx` and `FROM nginx`, then `nginx` means the
-            // registry's image, which needs no build.
+            // Skip a service whose Dockerfile uses the very image that it produces, as with `image:
+            // nginx` and `FROM nginx`. There, `nginx` means the registry's image.
             let is_own_output =
                 |name: &String| self.draft.modules.builder_of(name) == Some(producer);
             if base.named_images().iter().any(is_own_output) {
                 continue;
             }
 
-            // Do not pull, because a registry has at best an older version of the locally built
-            // base.
+            // A registry has at best an older version of the locally built base. So turn off both
+            // the Compose file's `pull` option and the command's `--pull` flag.
             self.build.pull = false;
             self.flags.pull = false;
 
@@ -498,10 +495,12 @@ impl<'a> BuildRecipe<'a> {
         tags: &[String],
     ) -> Result<Command, Failure> {
         let build = &self.build;
+        // `builder.0` is the program's name, like `docker`.
         let mut command = Command::new(builder.0);
         command.current_dir(self.folder).arg("build").arg("--iidfile").arg(id_file);
-        // Podman and Buildah otherwise drop HEALTHCHECK, and Buildah has no cache. As variables,
-        // these also reach a `docker` that is Podman.
+        // Make Podman and Buildah use Docker's image format, which keeps `HEALTHCHECK`, and make
+        // Buildah cache layers. Use variables instead of flags, because the program `docker` may
+        // really be Podman, and the real Docker ignores them.
         command.env("BUILDAH_FORMAT", "docker").env("BUILDAH_LAYERS", "true");
         // An attestation has the time in it, so each build would give a new image.
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
@@ -541,8 +540,11 @@ impl<'a> BuildRecipe<'a> {
         Ok(command)
     }
 
-    /// Adds the `build-arg` and `secret` flags to `flags`. Returns the environment variables that
-    /// carry their private values, because every user of a machine can read a command line.
+    /// Adds the `build-arg` and `secret` flags to `flags`, and returns environment variables to set
+    /// for the builder.
+    ///
+    /// Values from the user's environment may be private, and every user of a machine can read a
+    /// command line. So their flags name only a variable, and the returned map has the value.
     fn add_arguments_and_secrets(
         &self,
         flags: &mut Vec<(&str, String)>,
@@ -551,8 +553,9 @@ impl<'a> BuildRecipe<'a> {
         let mut private_env = BTreeMap::new();
         for (name, value) in &build.args {
             let argument = match value {
-                // A variable like `PATH` would change how the builder itself runs, so a different
-                // value for it has to go on the command line.
+                // Exception: setting a variable like `PATH` would change how the builder itself
+                // runs. Such an argument goes on the command line, unless the builder inherits that
+                // very value anyway.
                 BuildValue::Variable(variable) => match self.value_of(variable)? {
                     value
                         if steers_builders(name)
@@ -565,6 +568,7 @@ impl<'a> BuildRecipe<'a> {
                         name.clone()
                     }
                 },
+                // These are literal text from the build's options. No file or secret is read here.
                 BuildValue::Text(text) | BuildValue::File(text) | BuildValue::Secret(text) => {
                     format!("{name}={text}")
                 }

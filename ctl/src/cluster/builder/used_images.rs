@@ -1,9 +1,9 @@
 //! Finds out whether the local images that a build uses have changed since the last build.
 //!
-//! `FROM company-base` may name an image that exists only in the builder's store. Rebuilding that
-//! image changes no file of the project, so each build on this machine records the ids of such
-//! images. Only the store of the last build's builder is asked, never a registry. A missing image
-//! or a stopped builder counts as no change.
+//! `FROM company-base` may name an image that exists only in the local builder (Docker, Podman or
+//! Buildah). Rebuilding that image changes no file of the project. So each build records the ids of
+//! such images, and a later command compares them with the builder's current ids. No registry is
+//! asked.
 
 use super::{BuildRecipe, Builder, PROGRAMS};
 use crate::terminal::out::Out;
@@ -71,7 +71,8 @@ impl ImageLookup {
         used: Option<&UsedImages>,
         out: Out,
     ) -> Option<bool> {
-        // Release 0.2.0 recorded no ids. The result is then certain only if no local image is used.
+        // There is no record, because release 0.2.0 wrote none. The answer is then "unchanged" if
+        // no builder works or no local image is used, and otherwise unknown.
         let Some(used) = used else {
             let Some(builder) = self.working_builder(out).await else { return Some(true) };
             let uses_local_image = !self.current_ids(recipe, builder, out).await.ids.is_empty();
@@ -81,14 +82,15 @@ impl ImageLookup {
             return Some(true);
         };
 
-        // Ask the builder that made the last build, because each builder has its own ids.
+        // Each builder has its own ids, so ask the one that made the last build. If the record
+        // names none of the supported `PROGRAMS`, the answer is unknown.
         let program = PROGRAMS.into_iter().find(|program| *program == used.builder)?;
         let current = self.current_ids(recipe, Builder(program), out).await;
         if current.ids.iter().any(|(name, id)| used.ids.get(name) != Some(id)) {
             return Some(false);
         }
         // A name that only the builder can expand, like `app:${TAG%.*}`, could not be compared
-        // above.
+        // above. The answer is then unknown, unless no builder works, which counts as unchanged.
         if recipe.has_unexpandable_image_name() && self.working_builder(out).await.is_some() {
             return None;
         }
@@ -140,7 +142,8 @@ impl ImageLookup {
         let mut used = self.current_ids(recipe, builder, out).await;
 
         // A build with `pull` fetches newer images itself, so the current ids are those that it
-        // used. The recipe may have built other services' images first, so check those builds too.
+        // used. The same goes for `recipe.bases`: the builds of other services' images that this
+        // Dockerfile uses, which ran as a part of this build.
         let mut all_builds = recipe.bases.iter().chain([recipe]);
         let has_pulled = all_builds.any(|it| it.build.pull || it.flags.pull);
         if has_pulled {
@@ -150,6 +153,7 @@ impl ImageLookup {
         // Otherwise, an id can differ because somebody else rebuilt that image during the build.
         // Record the id from before the build, so that the next comparison notices the change.
         for (name, old_id) in &before.ids {
+            // `before.bases` names the images of those other services. Their new ids are right.
             let is_made_by_this_build = before.bases.contains(name);
             if !is_made_by_this_build {
                 used.ids.insert(name.clone(), old_id.clone());

@@ -51,11 +51,13 @@ async fn proven(
     trust: &Arc<TlsTrust>,
     managers: &KnownManagers,
 ) -> Option<DiscoClient<Channel>> {
-    // This proof is weaker than a manager's certificate, because the client talks to the server
-    // before it knows its role. A folder gives it up for good once its cluster has been upgraded.
+    // This proof is weaker than a certificate that states the role, because the client talks to the
+    // server before it knows that role. So once the cluster has been upgraded, the client accepts
+    // only such certificates (`refuses_unproven`), and never uses this fallback again.
     if trust.refuses_unproven() {
         return None;
     }
+    // Let TLS accept a certificate without a role, but only from one of the known `managers`.
     let tls = trust
         .client_tls(ExpectedServer::SavedManagerOfOldRelease(managers.clone(), Arc::default()));
     let channel = tunnels::channel(spawner, address.to_owned(), tls, ChannelLimits::default());

@@ -2,7 +2,7 @@
 //! manager answers or a time limit expires.
 //!
 //! The managers' ids and addresses are stored in the user's project folder, and TLS accepts only
-//! those managers. Only if none of them answers does the client look for others (`seeds.rs`).
+//! those managers. If none of them answers, the client tries fallback addresses, called seeds.
 
 mod batch;
 mod compat;
@@ -299,6 +299,7 @@ impl ManagerList {
     /// the Raft group has the cluster's keys. The result is empty if the node that answered knows
     /// no leader, because that node's list may be out of date.
     pub fn of(status: &v1::Status) -> ManagerList {
+        // `member` is the node's Raft member id, or 0 if it is not in the Raft group.
         let mut nodes: Vec<&v1::Node> = status
             .nodes
             .iter()
@@ -307,6 +308,8 @@ impl ManagerList {
         if status.leader.is_none() {
             nodes.clear();
         }
+        // Put the most useful addresses first: the leader, the other voters (role `manager`), the
+        // learners, and last the lost nodes.
         nodes.sort_by_key(|node| (node.is(NodeState::Lost), node.role != "manager", !node.leader));
         ManagerList {
             ids: nodes.iter().filter_map(|node| node.id.parse().ok()).collect(),
@@ -506,7 +509,8 @@ impl Client {
     }
 
     /// Creates a client for `endpoints` with the default settings: no seeds, no SSH tunnels, and a
-    /// random client id.
+    /// random client id. `key` says how it authenticates: with a certificate, or through a Unix
+    /// socket.
     fn new(spawner: &Spawner, key: Key, endpoints: Vec<Endpoint>) -> Client {
         Client {
             spawner: spawner.clone(),
@@ -516,6 +520,7 @@ impl Client {
             time_limits: TimeLimits::default(),
             client: random(),
             sequence: 0,
+            // Assume that this machine can reach the addresses that the nodes advertise.
             needs_public_addresses: false,
             seeds: Vec::new(),
             folder: None,
@@ -523,6 +528,7 @@ impl Client {
             // If no node answers, the error advises the user to start the cluster.
             hint: ConnectionHint::Start,
             last_failure_hint: None,
+            // No reads are being batched, and no replies are cached.
             read_group: ReadGroup::None,
         }
     }
@@ -661,9 +667,8 @@ impl Client {
     /// Sends a request by calling `attempt` for each address, until a node answers. `may_retry`
     /// decides whether an error allows another attempt.
     ///
-    /// `attempt_timeout` is the timeout of one attempt. Slow requests pass more than the default,
-    /// `ATTEMPT_TIMEOUT`. Those are not repeated after a timeout, because the node may have carried
-    /// them out.
+    /// `attempt_timeout` limits each attempt. If it is longer than the default, `ATTEMPT_TIMEOUT`,
+    /// a request that times out is not repeated, because the node may have carried it out.
     async fn call_with_timeout<T, F>(
         &mut self,
         attempt_timeout: Duration,
@@ -673,8 +678,8 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        // Clear the cache of earlier replies, because this request may change the cluster. Callers
-        // that only read restore the cache afterwards.
+        // The "read group" caches the replies to earlier reads. Discard it, because this request
+        // may change the cluster. Callers that only read restore it afterwards.
         self.end_read_group();
 
         // Box this large future. Inlined into every caller, it overflows a debug build's stack.

@@ -1,7 +1,7 @@
 //! Requests about one of the projects that share a cluster.
 //!
-//! Nodes of an older release know only one project, now called the first project. Requests for its
-//! keys and modules therefore use the old message types, which have no project field.
+//! Nodes of an older release know only one project, now called the first project. So that they keep
+//! working, requests about that project use the old message types, which have no project field.
 
 use super::{CallError, Client, ErrorCode};
 use disco_model::{projects::project::ProjectName, refusal::RefusalReason};
@@ -81,6 +81,7 @@ pub fn query(project: &ProjectName, asked: Query) -> read_request::Query {
 /// a node does not know the protobuf field that holds the request, so it reports the request as
 /// missing. Other errors are returned unchanged.
 pub(super) fn explained(error: CallError) -> CallError {
+    // `code` is the gRPC status code. `coded` has Disco's own, more specific error code and reason.
     let CallError::Refused { code, why: message, coded: details } = &error else { return error };
     // Prefer the machine-readable reason. Without one, recognize the text of the message.
     let is_request_missing = match &details.reason {

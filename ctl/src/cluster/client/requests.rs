@@ -44,10 +44,12 @@ impl Client {
         let limit = if extra_seconds == 0 {
             ATTEMPT_TIMEOUT
         } else {
-            // Give one attempt the time that all retries of a small request have together.
+            // Start from the total time that the client normally spends on retrying a request
+            // (`if_reachable`), and add the time for the transfer.
             TimeLimits::default().if_reachable + Duration::from_secs(extra_seconds)
         };
         self.call_with_timeout(limit, worth_another_try, |mut grpc| {
+            // The connection's default timeout suits only small requests, so override it otherwise.
             let request = if extra_seconds == 0 {
                 tonic::Request::new(request.clone())
             } else {
@@ -246,7 +248,7 @@ impl Client {
             folder: Some(query),
             ..Default::default()
         };
-        // Reading a large folder is slow, so `COUNT_MAX` is a timeout of about ten minutes.
+        // Reading a large folder is slow, so allow the node about ten minutes to count its files.
         self.call_with_timeout(COUNT_MAX, worth_another_try, |mut grpc| async move {
             grpc.machine(request.clone()).await
         })

@@ -113,34 +113,44 @@ impl Client {
         }
     }
 
-    /// Records in `round` that the attempt at `address` has failed with a temporary error.
+    /// Records in `round`, one pass over all addresses, that the attempt at `address` has failed
+    /// with a temporary error.
     fn record_failure(&self, round: &mut Round, address: &str, status: &Status) {
+        // `unsent` is set if the request never left this machine, as when the connection is
+        // refused.
         let unsent = TransportError::of(status).filter(|error| error.is_unsent);
-        // If the only address is a worker's socket, do not wait long: the worker is unlikely to
-        // become a manager soon. If there are several addresses, another may belong to a manager.
+        // Whether the client uses a local node's Unix socket, and that node is a worker.
         let is_worker = matches!(self.key, Key::Socket) && code_of(status) == "not_a_manager";
         let hint = match ConnectionHint::of(status) {
             ConnectionHint::Certificate if self.has_expired() => ConnectionHint::Expired,
             hint => hint,
         };
+        // The client retries for longer once it has reached a node. That is pointless with an
+        // expired certificate, or with a worker's socket, because the worker is unlikely to become
+        // a manager.
         round.has_reached_node |= unsent.is_none() && !is_worker && hint != ConnectionHint::Expired;
+        // Hints are ordered by priority. Keep the most important one for the final error.
         round.remedy = round.remedy.max(hint);
 
         let mut reason = unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
         if is_not_a_manager(status) {
+            // The node may be a manager whose release is too old. If so, advise upgrading it.
             reason = self.with_way_out(reason);
         }
         round.failures.push((address.to_owned(), reason));
     }
 
-    /// Looks for a reason to keep trying after a request's time limit has expired: seed addresses,
-    /// or slow nodes that deserve more time. If there is none, returns the request's final error.
+    /// Looks for a reason to keep trying after a request's time limit has expired. Returns `Ok` if
+    /// there are fallback addresses (seeds) to try, or slow nodes that now get more time. Otherwise
+    /// returns the request's final error.
     async fn try_last_resorts(
         &mut self,
         state: &mut RetryState,
         round: Round,
     ) -> Result<(), CallError> {
         let Round { mut failures, mut remedy, .. } = round;
+        // Of the nodes whose attempts timed out, find those that are alive and merely slow. Skip
+        // that if some node has promptly replied with an error like "no leader".
         let suspects = std::mem::take(&mut state.timed_out);
         let slow = if state.has_quick_reply {
             Vec::new()
@@ -157,6 +167,8 @@ impl Client {
             return Ok(());
         }
 
+        // Give up. Choose the hint for the user, and add the errors of any SSH tunnels. Hints are
+        // ordered by priority, so `max` keeps the more important one.
         if !slow.is_empty() {
             remedy = ConnectionHint::Overloaded;
         }

@@ -7,15 +7,16 @@ use disco_pki::ExpectedServer;
 
 impl Client {
     /// Puts the seeds' addresses before all others, so that the next request tries them first.
-    /// `failure` says how the stored addresses have failed. Returns false if there are no seeds, or
-    /// if the client uses a node's Unix socket instead of TLS.
+    /// `failure` is the diagnosis of why the stored addresses did not work. Returns false if there
+    /// are no seeds, or if the client uses a node's Unix socket instead of TLS.
     pub(super) async fn turn_to_seeds(&mut self, failure: ConnectionHint) -> bool {
         let Key::Certificate(trust, _) = &self.key else { return false };
         let mut addresses = disco_provider::seeds::resolve(&self.seeds).await;
         if let Some(folder) = &self.folder {
             for host in listed_hosts::addresses(folder).await {
-                // Skip an address that has just failed, unless TLS rejected a manager for being
-                // unknown. That manager would be accepted as a seed.
+                // Skip an address that has just failed, with one exception. TLS may have rejected
+                // the manager there for not being one of the stored managers. As a seed, the
+                // address is exempt from that check, so it may work now.
                 let is_tried = self.endpoints.iter().any(|known| known.address == host);
                 let is_worth_trying = !is_tried || failure == ConnectionHint::UnknownManager;
                 if is_worth_trying && !addresses.contains(&host) {

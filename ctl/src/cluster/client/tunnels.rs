@@ -158,12 +158,13 @@ impl SshAccess {
         SshAccess { context: self.context.clone(), servers: None, ..*self }
     }
 
-    /// Looks for a new route to one of the nodes, after requests have been failing since
-    /// `failed_since`. Opens an SSH tunnel if a node's port is closed. Returns the index of the
-    /// channel that is worth another attempt, or `None` if no route has changed.
+    /// Looks for a new route to one of the nodes: directly to its port, or through an SSH tunnel if
+    /// the port is closed. Returns the index of the channel that is worth another attempt, or
+    /// `None` if no route has changed.
     ///
-    /// If the previous command needed a tunnel, this is called before the first request. Nothing
-    /// has failed then, so a direct route is worth an attempt too.
+    /// This is called in two situations. Usually, requests have been failing since `failed_since`.
+    /// But if the previous command needed a tunnel, it is also called before the first request, and
+    /// then any working route will do.
     pub(super) async fn find_route(
         &mut self,
         channels: &[Channel],
@@ -184,7 +185,8 @@ impl SshAccess {
                 if route.is_untried(is_before_first_request, failed_since) {
                     return Some(index);
                 }
-                // Probe again only if the tunnel is dead, or a failed probe is due for a retry.
+                // This node was probed before. Probe it again only if its tunnel has died, or if
+                // the earlier probe failed and is due for a retry.
                 if !route.needs_new_probe(has_timed_out).await {
                     continue;
                 }

@@ -1,8 +1,8 @@
 //! Explains to the user of a failed command why some services have been left running.
 //!
 //! The cluster does not interrupt a service's first start on a new volume, because a database, for
-//! example, may be importing data. Such a service "keeps starting": its startup goes on after the
-//! command has given up, and even an automatic rollback skips it.
+//! example, may be importing data. That one startup continues after the command has given up, and
+//! the automatic rollback skips the service. Only the user's own command stops it.
 
 use super::{Wait, scope::find, script_of};
 use crate::terminal::{message::Failure, names::shown};
@@ -33,6 +33,8 @@ pub(super) fn explain(mut failure: Failure, status: &v1::Status, wait: &Wait) ->
     }
 
     let project = project_of_service(status, first_name);
+    // Suggest a manual rollback if that would stop all these services. It would not if, for
+    // example, there is no earlier version. Then suggest stopping them by name.
     let stop_command = if names.iter().all(|name| is_stopped_by_rollback(name, &project, wait)) {
         "`disco apply --rollback`".to_owned()
     } else {

@@ -1,5 +1,5 @@
-//! Waits until services run as declared. The cluster does the work, judges each service, and keeps
-//! the deadlines (`disco_model::services::condition`). This code only watches.
+//! Waits until services run as declared. The cluster itself updates the services, and decides when
+//! each is ready, has failed or has timed out. This code only watches the cluster's status.
 
 mod deadline;
 mod first_start;
@@ -69,12 +69,15 @@ pub fn script_of(status: &v1::Status, project: &ProjectName) -> v1::Project {
         .unwrap_or_else(|| if project.is_first() { legacy_state() } else { v1::Project::default() })
 }
 
-/// Waits until the leader has run cluster.js from the version with log index `version`, and returns
-/// the status at that point. The version's services need not be running yet.
+/// Waits until the leader has run the project's script, cluster.js, and returns the status at that
+/// point. The services need not be running yet.
+///
+/// Each apply stores the script and its imports, together called the modules, as a new version.
+/// `version` is the Raft log index of the version to wait for.
 ///
 /// # Errors
-/// The script failed (so it changed no service), other modules were applied in the meantime, or the
-/// leader did not run the script in time.
+/// The script failed, another client has applied a version in the meantime, or the leader did not
+/// run the script in time.
 pub async fn until_loaded(
     client: &mut Client,
     project: &ProjectName,
@@ -310,8 +313,9 @@ async fn follow(
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
 
-        // If the cluster has rolled the whole version back, its record says why. Otherwise, judge
-        // the services one by one.
+        // Work out the progress: new messages, and whether the rollout has succeeded or failed. If
+        // the cluster has rolled the whole version back, its record says why. Otherwise `compare`
+        // examines each service, and leaves out what was reported before.
         let progress = match wait.version.and_then(|version| failed_version(status, version)) {
             Some(v1::FailedVersion { number, service, why: reason, task, .. }) => RolloutProgress {
                 failure: Some(
@@ -325,6 +329,7 @@ async fn follow(
             },
             None => reported.compare(status, wait, Instant::now()),
         };
+        // `shown`, like `with_shown_names` below, shortens service names: `shop-web` becomes `web`.
         progress.lines.iter().for_each(|line| report(&shown(line)));
 
         if let Some(failure) = progress.failure {

@@ -145,7 +145,12 @@ impl Reported {
         progress
     }
 
-    /// Writes the outcome of the wait into `progress`, once no service is progressing any more.
+    /// Writes the rollout's final result into `progress`, once no awaited service is progressing
+    /// any more. `failed` has the services that have failed, with their errors. `wait` describes
+    /// what the command was waiting for.
+    ///
+    /// On success, sets `settled`. Otherwise sets `failure` to one combined error, and lists the
+    /// crashed tasks so that their logs can be shown.
     fn conclude(
         &self,
         progress: &mut RolloutProgress,
@@ -238,6 +243,7 @@ impl Awaited {
             }
         }
 
+        // Look only at tasks of the awaited version, or of the current one if none is awaited.
         let version = self.version.unwrap_or(service.version);
         let crashed =
             service.tasks.iter().find(|task| task.version == version && has_crashed(task));
@@ -247,8 +253,9 @@ impl Awaited {
         } else if let Some(task) = crashed {
             self.crashed = Some(task.id.clone());
         } else if has_update_problem && self.crashed.is_none() {
-            // A task may have crashed and been removed between two status updates, so that its id
-            // was never seen. An empty id records a crash of an unknown task.
+            // The update has a problem, but no crashed task is listed. The task may have been
+            // removed between two status updates. Record an empty id, which stands for an unknown
+            // task.
             self.crashed = Some(String::new());
         }
     }
@@ -489,8 +496,10 @@ impl Progress {
         }
     }
 
-    /// Returns a line like `web 2/3 running, 1 of the previous version`. As in `disco status`, a
-    /// task that has ended as intended does not count as running.
+    /// Returns a line like `web 2/3 running, 1 of the previous version`.
+    ///
+    /// `self.new` counts the tasks of the new version. It includes those that have completed
+    /// successfully (`self.ended`), which are shown separately and not as running.
     fn line(&self, service: &v1::Service) -> String {
         if service.stopped {
             return format!("{} is stopped; `disco start` starts it", service.name);

@@ -117,7 +117,9 @@ impl Modules {
         project: &ProjectName,
         running: &[v1::Service],
     ) -> BTreeMap<String, String> {
-        // Map each service's name in the project to its name in its Compose file, if it has one.
+        // Map each service's name in the project (`blog-web`) to its name in its Compose file
+        // (`web`), if it has one. Start with the running services. Their stack is unknown, so try
+        // each.
         let mut compose_names = BTreeMap::new();
         for service in running.iter().filter(|service| project.owns(&service.name)) {
             let name = project.short_name(&service.name).into_owned();
@@ -129,6 +131,7 @@ impl Modules {
             };
             compose_names.insert(name, compose_name);
         }
+        // Add the services of the local Compose files, which `stack_services` maps to their stacks.
         for (name, stack) in &self.stack_services {
             compose_names.insert(name.clone(), strip_stack_prefix(name, stack));
         }

@@ -142,8 +142,10 @@ impl Draft {
     }
 
     /// Returns the options in the Compose files that the cluster would ignore because its upgrade
-    /// is unfinished. A "kind" is a feature level, which rises with new releases. `kinds_allowed`
-    /// is the cluster's level, and `option.kind` is the level that an option needs.
+    /// is unfinished.
+    ///
+    /// `kinds_allowed` is the cluster's feature level, a number that rises with new releases. Each
+    /// option in `ADDED_OPTIONS` has the lowest level that supports it in its field `kind`.
     pub fn ignored_options(&self, kinds_allowed: u32) -> Vec<&'static str> {
         let services = || self.modules.stacks.iter().flat_map(|stack| &stack.services);
         let newer = ADDED_OPTIONS.iter().filter(|option| option.kind > kinds_allowed);
@@ -152,7 +154,8 @@ impl Draft {
             .filter(|name| services().any(|(_, options)| options.contains_key(*name)))
             .collect();
 
-        // `registry_images` has the services whose `pull_policy` replaces their build with a pull.
+        // A `pull_policy` either says when an image is pulled, or replaces a service's build with a
+        // pull. `registry_images` maps the services of the second case to their images.
         let has_pull_policy =
             self.images_of_selected_services().any(|image| image.policy.is_some())
                 || !self.scope.registry_images.is_empty();

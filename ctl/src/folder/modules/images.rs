@@ -33,10 +33,12 @@ impl Modules {
         for image in self.images() {
             let Some(name) = &image.name else { continue };
 
-            // An image that is built is not pulled, unless `pull_policy` prefers the registry.
+            // A service whose image is built, by itself or by another service, does not pull it,
+            // unless `pull_policy` prefers the registry.
             let is_built = self.needs.get(&image.service).is_some_and(|service| service.builds);
             if is_built {
-                // The `build` section may belong to another service with the same image name.
+                // Find the entry that has the `build` section: this service's, or that of another
+                // service with the same image name.
                 let producer =
                     if image.build.is_some() { Some(image) } else { self.builder_of(name) };
                 let prefers_registry = producer.is_some_and(|it| it.prefers_registry_image);

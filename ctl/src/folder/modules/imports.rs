@@ -121,7 +121,8 @@ impl<'ast> Visitor<'ast> for Search<'_> {
                 // `export *` takes everything, so there is no list of names.
                 ReExportKind::Namespaced { .. } => None,
             };
-            // The syntax tree has no line number for the last argument, so `add` searches for it.
+            // The syntax tree does not say on which line this export is. Pass `None` as the line,
+            // which makes `add` look for the module's name in the source text.
             self.add(specifier.sym(), names, attributes, None);
         }
         export.visit_with(self)

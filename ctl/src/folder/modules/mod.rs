@@ -275,17 +275,19 @@ impl Modules {
     /// Adds a Compose stack's services, secrets, variables and warnings to this collection. Returns
     /// the text of the JavaScript module that stands for the stack.
     fn add_stack(&mut self, mut stack: Stack) -> String {
-        // Rename the stack's secrets whose names another stack has taken.
+        // If another stack already has a secret of the same name, rename this stack's secret.
         stack.avoid_secrets(|name| self.secrets.contains_key(name));
         let text = disco_compose::script::module(&stack);
         self.stacks.push(stack.clone());
-        // Record each service's dependencies.
+        // Record what each service needs, such as other services and secrets.
         self.needs.extend(stack.services.iter().map(|(name, options)| {
             (
                 name.clone(),
                 choice::ServiceDependencies::of(options, disco_compose::secrets_of(options)),
             )
         }));
+        // These settings are sent to the cluster along with the modules. `descriptions` has what
+        // the Docker API reports about each service, such as its labels.
         let deploy_settings = &mut self.file_scope;
         deploy_settings.networks.extend(stack.shared_networks);
         deploy_settings.volumes.extend(stack.shared_volumes);
@@ -305,6 +307,7 @@ impl Modules {
         self.build_values.extend(stack.build_values);
         self.mounts.extend(stack.mounts);
         self.shell_variables.extend(stack.shell_variables);
+        // The files that were read from outside the project folder.
         self.outside_files.extend(stack.outside_files);
         self.warnings.extend(stack.warnings);
         // The security options that services ask for and Disco cannot provide.
@@ -413,7 +416,9 @@ fn invalid_import(importer: &str, import: &imports::Import, reason: String) -> F
         .because(reason)
 }
 
-/// Gathers what this command changes in every Compose file that it reads.
+/// Returns the settings that this command applies to each Compose file as it reads it, such as the
+/// active profiles and extra build arguments. `known` has what is known about the variables of the
+/// deployed version.
 fn command_overrides(
     context: &Context,
     known: &Known,
@@ -421,10 +426,13 @@ fn command_overrides(
 ) -> Result<CommandOverrides, Failure> {
     let mut adjustments = context.call.flags.adjustments.clone();
     *adjustments.known = known.clone();
+    // Whether the user has passed `--env-file`.
     adjustments.has_typed_env_files = !context.call.flags.env_files.is_empty();
     adjustments.has_traefik = has_traefik;
     adjustments.is_on_machine = context.uses_shared_node();
+    // In an automatic deploy from git, the cluster passes build arguments in the environment.
     adjustments.build_args = staging::build_args();
+    // Add each service's own build arguments, as if from an override file.
     for (service, arguments) in context.build_arguments(&project(context).unwrap_or_default())? {
         adjustments
             .overrides
@@ -440,10 +448,13 @@ fn file_to_read<'a>(
     name: &'a str,
     imported_options: ReadOptions,
 ) -> (&'a str, ReadOptions) {
+    // `replacement` says which import the flags replace, and with which file and options.
     let (file, mut options) = match &context.call.replacement {
         Some(chosen) if chosen.import == name => (chosen.file.as_str(), chosen.reading.clone()),
         _ => (name, imported_options),
     };
+    // `disco --local` runs a server's project on this machine, for development. Keep its ports off
+    // the network, and merge `compose.override.yaml` even if the server's import skips that file.
     if context.is_local_run {
         options.binds_ports_to_localhost = true;
         options.skips_override = false;
@@ -473,6 +484,9 @@ fn is_hidden(name: &str) -> bool {
 /// and a function for reading files. That function refuses a cluster's keys and oversized files.
 /// Returns the result of `work`, and the files that it has read from outside the project's
 /// `folder`.
+///
+/// In an automatic deploy from git, the cluster passes the content of `.env` in an environment
+/// variable. The function for reading files returns that content if the checkout has no `.env`.
 fn with_files<T>(
     folder: &Path,
     name: &str,
@@ -480,8 +494,6 @@ fn with_files<T>(
 ) -> Result<(T, BTreeSet<PathBuf>), Failure> {
     let outside_files = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
-        // A deploy from git passes the content of `.env` in a variable, because the checkout
-        // normally lacks that file.
         let deploy_env =
             if path.ends_with(".env") { env::var(ENV_FILE_VARIABLE).ok() } else { None };
         if let Some(text) = &deploy_env
@@ -491,8 +503,8 @@ fn with_files<T>(
         }
         let (mut bytes, outside) = guard::read(folder, path, COMPOSE_BYTES_MAX)?;
 
-        // If the project is only a Dockerfile, `.env` is the only way to give its service
-        // variables. So add the passed ones even if the checkout has that file.
+        // The checkout has a `.env` of its own. For a project that is only a Dockerfile, append the
+        // cluster's content to it, because that is the only way to give the service variables.
         if let Some(text) = deploy_env
             && disco_compose::is_dockerfile(name)
         {

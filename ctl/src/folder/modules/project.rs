@@ -129,7 +129,8 @@ pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
     }
     let export_line = line_of(source, |line| has_word(line, "export") && has_word(line, NAME));
 
-    // Parse the script, and let `find` search its syntax tree for the export.
+    // Parse the script, and let `find` search its syntax tree. `export` is `None` if there is no
+    // such export, `Some(None)` if its value is not a string literal, and otherwise has the name.
     let export = match (parse(source, find), export_line) {
         (Ok(found), _) => found,
         // Parse only up to the export, because commands like `disco logs` must work while a later
@@ -138,7 +139,8 @@ pub fn exported(source: &str) -> Result<Option<String>, ProjectScanError> {
             parse(&source.split_inclusive('\n').take(line).collect::<String>(), find)
                 .map_err(|_| ProjectScanError::Unparsed(error))?
         }
-        // `export const project` is spread over several lines, so there is no line to stop at.
+        // The text does contain `export const project`, but spread over several lines, so there is
+        // no line to stop at.
         (Err(error), None) if declares(source) => return Err(ProjectScanError::Unparsed(error)),
         // The script has a syntax error, but nothing that looks like the export.
         (Err(_), None) => None,

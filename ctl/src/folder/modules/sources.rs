@@ -53,12 +53,13 @@ impl Sources {
             self.folder = Some(stack.name.clone());
         }
 
-        // `disco -f prod.yaml -p blog up` needs no cluster.js. The restored folder must work
-        // without those flags, so store a generated cluster.js (`ENTRY`) that has the same effect.
-        // It imports `"./prod.yaml" with { name: "blog" }`.
+        // `disco -f prod.yaml -p blog up` needs no cluster.js, and `call.project` is set for such a
+        // command. The restored folder must work without those flags, so store a generated
+        // cluster.js (`ENTRY`) that has the same effect.
         let uses_generated_script = context.call.project.is_some();
         if uses_generated_script {
             let file = serde_json::Value::from(format!("./{}", stack.file));
+            // For example, `"./prod.yaml" with { name: "blog" }`.
             let import = format!("{file} {}", options.attributes(&stack.name));
             let script = script_for(&project(context).unwrap_or_default(), &import);
             self.files.insert(ENTRY.to_owned(), Some(script));

@@ -27,12 +27,11 @@ impl Modules {
     pub(super) fn add_environment(&mut self, context: &Context) {
         let settings = &mut self.file_scope;
 
-        // Pass on the values of the flag `--share`.
+        // `--share` names what this project may have in common with the app's other environments.
         settings.shared.extend(context.call.flags.shared.iter().cloned());
 
-        // Disco offers a preview its host name and URL as two shell variables. `shell_variables`
-        // lists those that the Compose files use. If one of the two is among them, the app relies
-        // on that address, so the preview must be published under exactly that one.
+        // A Compose file can refer to a preview's address with variables like `${DEPLOY_DOMAIN}`.
+        // If it does, the app relies on that address, so the preview must be published under it.
         settings.uses_deploy_url =
             [HOST_VARIABLE, URL_VARIABLE].iter().any(|name| self.shell_variables.contains(*name));
 
@@ -71,11 +70,13 @@ fn production(context: &Context, script: &str) -> Option<ProjectName> {
     // without a dash, which has none.
     let target = project(context).ok()?;
     target.possible_parents().next()?;
+    // Read the production project's name from the script. A script that exports none belongs to the
+    // cluster's first project, whose name is empty here.
     let script_project = ProjectName::parse(&project::exported(script).ok()?.unwrap_or_default())?;
     let mut production_names = vec![script_project.name().to_owned()];
 
-    // `disco -p shop-staging up` deploys a Compose file directly. Look up which name the same file
-    // has in production, where the script imports it.
+    // `disco -p shop-staging up` bypasses the script, and deploys the Compose file `selected`
+    // directly. Look up the stack's name in production, where the script imports that file.
     let deploys_file_directly = context.call.project.is_some();
     if deploys_file_directly && let Some(selected) = &context.call.replacement {
         // If the script does not import that file, this is an unrelated app.
@@ -116,13 +117,12 @@ pub(super) fn build_args() -> Vec<String> {
 /// It is unclear which service is the site.
 pub(super) fn site_override(stack: &Stack) -> Result<Option<(String, Value)>, Failure> {
     let Ok(name) = env::var(SITE_VARIABLE) else { return Ok(None) };
-    // If the file has domains of its own, the cluster replaces them with the passed one. A bare
-    // Dockerfile needs no override either.
+    // If the Compose file declares domains, the cluster replaces them with the passed one, so no
+    // override is needed. A project that is only a Dockerfile needs none either.
     let has_public_names = stack.services.iter().any(|(_, options)| options.contains_key("public"));
     if has_public_names || is_dockerfile(&stack.file) {
         return Ok(None);
     }
-    // The error suggests `public: "${…}"` with the variable that gives Compose files the domain.
     let service = site_of(&stack.document["services"]).ok_or_else(|| {
         Failure::negative(format!(
             "{} does not say which service is the site: give that service `x-disco: {{ public: \

@@ -27,7 +27,8 @@ pub fn parse<T: Send>(
     source: &str,
     inspect: impl Fn(&Module, &Interner) -> T + Sync,
 ) -> Result<T, SyntaxError> {
-    // Without a token after it, Boa takes a last `export { a }` for incomplete.
+    // The parser, Boa, reports an error if the text ends with `export { a }` and no semicolon.
+    // Append an empty statement to avoid that.
     let terminated = format!("{source}\n;");
     let work = || {
         let mut interner = Interner::new();

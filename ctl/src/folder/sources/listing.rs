@@ -87,8 +87,9 @@ impl Listings {
     /// The folder or its ignore file cannot be read.
     pub fn of(&self, sources: &Sources) -> io::Result<Arc<Listing>> {
         let mut walked = self.walked.lock().expect("no walk has panicked");
-        // Look in the in-memory cache first. Two builds may select different files (`part`) from
-        // the same context (`key`), so both make up the cache's key.
+        // Look in the in-memory cache first. `key` identifies the build context, and `part` the
+        // subset of its files that this build uses. Two builds may use different subsets of one
+        // context.
         let key = sources.key();
         let key_and_part = (key.clone(), sources.part.clone());
         if let Some(listing) = walked.get(&key_and_part) {
@@ -100,8 +101,7 @@ impl Listings {
         let earlier = stored.as_ref().map_or(&[][..], |(_, listing)| &listing.entries);
         let (listing, has_new_entries) = Listing::take(sources, earlier, SystemTime::now())?;
         if has_new_entries {
-            // The second argument can name the version under which a node has cached these files.
-            // This listing has not been sent to a node, so it is empty.
+            // Save the listing with an empty label. Only a listing that was uploaded has one.
             self.save(&key, "", &listing);
         }
         Ok(walked.entry(key_and_part).or_insert(Arc::new(listing)).clone())
@@ -111,9 +111,12 @@ impl Listings {
         self.walked.lock().expect("no walk has panicked").clear();
     }
 
-    /// Reads the listing that [`Listings::save`] has cached under `key`. Also returns the label
-    /// that was saved with it, such as the id of an upload. Returns `None` if the file is missing
-    /// or damaged. Only the entries are stored, so the result's other fields are empty.
+    /// Reads the listing that [`Listings::save`] has cached under `key`. Returns `None` if the file
+    /// is missing or damaged. Only the listing's `entries` are stored, so its other fields are
+    /// empty.
+    ///
+    /// Also returns the listing's label. That is the upload's id if the listing describes files
+    /// that were sent to a node, and is otherwise empty.
     pub fn load(&self, key: &Path) -> Option<(String, Listing)> {
         let bytes = fs::read(self.file(key)?).ok()?;
 
@@ -135,7 +138,8 @@ impl Listings {
                 stamp: words.next()?.parse().ok()?,
                 // Whether the file holds secrets, like `.env`.
                 is_private: words.next()?.parse().ok()?,
-                // A digest or other stand-in for the content. An unreadable file has none.
+                // The text by which contents are compared, such as a file's digest. An unreadable
+                // file has none.
                 content: words.next().map(str::to_owned),
             });
         }
@@ -248,10 +252,15 @@ impl Listing {
 
     /// Returns the paths that were changed or deleted since `earlier`. Without an earlier listing,
     /// every path counts as changed.
+    ///
+    /// A node updates its copy by removing the deleted paths, and then unpacking the changed ones
+    /// with `tar`.
     pub fn since(&self, earlier: Option<&Listing>) -> Difference {
         let earlier = earlier.map_or(&[][..], |listing| &listing.entries);
         let (old, new) = (by_path(earlier), by_path(&self.entries));
-        // A stamp is a hash of a file's metadata. It is 0 if the file was too recent to trust that.
+        // A stamp is a hash of a file's metadata. A file that was modified just before the listing
+        // has the stamp 0, because it could change again within the same timestamp. It always
+        // counts as changed.
         let is_same =
             |first: &Entry, second: &Entry| first.stamp != 0 && first.stamp == second.stamp;
         let mut deleted = BTreeSet::<PathBuf>::new();
@@ -260,8 +269,8 @@ impl Listing {
                 && Path::new(&entry.path).ancestors().any(|ancestor| deleted.contains(ancestor))
         };
         for entry in earlier {
-            // `tar` can overwrite only a file with a file, and a folder with a folder. Any other
-            // changed entry must be deleted first.
+            // An old entry need not be deleted if it is unchanged, or if `tar` can overwrite it: a
+            // file with a file, or a folder with a folder.
             let kind = entry.mode & TYPE;
             let can_stay = new.get(&*entry.path).is_some_and(|current| {
                 is_same(entry, current)

@@ -139,12 +139,14 @@ fn cleaned(pattern: &str) -> String {
     parts.join("/")
 }
 
-/// Rewrites `pattern` as a list of patterns that have `**` only as a whole path component, which is
-/// easier to match. A trailing or escaped `**` is left as it is. So is each further `**` once the
-/// list has `FORMS_MAX` patterns; it then matches like `*`.
+/// Expands `pattern` into a list of alternative patterns in which `**` is always a whole path
+/// component, which is easier to match. For example, `a**b` becomes `a*/**/b` and `ab`.
 ///
-/// To Docker, `**` is nothing or any text that ends with a slash: `a**b` matches `ab` and `ax/y/b`,
-/// but not `axb`.
+/// Those two follow Docker's rule: `**` matches either the empty text, or any text that ends with a
+/// slash. So `a**b` matches `ab` and `ax/y/b`, but not `axb`.
+///
+/// A trailing or escaped `**` is not expanded. Each expansion can double the list, so expanding
+/// also stops at `FORMS_MAX` patterns. A `**` that is left inside a component matches like `*`.
 fn with_whole_stars(pattern: &str) -> Vec<String> {
     let mut forms = vec![String::new()];
     let mut rest = pattern;

@@ -1,4 +1,5 @@
-//! The options of the `ssh` that logs in. They take precedence over the user's configuration.
+//! The options that Disco passes to the system's `ssh` program to log in to a machine. They take
+//! precedence over the user's configuration.
 
 use super::paths;
 use crate::install::{
@@ -90,6 +91,8 @@ pub(super) fn known_keys(
         quoted.push(format!("\"{}\"", literal_path.display()));
     }
     let mut options = vec![format!("-oGlobalKnownHostsFile={}", quoted.join(" "))];
+    // Disco uses a `KnownHostsCommand` to capture the server's fingerprint for error messages. Do
+    // not override one that the user has configured.
     if !ssh.has_known_hosts_command {
         options.push(record_fingerprint_option(folder)?);
     }

@@ -75,8 +75,9 @@ pub(super) fn plan(context: &Context, options: &Options) -> Result<AccessChanges
 /// Compares the security group's rules for the nodes' port with the option `allow` in `record`.
 /// Returns the group's id and the differences, or `None` if there is nothing to compare.
 ///
-/// `record.former_allow` has the ranges that the user has removed from `allow`, and whose rules may
-/// still exist. That list is needed because earlier releases did not mark their rules.
+/// Disco marks the rules that it creates, and may close a marked rule if `allow` is set. Earlier
+/// releases left no mark. So Disco also closes the ranges that the user has removed from `allow`,
+/// which `record.former_allow` lists.
 fn changes(
     aws: &AwsProvider,
     record: &AwsRecord,
@@ -95,6 +96,7 @@ fn changes(
     // Sort the currently open ranges by whether Disco may close them.
     let (mut removable, mut unmanaged) = (Vec::new(), Vec::new());
     for rule in access.admitted {
+        // `origin` is the mark, which says who added the rule, and when.
         let is_marked_by_disco = rule.origin.is_some();
         let was_removed_from_allow = has_range(&record.former_allow, &rule.source);
         if was_removed_from_allow || (has_allow && is_marked_by_disco) {
@@ -104,17 +106,18 @@ fn changes(
         }
     }
     let mut changes = AccessChanges::new(&allowed_ranges(aws, record)?, &removable, &unmanaged)?;
-    // The user is warned about rules that `allow` does not name and Disco may not remove. Without
-    // `allow`, there is no list that such rules could violate.
+    // The user gets a warning about `unmanaged`: open ranges that `allow` does not list and that
+    // Disco may not close. Without `allow`, there is nothing to warn about.
     if !has_allow {
         changes.unmanaged.clear();
     }
     Ok(Some((group.clone(), changes)))
 }
 
-/// Makes the security group's rules for the nodes' port match `allow` in client.js. `previous` is
-/// the folder's record from before this command. It is restored if the needed changes cannot be
-/// determined, or if the user declines to be locked out.
+/// Makes the security group's rules for the nodes' port match `allow` in client.js.
+///
+/// `previous` is the folder's record from before this command. It is restored if the needed changes
+/// cannot be determined, or if they would lock the user out and the user does not confirm that.
 pub(super) async fn reconcile_firewall(
     project: &mut Project,
     previous: &AwsRecord,
@@ -127,12 +130,13 @@ pub(super) async fn reconcile_firewall(
         Err(write_failure) => write_failure,
     };
     let Some((group, changes)) = changes(&aws, &record).map_err(roll_back)? else { return Ok(()) };
-    // Ask for confirmation if the changes would lock out `caller`, the user's public address.
+    // Ask for confirmation if the changes would lock out `caller`, the user's public address. If
+    // the user agrees, `confirm` adds the user's ranges to `project.ranges_to_close_at_end`.
     let caller = if changes.close.is_empty() { None } else { aws.own_address().ok() };
     changes.confirm(project, caller.as_deref()).await.map_err(roll_back)?;
 
-    // Close first, because a full group takes no new rule. But close the ranges that admit this
-    // machine only after the new rules exist.
+    // Close other people's ranges before opening new ones, because a group has a limited number of
+    // rules. The user's own ranges stay open for now, so that the user never loses access midway.
     let caller_ranges = changes.ranges_to_close_that_admit(caller.as_deref());
     let other_ranges: Vec<_> =
         changes.close.iter().filter(|it| !caller_ranges.contains(it)).cloned().collect();
@@ -141,8 +145,8 @@ pub(super) async fn reconcile_firewall(
     report(project, "open", &changes.open);
     changes.warning_about_unmanaged_rules().inspect(|warning| project.progress.line(warning));
 
-    // If the user has agreed to be locked out, `confirm` has scheduled the user's ranges to be
-    // closed at the end of the bootstrap, which still needs them.
+    // Now close the user's old ranges. If no new range admits the user, postpone that until the end
+    // of the bootstrap, which still needs access.
     let is_closing_postponed = !project.ranges_to_close_at_end.is_empty();
     if is_closing_postponed {
         return Ok(());

@@ -205,8 +205,9 @@ fn refused(Refusal { action, is_exact, error }: &Refusal) -> Finding {
     }
 }
 
-/// Returns a blocking finding for each EC2 quota that is too low for the cluster that `intent`
-/// describes: vCPUs for machines with the `launch` parameters, and public addresses.
+/// Returns a blocking finding for each EC2 quota that is too low: the one for vCPUs, and the one
+/// for public addresses. `intent` has the number of nodes that the user's script asks for, and
+/// `launch` describes their machines.
 fn quotas(
     aws: &AwsProvider,
     launch: &BTreeMap<String, String>,
@@ -224,7 +225,8 @@ fn quotas(
     let instance_type = launch.get(parameter::INSTANCE_TYPE).map_or("", String::as_str);
     let cpu_quotas =
         aws.cpu_quotas(instance_type, launch.get(SPOT).is_some_and(|spot| spot == "true"))?;
-    // `Quota::room` is the number of machines that fit: free vCPUs divided by `each` machine's.
+    // `room` is the number of further machines that fit in a quota. Spot machines can fall back to
+    // on-demand ones, which have a quota of their own, so add up both.
     let machines_allowed = cpu_quotas.iter().map(Quota::room).sum::<u64>();
     let nodes = u64::from(intent.nodes.max(1));
     if let Some(first) = cpu_quotas.first()

@@ -23,6 +23,7 @@ use disco_provider::{AwsProvider, aws::parameter};
 pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<String>, Failure> {
     let setup_failure = || failed(format!("cannot set up bucket {}", plain(name)));
 
+    // This is `None` if the bucket does not exist, and otherwise says whether versioning is on.
     let versioning = aws.bucket_keeps_versions(name).map_err(setup_failure())?;
     let is_missing = versioning.is_none();
     let is_versioned = versioning == Some(true);
@@ -36,8 +37,8 @@ pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<Stri
     })?;
     let is_created_by_disco = record.buckets[name];
 
-    // Leave the settings of a bucket that somebody else has created, because they may protect other
-    // data.
+    // A bucket with versioning needs no setup. One without is set up only if Disco creates it, now
+    // or in an interrupted run. Somebody else's bucket may hold other data, so only warn.
     let message = if is_versioned {
         format!("bucket {name} exists, and keeps its settings")
     } else if is_created_by_disco {
@@ -79,9 +80,10 @@ pub fn client(context: &Context, options: &Options) -> Result<Option<sigv4_ec2::
     Ok(Some(aws.map_err(failed("cannot use AWS"))?.client().clone()))
 }
 
-/// During a restore, lets the new cluster's nodes read the old backups. If the old cluster had a
-/// bucket that Disco set up, also gives the new cluster one and updates `backup` to use it, except
-/// in a drill (a trial restore).
+/// Gives a restored cluster access to S3. First lets its nodes read the old cluster's backups.
+///
+/// If Disco had set up a backup bucket for the old cluster, then sets up one for the new cluster
+/// too, and writes it into `backup`. A drill, which is a trial restore, gets no bucket.
 pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Failure> {
     let aws = provider(project)?;
     // These are the S3 locations of the old backups, each as `BUCKET/CLUSTER_ID`.
@@ -95,6 +97,7 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
             ));
         }
     } else if !folders.is_empty() {
+        // Add read access to these locations to the nodes' IAM role.
         aws.permit_old_copies(&folders)
             .map_err(failed("cannot let the nodes read the old backups"))?;
     }
@@ -102,7 +105,8 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
         return Ok(());
     }
 
-    // Find the bucket that Disco set up for the old cluster. A bucket's `path` is its name.
+    // Find the bucket that Disco set up for the old cluster. The field `path` holds the bucket's
+    // name.
     let Some(old_bucket) = backup.own_buckets().next() else { return Ok(()) };
     // A default bucket name ends with the cluster's id, so the new cluster gets a new default name.
     // A name that the user has chosen stays.
@@ -121,8 +125,9 @@ pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Fa
 pub fn record_remaining(project: &mut Project) -> Result<Vec<String>, Failure> {
     let aws = provider(project)?;
     let record = AwsRecord::read(&project.context)?;
-    // If this project folder replaces a lost one (a takeover), it has no record of the buckets that
-    // the lost folder created. So ask which buckets the role may use.
+    // This project folder may have taken over the cluster from a lost folder. It then has no record
+    // of the buckets that the lost folder created, so ask which buckets the role may use.
+    // `taking_over` is set during a takeover, and `keeps_role` when the takeover has finished.
     let is_after_takeover = record.keeps_role;
     let replaces_lost_folder = is_after_takeover || record.taking_over;
     let permitted =

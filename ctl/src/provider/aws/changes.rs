@@ -2,8 +2,8 @@
 //! This covers the ports that services request, the permissions for disks, and any changes that
 //! were made outside of Disco.
 //!
-//! The desired state is in a record in the user's project folder, which `of_folder` loads along
-//! with an AWS client. Several users may manage one cluster, each from their own folder.
+//! The desired state is in a record in the user's project folder. Several users may manage one
+//! cluster, each from their own folder.
 
 use super::{failed, notes::AwsRecord, of_folder};
 use crate::{folder::context::Context, project::disks::Mode, terminal::message::Failure};
@@ -32,19 +32,23 @@ pub fn drift(context: &Context) -> Result<Vec<String>, Failure> {
 pub fn repair(context: &Context, status: &v1::Status) -> Result<Vec<String>, Failure> {
     let Some((aws, record)) = of_folder(context)? else { return Ok(Vec::new()) };
     let error_title = "cannot repair what others have changed in AWS";
-    // Rewrite the role's policy, which may come from an earlier release. The policy allows only the
-    // instance type, image and disk in the record, so the record must match the cluster's settings.
+    // Rewrite the role's policy (`limit_role`), which may come from an earlier release. The new
+    // policy allows only the instance type, image and disk in the record. So skip this if the
+    // cluster launches other machines than the record says, as after another user's change.
     let is_record_outdated = || launches_other_machines(status, &record);
     let mut fixed_problems = Vec::new();
     if may_set_role_policy(&record) && !is_record_outdated() {
         aws.limit_role(&record.parameters).map_err(failed(error_title))?;
+        // The record still describes the old policy, so this lists what was just fixed.
         fixed_problems = missing_role_permissions(&record);
     }
     if !fixed_problems.is_empty() {
-        // The only permission that an old policy can lack is to pull images from ECR.
+        // Record that the role may now pull images from ECR. That is the only permission that an
+        // old policy can lack.
         AwsRecord::change(context, |record| record.pulls_images = true)?;
     }
-    // Now undo the outside changes to the resources that the cluster's machines share (its "site").
+    // Now undo the outside changes to the resources that all machines share, like the security
+    // group.
     let repaired_drift = site::repair(&aws, &record.parameters).map_err(failed(error_title))?;
     Ok([lines(repaired_drift), fixed_problems].concat())
 }
@@ -116,8 +120,10 @@ pub fn ports(
 }
 
 /// Compares the size of the largest disk that the nodes' role may create with the `required` size,
-/// and returns any difference as a line of a plan. `Mode::Apply` also changes the role, and
-/// `Mode::Check` ignores a limit that is higher than needed.
+/// and returns any difference as a line of a plan.
+///
+/// `Mode::Plan` only reports a difference, and `Mode::Apply` also changes the role. `Mode::Check`
+/// reports only a limit that is too low.
 ///
 /// # Errors
 /// AWS refuses or does not answer, or the role is the user's own and may need more permissions.
@@ -128,8 +134,9 @@ pub fn disks(
 ) -> Result<Option<v1::PlannedChange>, Failure> {
     let Some((aws, record)) = of_folder(context)? else { return Ok(None) };
     let gib = required.largest_gib;
-    // Disco never changes a role that the user has supplied. Its own role is safe to change from
-    // any folder, because the disk policy does not depend on the recorded launch parameters.
+    // Disco never changes a role that the user has supplied. Its own role is recognized by its
+    // instance profile, which has the name that Disco gives the cluster's AWS resources. That role
+    // is safe to change from any folder, because the disk policy does not depend on the record.
     let default_profile = aws.name();
     let has_custom_role =
         record.parameters.get(parameter::INSTANCE_PROFILE) != Some(&default_profile);

@@ -150,6 +150,7 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
     let may_have_disks = may_have_disks(&project.context, &aws)?;
     let progress = project.progress;
     let started = Instant::now();
+    // When a security group first turned out to be in use. That wait has a timeout of its own.
     let mut group_wait_start = None;
     let mut printed = BTreeSet::new();
     let mut empty_passes = 0;
@@ -159,6 +160,8 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
     // AWS may omit a new resource from a listing, so repeat until several consecutive passes find
     // nothing to delete.
     loop {
+        // A pass is empty if it ends with everything gone (`is_done`), and has come across nothing
+        // to delete on the way (`has_found`).
         let mut is_done = false;
         let mut has_found = false;
         let mut report = |line: String| {
@@ -173,8 +176,9 @@ async fn delete(project: &mut Project) -> Result<(), Failure> {
         if aws.delete_billed(&mut report).map_err(deletion_failure)?
             && aws.delete_disks(may_have_disks, &mut report).map_err(deletion_failure)?
         {
-            // Store `ended` before deleting the security group. Otherwise a later run would find no
-            // resource of the cluster, and conclude that it has the wrong account's credentials.
+            // Record that the machines are gone, before deleting the last resources. If a later run
+            // finds nothing of the cluster in AWS, it normally stops, because it suspects the
+            // credentials of another account. `ended` tells it that finding nothing is expected.
             AwsRecord::change(&project.context, |record| record.ended = true)?;
             aws.delete_identities(has_custom_role, &mut report).map_err(deletion_failure)?;
             // A machine that was still being launched may appear only now, and block the deletion

@@ -114,7 +114,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let aws = provider(project)?;
     let record = AwsRecord::read(&project.context)?;
     let first = first_instance(project, &record)?;
-    // Open port 22 for the user's computer.
+    // Open port 22 for the user's computer. `ssh_ranges` lists the admitted addresses, for errors.
     let ssh_ranges = open(project, &aws, &record, group, "the first node is being installed")?;
     let address = reachable_address(&aws, &record, &first)?;
     let machine = log_in(project, &record, &address, &ssh_ranges).await?;
@@ -127,8 +127,8 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     project.progress.line(format!("{} ({}): {sent}, installed", first.id, machine.arch));
 
     // Store `discod` binaries for other architectures on the node. New machines download them by
-    // their digests. Save those before getting the certificate: once the folder has a certificate,
-    // a repeated bootstrap skips this function.
+    // their digests. Save the digests now: once the folder has a certificate, a repeated bootstrap
+    // skips this function.
     let digests = upload_other_binaries(project, &machine).await?;
     let record = AwsRecord::change(&project.context, |record| record.parameters.extend(digests))?;
     // Get an administrator's certificate from the node, over SSH. Pass both of the node's
@@ -165,7 +165,8 @@ fn first_node_config(
     record: &AwsRecord,
     first: &InstanceObservation,
 ) -> Result<String, Failure> {
-    // The cluster's id and name were chosen earlier in the bootstrap.
+    // `settled()` returns the cluster that was chosen earlier in the bootstrap. Its id is stored in
+    // the folder's journal, the log of the bootstrap's steps.
     let cluster = &project.settled()?.cluster;
     let config = NodeConfig {
         name: "n1",
@@ -173,7 +174,9 @@ fn first_node_config(
         address: &first.address,
         cluster: cluster.cluster_id().expect("the id was validated when the journal was read"),
         cluster_name: &cluster.name,
+        // This node founds the cluster, instead of joining one.
         beginning: JoinMethod::Originate,
+        // The file's section for the provider, with the AWS region and endpoint.
         provider: section(&record.region, record.endpoint.as_deref().unwrap_or_default()),
     };
     let labels = first
@@ -221,6 +224,7 @@ async fn log_in(
         // The login user was derived from the name of the machine image (EC2 User Guide, "default
         // user name").
         user: record.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into()),
+        // The user's private key, and the host keys that the machine is expected to present.
         key_file: record.key.clone(),
         pinned: record.pinned.clone(),
         has_initial_key,
@@ -234,8 +238,8 @@ async fn log_in(
     let explain = |failure: Failure, error: &SshError| {
         let proxy_hint = "if your SSH connections come from another address because of a proxy or \
                        VPN, run disco without the proxy or VPN";
-        // Suspect the firewall only after a temporary error, like a timeout, in which the SSH
-        // server did not itself reject the login.
+        // Blame the firewall only if the error is temporary (`may_pass`), like a timeout, and the
+        // SSH server has not itself rejected the login (`is_turned_away`).
         if error.may_pass() && !error.is_turned_away() {
             failure.because(format!("port 22 is open only for {open_to}")).hint(proxy_hint)
         } else {

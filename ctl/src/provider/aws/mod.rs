@@ -160,14 +160,15 @@ impl ProviderBackend for Aws {
         options.of_provider().map_or(Ok(()), |options| AwsRecord::take(context, options))
     }
 
-    /// Prepares a bootstrap: stores the options from client.js, and brings an existing cluster's
-    /// access rules up to date. If the credentials are not those of the cluster's account, fails
-    /// and keeps the earlier options.
+    /// Runs at the start of each bootstrap, and picks up where the last one left off. Stores the
+    /// options from client.js, and brings an existing cluster's firewall up to date. If the
+    /// credentials are not those of the cluster's account, fails and keeps the earlier options.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         let previous = AwsRecord::read(&project.context)?;
         // `settled` holds the cluster's id and name, once the folder has chosen them.
         let is_first_run = project.settled.is_none();
         project.take_options(options)?;
+        // `ended` means that an unfinished `disco destroy` has already terminated all machines.
         if AwsRecord::read(&project.context)?.ended {
             return Err(Failure::negative(
                 "`disco destroy` has terminated this cluster's machines",
@@ -181,8 +182,10 @@ impl ProviderBackend for Aws {
         }
         // If the cluster's original project folder is lost, this folder may take the cluster over.
         take_over::if_needed(project, is_first_run).await?;
+        // An interrupted installation may have left port 22 open.
         first_machine::close_ssh_after_interruption(project)?;
-        // After a takeover, client.js may be new and need not describe the running cluster.
+        // A takeover sets `skips_steps`, because client.js may be newly written and need not
+        // describe the running cluster. Leave the firewall alone for the same reason.
         let has_just_taken_over = project.skips_steps;
         if has_just_taken_over {
             return Ok(());
@@ -403,7 +406,8 @@ impl ProviderBackend for Aws {
         context: &Context,
         programs: &[(String, String)],
     ) -> Result<Option<BTreeMap<String, String>>, Failure> {
-        // A folder that is still taking over a cluster does not have the launch parameters yet.
+        // The launch parameters are in the `AwsRecord`, whose file may not exist yet. A folder that
+        // replaces a lost one (`taking_over`) has no parameters until it has fetched the cluster's.
         let has_record = context.file(notes::FILE).exists();
         if !has_record || AwsRecord::read(context)?.taking_over {
             return Ok(None);
@@ -431,20 +435,21 @@ async fn start_again(project: &mut Project, round: &[InstanceObservation]) -> Re
 /// `disco` can log in to the first machine. `private` is a file path. `public` is either a file
 /// path or the key itself.
 async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
-    // Skip this step after a takeover: only the installation of the first machine needs the key,
-    // and the key may have been lost with the old folder.
+    // Skip this step if this folder has taken over a running cluster whose original folder was
+    // lost. Only the first machine's installation needs the key, which may have been lost too.
     if project.has_taken_over() {
         return Ok(());
     }
     let (key, public_key) = preconditions::key_pair(&project.context, private, public)?;
 
-    // Test the key only if the first node is still to be installed. That installation gives the
-    // folder its certificate.
+    // Test the key only if the first node is still to be installed. The folder gets its client
+    // certificate from that node, so having one means that the installation is done.
     if !project.has_certificate()? {
         preconditions::can_log_in(&key, &public_key).await?;
     }
     let aws = provider(project)?;
-    // Record the step in the folder's journal. `end` logs its result, here the key pair's name.
+    // Record the step's start and end in the folder's journal. `end` passes `outcome` through, and
+    // uses its last argument to turn the key pair's name into the journal's text.
     project.begin("set_key_pair")?;
     let outcome = aws
         .ensure_key_pair(public_key.trim())

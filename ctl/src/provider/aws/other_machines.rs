@@ -148,18 +148,24 @@ fn choose_and_permit(
     args: &Value,
     status: &v1::Status,
 ) -> Result<AwsRecord, Failure> {
+    // Fail if client.js changes `cpu_credits`, but the cluster's release is too old for that
+    // option.
     check_supports_cpu_credits(&record.parameters, args, status)?;
     let asks_for_other_machines = differs(&record.parameters, args);
     let manages_role = is_role_managed_by_disco(aws, &record);
     let ResolvedParameters { chosen, keeps_current_image } =
         resolve(aws, &record.parameters, args, manages_role)?;
 
+    // After taking over a cluster, this folder has parameters that came from the cluster, and may
+    // have been tampered with. Permit them only if client.js names the same values.
     if manages_role && has_unconfirmed_parameters(&record) {
         check_is_confirmed(&chosen, args, keeps_current_image)?;
         record.has_confirmed_parameters = true;
     }
     record.parameters.extend(chosen);
 
+    // New machines download `discod` by its digest. Take the current digests from the cluster, and
+    // check that there is one for the chosen architecture.
     copy_binary_digests(status, &mut record.parameters);
     check_has_program(&record.parameters)?;
     // Another instance type may be offered in other availability zones, so look them up again.
@@ -217,11 +223,13 @@ fn copy_binary_digests(status: &v1::Status, parameters: &mut BTreeMap<String, St
 }
 
 /// Checks that the `chosen` instance type, disk size and image are each named in client.js (`args`)
-/// or are the default. `keeps_image` says that the image was carried over from the cluster.
+/// or are the default. `keeps_image` says that client.js names no image, and the cluster's current
+/// one was chosen.
 ///
-/// A new project folder can take over a cluster whose folder was lost, and copies its parameters.
-/// A thief of the lost folder may have set an expensive instance type, so those are not trusted.
-/// The subnet is checked elsewhere, at each bootstrap.
+/// This check follows a takeover, in which a new project folder replaces a lost one and copies the
+/// cluster's launch parameters. Whoever has the lost folder could have changed these parameters,
+/// say to an expensive instance type. So the user must confirm them in client.js. The subnet is
+/// checked elsewhere, at each bootstrap.
 fn check_is_confirmed(
     chosen: &BTreeMap<String, String>,
     args: &Value,
@@ -256,7 +264,8 @@ struct ResolvedParameters {
 }
 
 /// Returns the launch parameters for `args`, the arguments of `start_instance()`. The instance
-/// type, disk size and spot setting default to their `current` values.
+/// type, disk size and spot setting default to their `current` values. `disco_manages_role` is
+/// false if the user has supplied the nodes' IAM role.
 fn resolve(
     aws: &AwsProvider,
     current: &BTreeMap<String, String>,
@@ -279,15 +288,15 @@ fn resolve(
     };
     let chosen = aws.resolve(&choice).map_err(resolve_failure())?;
 
-    // If client.js names no image, `chosen` has the newest Ubuntu. But prefer the current image if
-    // it has the right architecture and still exists.
+    // If client.js names no image, `chosen` has the newest Ubuntu. The current image is an
+    // alternative only if it has the right architecture and still exists.
     if choice.image.is_none()
         && chosen.get(parameter::ARCHITECTURE) == current.get(parameter::ARCHITECTURE)
         && let Some(id) = current_value(parameter::IMAGE)
         && let Some(image) = aws.available_image(&id).map_err(resolve_failure())?
     {
-        // Keep an image that the user once chose. Under a custom role, keep even a default image,
-        // because that role's policy may allow no other.
+        // Keep the current image if the user once chose it, or if the user's own role may allow no
+        // other. An older default Ubuntu is otherwise replaced by the newest.
         if !is_default_image(&image) || !disco_manages_role {
             let chosen = aws
                 .resolve(&MachineChoice { image: Some(id), ..choice })

@@ -132,7 +132,8 @@ pub(super) async fn predict_missing(
     let key = match key_arguments.map(|(private, public)| key_pair(context, private, public)) {
         Some(Ok((private, public))) => can_log_in(&private, &public).await,
         Some(Err(failure)) => Err(failure),
-        // Without a key pair (`false`), the login needs a custom image that already contains a key.
+        // client.js sets no key pair, which `false` tells the check. It then fails unless the user
+        // has chosen a custom image, which may already contain a key.
         None => has_key_pair(choice, false),
     };
     let instance_type = choice.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);

@@ -48,10 +48,12 @@ fn address() -> f64 {
     ADDRESS_AN_HOUR * HOURS_A_MONTH
 }
 
-/// What CPU credits add in a month to one `unlimited` machine that is always busy; `None` for a
-/// type that is not in the table.
+/// Returns the highest monthly charge for CPU credits, in dollars, for one burstable machine in
+/// `unlimited` mode. That charge is reached if the machine is always busy. Returns `None` for an
+/// unknown instance type.
 fn most_for_credits(instance_type: &str) -> Option<f64> {
     let (family, size) = instance_type.split_once('.')?;
+    // The price in dollars of one vCPU-hour above the baseline.
     let cpu_an_hour = match family {
         "t4g" => 0.04,
         "t3" | "t3a" => 0.05,
@@ -108,6 +110,8 @@ pub fn bill(choice: &MachineChoice, nodes: u32) -> String {
     let machine_price =
         machines.map_or("price unknown".to_owned(), |price| format!("${price:.2} a month"));
     let qualifier = machines.map_or("more than ".to_owned(), |_| "about ".to_owned());
+    // Burstable types may cost extra. `text` then reads like "CPU credits add up to $50.00 a month
+    // if the machines are busy".
     let credits = match credits(instance_type, choice.cpu_credits, nodes) {
         Some(text) => format!(
             "  {text}; `cpu_credits: \"standard\"` in `start_instance` slows them down instead\n"
@@ -117,12 +121,15 @@ pub fn bill(choice: &MachineChoice, nodes: u32) -> String {
         }
         None => String::new(),
     };
+    // A volume with the option `disk` is on an EBS disk of its own, and outlives its machine.
     let spot = if choice.spot {
         "  AWS may reclaim a spot machine at any time, which deletes its volumes without `disk`\n"
     } else {
         ""
     };
     format!(
+        // One `+` line each for the machines, disks, addresses and free resources, then the total
+        // after `=`, and then the remarks.
         "+ {nodes} x {instance_type}, {pricing}: {machine_price}\n+ {nodes} x disk of {gib} GiB, encrypted: \
          ${disks:.2} a month\n+ {nodes} x public IPv4 address, one of which is the cluster's own: \
          ${addresses:.2} a month\n+ key pair, security group, role: free\n= {qualifier}${:.2} a \

@@ -60,8 +60,9 @@ pub(super) fn to_be_deleted(context: &Context) -> Result<Vec<String>, Failure> {
     }
 }
 
-/// Builds the error for a cluster that has lost all its machines. If disks with data are left, the
-/// hint explains how to recover them. It advises `disco destroy` right away only if none is left.
+/// Builds the error for a cluster that has lost all its machines. Its hint depends on whether any
+/// EBS disks with data are left. If so, it explains how to recover them before `disco destroy`
+/// deletes them. If not, it suggests restoring a backup or starting anew.
 pub(super) fn all_machines_gone(aws: &AwsProvider) -> Failure {
     let failure = Failure::negative("all instances of this cluster are gone");
     let disks = match aws.data_disks() {
@@ -79,6 +80,7 @@ pub(super) fn all_machines_gone(aws: &AwsProvider) -> Failure {
         return failure.hint(format!("{RESTORE_HINT}. To start anew, {}", super::DESTROY_FIRST));
     }
 
+    // Prepare one command for each disk, which copies its data into a volume of a new cluster.
     let commands = disks.iter().filter_map(|disk| {
         let (name, number) = disk.volume.as_ref()?;
         let command = format!("disco volume restore {} --from {EBS}{}", plain(name), disk.id);
@@ -95,6 +97,8 @@ pub(super) fn all_machines_gone(aws: &AwsProvider) -> Failure {
             )
         })
     });
+    // `PLACE` stands for the location of the backups. In step 1, cluster.js may fail because the
+    // new cluster lacks the images and secrets that step 2 supplies.
     let hint = format!(
         "to continue with this data, copy this folder without .disco, and in the copy:\n  \
          1. make a new cluster: `disco restore PLACE` if you have backups, or else `disco bootstrap`, \
@@ -178,10 +182,12 @@ fn readable_disk(aws: &AwsProvider, id: &str) -> Result<DataDisk, Failure> {
     Ok(disk)
 }
 
-/// Terminates the temporary machines of this disk, and waits until the disk is free.
+/// Terminates the temporary instances that Disco has launched to read the data on the disk `id`,
+/// and waits until the disk is detached.
 async fn release(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
     let started = Instant::now();
     loop {
+        // `readers` maps the id of each such instance to whether it is gone.
         let readers = aws.terminate_readers(id);
         let readers = readers.map_err(failed("cannot terminate the temporary instance"))?;
         match find(aws, id)?.attached_to {

@@ -1,8 +1,9 @@
-//! Takes over a cluster on AWS after its project folder was lost. All machines keep running.
+//! Lets a new project folder take over a running cluster on AWS, after the original folder was
+//! lost.
 //!
-//! `AwsRecord::taking_over` is set when the user agrees to the takeover. It stays set until the
-//! folder has a certificate and the cluster's launch parameters. While it is set, `disco bootstrap`
-//! only continues the takeover, so it never launches a first machine for a cluster that exists.
+//! The new folder adopts the cluster's id, gets a client certificate over SSH, and copies the
+//! cluster's launch parameters. Until all that is done, `AwsRecord::taking_over` is set, and `disco
+//! bootstrap` only continues the takeover.
 
 use super::{AwsRecord, access, failed, first_machine, login, provider, start};
 use crate::{
@@ -25,14 +26,15 @@ use disco_provider::{AwsProvider, aws::parameter};
 pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), Failure> {
     let record = AwsRecord::read(&project.context)?;
 
-    // A takeover first adopts the cluster's id, and then gets the certificate and the parameters.
-    // An earlier run may have been interrupted between the two.
+    // `has_taken_over` is true from the first step of a takeover on, which adopts the cluster's id.
+    // If `taking_over` is still set, an earlier run was interrupted after that step, so finish it.
     let has_adopted_cluster_id = project.has_taken_over();
     if has_adopted_cluster_id {
         return if record.taking_over { finish(project).await } else { Ok(()) };
     }
 
-    // A folder that has created AWS resources, even just an SSH key pair, has a cluster of its own.
+    // A folder that has created AWS resources (`made` lists them), or even just an SSH key pair,
+    // has a cluster of its own.
     let has_key_pair = record.parameters.contains_key(parameter::KEY_NAME);
     let has_other_resources = !record.made().is_empty();
     if has_key_pair || has_other_resources {
@@ -60,9 +62,11 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
 /// cluster, and an error if the user declines.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
-    // The prompt begins with this text, and continues by naming the cluster.
+    // Messages begin with "machines in REGION are nodes of another cluster". `name: None` means
+    // that the cluster has the same name as in client.js.
     let prompt_start = format!("machines in {region} are nodes");
     let cluster = ForeignCluster { id, name: None, machines: prompt_start };
+    // If the user agrees, this returns the cluster's id, name and provider, to store in the folder.
     let agreed = project.agree_to_take_over(&cluster).await;
     // Explain what to do instead. A user who is restoring a backup may want a drill: a trial
     // restore into a throwaway cluster.
@@ -212,6 +216,7 @@ async fn get_certificate(
     group: &str,
 ) -> Result<(), Failure> {
     let reason_shown_to_user = "this folder gets a certificate";
+    // Open port 22 for the user's computer.
     first_machine::open(project, aws, record, group, reason_shown_to_user)?;
     let outcome = request_certificate(project, aws).await;
     let stopped: Vec<_> = project

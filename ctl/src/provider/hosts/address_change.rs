@@ -50,15 +50,17 @@ pub async fn follow(
 ) -> Result<(), Failure> {
     let ConnectedHost { entry, machine, .. } = host;
     let error_title = format!("cannot give the node on host {} its new address", entry.address);
-    // Read the node's configuration file, and put the new address and the seeds into the text.
+    // Read the node's configuration file. `moved` returns it with the new address and the seeds.
     let text = machine.config().await.context(&error_title)?;
     let text = unit::moved(&text, &entry.node_address(), seeds)
         .map_err(|e| Failure::error(&error_title).caused_by(&e))?;
-    // Move the node from the old address's inventory entry to this host's. Do so before changing
-    // the node, so that `disco destroy` finds the machine at its new address.
+    // The inventory has one entry for the old address, and one for the new. Record that the node
+    // now belongs to the new entry. Do so before changing the node, so that `disco destroy` finds
+    // the machine even if this command is interrupted.
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, old_address);
     inventory.write(&project.context)?;
+    // `found.advertised` is the address that the node's configuration had when `disco` logged in.
     let is_already_configured = host.found.advertised == Some(entry.node_address());
     if is_already_configured {
         // The leader will accept the address within seconds, and a restart would only delay that.

@@ -67,10 +67,11 @@ fn has_installed_nothing(project: &Project) -> Result<bool, Failure> {
 
 /// Handles the `failure` of an SSH login to a host, and returns the error to show.
 ///
-/// If nothing was ever installed from this project folder, it may be a colleague's clone, and the
-/// cluster may exist already. Its user needs `disco connect` instead of an SSH login, so the error
-/// gets that hint if the host's node port answers.
+/// The user may have cloned a colleague's project, whose cluster exists already. Such a user needs
+/// `disco connect`, and no SSH login. So the error gets that hint if this folder has never
+/// installed anything, and a node's port answers on the host.
 pub async fn after_failed_login(project: &mut Project, entry: &Entry, failure: Failure) -> Failure {
+    // Keep the error as it is if this folder has installed something, or if that is unknown.
     if has_installed_nothing(project) != Ok(true) {
         return failure;
     }

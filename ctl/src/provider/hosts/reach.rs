@@ -39,7 +39,8 @@ pub(super) async fn check(
     let managers = Vec::from_iter(managers.map(|node| quoted(&node.address)));
     let script = format!("set -- {}\n{PROBE}", managers.join(" "));
 
-    // Log in to the new hosts. Ignore failed logins, because the installation reports them later.
+    // Log in to the new hosts in parallel, and find out what is installed there (`visit`). Ignore
+    // failed logins, because the installation reports them later.
     let inventory = Inventory::read(&project.context)?;
     let mut visits = Vec::new();
     for entry in
@@ -52,12 +53,14 @@ pub(super) async fn check(
         hosts.extend(visit.await.ok());
     }
 
-    // The user's `setup` script has yet to run on the new hosts, and may connect them to a VPN.
+    // Skip the check if the user has a `setup` script. It has yet to run on the new hosts, and may
+    // connect them to a VPN.
     let has_setup_script = setup::kept(&project.context)?.is_some();
     if has_setup_script {
         return Ok(());
     }
-    // If the user has changed the address of an existing node, the probe would try its old one.
+    // Also skip it if a "new" host turns out to run a node that the cluster lists under another
+    // address. The user has then changed that address, and the probe would try the old one.
     let is_node_with_new_address = |host: &ConnectedHost| {
         ownership::known_elsewhere(nodes, &host.entry, &host.found).is_some()
     };
@@ -66,7 +69,8 @@ pub(super) async fn check(
     }
 
     for ConnectedHost { entry, machine, .. } in &hosts {
-        // The script prints the addresses that it cannot reach.
+        // Run the script as the login user. It prints the addresses that it cannot reach. The first
+        // argument only describes the step.
         let closed = machine.as_user("try the managers' port", &script).await.unwrap_or_default();
         let closed = Vec::from_iter(closed.lines());
         if closed.is_empty() {

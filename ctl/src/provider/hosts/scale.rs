@@ -133,8 +133,11 @@ async fn check_hosts_to_remove(
     if !entries.is_empty() {
         let client = project.cluster_client()?;
         let nodes = client.status(false).await.map_err(|e| first_call_failure(e, what))?.nodes;
+        // Whether a node is on any of the hosts to remove, including the unlisted ones.
         let is_surplus =
             |node: &v1::Node| entries.iter().any(|entry| ownership::is_at(entry, node));
+        // If one of these nodes is lost, a refusal needs different advice, since it cannot be
+        // drained.
         let lost = nodes.iter().find(|node| node.is(NodeState::Lost) && is_surplus(node)).cloned();
         let removals: Vec<_> = nodes
             .into_iter()
@@ -144,8 +147,9 @@ async fn check_hosts_to_remove(
         // Ask the cluster in a dry run whether it would accept all the removals.
         client.check_all(&removals).await.map_err(|e| removal_failure(e, what, lost.as_ref()))?;
 
-        // That dry run also makes the nodes inspect their bind mounts, so read the status again.
-        // Then check that the nodes which stay have complete copies of each leaving node's folders.
+        // Check that the remaining nodes have complete copies of each leaving node's bind mounts.
+        // The nodes report on these folders when a removal is requested, even in a dry run, so the
+        // status must be read again.
         let fresh = client.status(false).await.map_err(status_failure)?;
         for node in fresh.nodes.iter().filter(|node| is_surplus(node)) {
             let folders =
@@ -391,8 +395,9 @@ async fn prepare(
     Ok((installed, Some(config.text())))
 }
 
-/// Waits until the cluster lists the node. The node need not be ready yet: `scale` waits for that
-/// later.
+/// Waits until the cluster lists the node that was just installed on the host `entry`. The node
+/// need not be ready yet: `scale` waits for that later. `machine` is the SSH connection to that
+/// host.
 async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
     let started = Instant::now();
     let mut watch = StatusWatch::default();
@@ -404,6 +409,7 @@ async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Resu
         .iter()
         .any(|node| ownership::is_at(entry, node))
     {
+        // A joining node gets as much time to start as the cluster's first node.
         if started.elapsed() > FIRST_NODE_MAX {
             let failure = Failure::error(format!(
                 "the node on host {} did not join the cluster",
@@ -415,6 +421,7 @@ async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Resu
             } else {
                 failure.because(format!("the last lines of its log:\n{log_tail}"))
             };
+            // The hint mentions `.local` names because these are resolved by mDNS, and not by DNS.
             return Err(failure.hint(format!(
                 "check that the host can reach {}; a name must be in DNS or in its /etc/hosts, \
                  and `.local` is in neither",

@@ -69,17 +69,16 @@ pub async fn start(project: &mut Project, args: &Value) -> Result<InstanceObserv
     until_running(project, &id).await
 }
 
-/// Launches the first machine, and returns its id. While no machine exists yet, first sets up the
-/// cloud resources that the machines share, for the instance type in `args`, the arguments of
-/// `start_instance()`.
+/// Launches the first machine, and returns its id. `args` are the arguments of `start_instance()`.
+/// If the cluster has no machine yet, first sets up the cloud resources that the machines share.
 fn launch(
     project: &mut Project,
     cloud: &Cloud,
     mut record: CloudRecord,
     args: &Value,
 ) -> Result<String, Failure> {
-    // Until there is a machine, client.js may still choose another type, so set up again. Listing
-    // the machines also proves that the script's `list` works before anything depends on it.
+    // Run the setup even if an earlier bootstrap has run it, because the user may have chosen
+    // another type since. Listing the machines also proves early that the script's `list` works.
     if project.list_instances()?.is_empty() {
         // The login will need the user's SSH key pair.
         record.key.as_ref().ok_or_else(no_key)?;
@@ -90,9 +89,10 @@ fn launch(
         .map(|(private, public)| HostKey { private, public }.user_data())
         .unwrap_or_default();
 
-    // Record the attempt first. If its answer is lost, a machine may exist that the cloud does not
-    // list yet.
+    // Record the attempt on disk first. If its answer is lost, a machine may exist that the cloud
+    // does not list yet. The closure changes the stored record, and not the local `record`.
     CloudRecord::change(&project.context, |record| record.is_launching = true)?;
+    // `settled()` returns the folder's cluster, with the provider that manages its machines.
     let provider = &project.settled()?.provider;
     let launched = provider.launch_first(&FirstLaunch { parameters: record.parameters, user_data });
     if matches!(launched, Err(ProviderError::Refused { .. })) {
@@ -121,6 +121,8 @@ pub fn asked(record: &CloudRecord, args: &Value) -> Value {
 /// whether the settings changed.
 pub fn update_launch_settings(project: &Project, args: &Value) -> Result<bool, Failure> {
     let (cloud, record) = cloud(project)?;
+    // Compare what client.js requests now with the request that the last setup has stored. Without
+    // a stored SSH key pair, the setup cannot be repeated, because it needs the public key.
     let request = Some(asked(&record, args));
     let previous_request = &record.asked;
     let has_key_pair = record.key.is_some();
@@ -167,12 +169,13 @@ pub fn update_launch_settings(project: &Project, args: &Value) -> Result<bool, F
             )
             .hint("choose an instance type with the current machines' CPU architecture"));
     }
+    // Prepare the cloud for the new kind of machine, and store the new settings.
     set_up(project, &cloud, &record, args, offer).map(|_| true)
 }
 
 /// Prepares the cloud for launching machines like the one in `offer`, and returns the updated
-/// record. The provider script's `set_up` creates the resources that the machines share. This
-/// function stores the settings that it returns, and sets the firewall.
+/// record. Calls the provider script's function `set_up`, which creates the resources that the
+/// machines share and may return new settings. Then stores the settings, and sets the firewall.
 ///
 /// `args` are the arguments of `start_instance()`.
 fn set_up(
@@ -182,6 +185,7 @@ fn set_up(
     args: &Value,
     offer: CloudOffer,
 ) -> Result<CloudRecord, Failure> {
+    // `record.key` is the user's SSH key pair, private key first.
     let (_, public_key) = record.key.as_ref().ok_or_else(no_key)?;
     let price = offer.price();
     offer.check_has_node_binary(&project.context)?;
@@ -215,13 +219,14 @@ fn set_up(
     let record = CloudRecord::change(&project.context, |record| {
         record.parameters.insert(SETTINGS.into(), settings);
         record.price = price;
-        // Save what client.js has asked for, so that a later bootstrap can detect a change.
+        // Save the current request from client.js, so that a later bootstrap can detect a change.
         record.asked = Some(asked(record, args));
         record.user = offer.user.unwrap_or_else(|| "root".into());
         // The address ranges that may reach the nodes' port.
         record.callers = allowed_ranges;
-        // Generate the first machine's SSH host key here, and later pass it in the machine's user
-        // data. `disco` then knows which key to expect (`pinned`) even at the first login.
+        // Generate the first machine's SSH host key here, to pass it later in the machine's user
+        // data. `pinned` lists the host keys that `disco` accepts, so even the first login is
+        // verified.
         if record.pinned.is_empty() {
             let HostKey { private, public } = HostKey::new();
             record.pinned = vec![public.clone()];
@@ -260,11 +265,14 @@ pub async fn until_running(
             {
                 return Ok(instance);
             }
-            // A cloud may refuse the start while it is still busy with the machine.
+            // Ask the provider of the folder's cluster (`settled`) to start the machine. It may
+            // refuse while it is still busy with the machine, so keep the error and try again.
             Some(instance) if instance.state == InstanceState::Stopped => {
                 start_error = project.settled()?.provider.start(id).err()
             }
-            // A new machine may be missing from the list for a while.
+            // The machine is not listed. That is normal for a new one, so fail only after a
+            // timeout, or if the provider knows that it is gone. The hint is to destroy the cluster
+            // and restart.
             None if started.elapsed() > LISTING_TIMEOUT
                 || project.settled()?.provider.is_gone(id) =>
             {
@@ -338,7 +346,8 @@ pub fn close_ssh(project: &mut Project) -> Result<(), Failure> {
 async fn install(project: &mut Project) -> Result<(), Failure> {
     let id = CloudRecord::read(&project.context)?.first.ok_or_else(not_started)?;
     let first = until_running(project, &id).await?;
-    // Open port 22, and log in.
+    // Open port 22, and log in at the machine's public address, or its private one if it has no
+    // other.
     let record = CloudRecord::change(&project.context, |record| record.has_ssh = true)?;
     update_firewall(project)?;
     let public_address = reached_at(first.clone());
@@ -356,7 +365,9 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
             .map(|operation| operation.cluster)
             .expect("the provider lists only machines with an operation"),
         cluster_name: &cluster.name,
+        // This node founds the cluster, instead of joining one.
         beginning: JoinMethod::Originate,
+        // The configuration file's section that selects the `script` provider.
         provider: section(),
     };
     // The directories on the user's computer in which `discod` binaries are looked for.

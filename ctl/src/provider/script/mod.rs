@@ -1,9 +1,9 @@
-//! The `script` provider creates a cluster in any cloud for which the user has a provider script,
-//! a JavaScript file that calls the cloud's API (docs/reference/clouds.md). A `Cloud` runs it.
+//! The `script` provider creates a cluster in any cloud for which the user has a provider script: a
+//! JavaScript file that calls the cloud's API (docs/reference/clouds.md). A `Cloud` runs that file.
 //!
-//! A second script, client.js, describes the cluster with calls like `start_instance()`, which this
-//! module carries out during `disco bootstrap`. The leader launches all machines but the first.
-//! The user's project folder stores the settings and the progress in a `CloudRecord`.
+//! During `disco bootstrap`, this module carries out the steps that the user's client.js requests,
+//! like `start_instance()`. It stores the settings and the progress in the project folder, as a
+//! `CloudRecord`. The leader launches all machines but the first.
 
 mod cloud;
 mod first_machine;
@@ -116,7 +116,8 @@ impl ProviderBackend for Script {
         CloudRecord::change(context, |record| *record = updated).map(drop)
     }
 
-    /// Runs at the start of each bootstrap, and stores the options from client.js.
+    /// Runs at the start of each bootstrap, and picks up where the last one left off. Stores the
+    /// options from client.js in the project folder (`take_options`).
     ///
     /// For an existing cluster, it also updates the firewall, and closes port 22 if an interrupted
     /// installation has left it open. This is done here because client.js usually makes no further
@@ -135,8 +136,9 @@ impl ProviderBackend for Script {
             return project.take_options(options);
         }
 
-        // Update the firewall, and report the changes. If the user confirms closing their own
-        // address range, that is postponed (`ranges_to_close_at_end`), because `disco` needs it.
+        // Update the firewall, and report the changes. A range that admits the user stays open
+        // until the bootstrap ends, because `disco` still needs access. So do not report it as
+        // closed yet.
         let changes = confirmed_access_changes(project, options).await?;
         project.take_options(options)?;
         first_machine::update_firewall(project)?;
@@ -159,7 +161,8 @@ impl ProviderBackend for Script {
         let Some((old_cloud, old_record)) = Cloud::of_folder(context)? else {
             return Ok(AccessChanges::default());
         };
-        // A record's `given` holds the options from client.js.
+        // A record's `given` holds the options from client.js. `with` returns the record with the
+        // new options in their place, and stores nothing.
         let had_allow = !old_record.given.allow.is_empty();
         let new_record = old_record.with(context, options)?;
         let has_allow = !new_record.given.allow.is_empty();
@@ -169,7 +172,8 @@ impl ProviderBackend for Script {
             return Ok(AccessChanges::default());
         }
 
-        // Disco manages all rules of this firewall, so the list of unmanaged ranges is empty.
+        // `callers` has the ranges that the firewall admits now, and `with` has left it unchanged.
+        // Disco may close all of them, so the list of ranges that it must leave alone is empty.
         let open_ranges = &new_record.callers;
         AccessChanges::new(&cloud.allowed_ranges(&new_record)?, open_ranges, &[])
     }
@@ -400,7 +404,8 @@ impl ProviderBackend for Script {
         options: &Options,
         intent: &PlannedSteps,
     ) -> PreflightReport {
-        // If the cluster is running already, no machine is launched, and no key or type is needed.
+        // `instance_args` is null if the dry run has not called `start_instance()`, as for a
+        // running cluster. No SSH key or machine type is needed then.
         let launches_machine = !intent.instance_args.is_null();
         let key = match intent
             .key_pair
@@ -418,7 +423,8 @@ impl ProviderBackend for Script {
         // Ask the provider script for an offer: the settings and price of the requested machine.
         // Any error in this closure becomes a finding below.
         let offer = Cloud::of_folder(context).and_then(|existing| {
-            // Start from the existing cluster's id and settings. Without a cluster, use a dummy id.
+            // Use the existing cluster's id and record. Without a cluster, use a dummy id and a
+            // blank record.
             let (id, record) = existing
                 .map_or((ClusterId(0), CloudRecord::default()), |(cloud, record)| {
                     (cloud.cluster, record)
@@ -439,6 +445,7 @@ impl ProviderBackend for Script {
 
         let bill = offer.as_ref().unwrap_or(&CloudOffer::default()).bill(intent.nodes);
         match offer {
+            // Check that there is a `discod` binary for the offered machine's architecture.
             Ok(offer) => {
                 if let Err(failure) = offer.check_has_node_binary(context)
                     && launches_machine
@@ -472,12 +479,14 @@ impl ProviderBackend for Script {
         }
         // `record.first` is the id of the first machine, once its launch was confirmed.
         match (project.list_instances(), record.first) {
+            // The usual case: the cloud lists the machines.
             (Ok(listed), _) if !listed.is_empty() => {
                 listed.iter().map(|listed| format!("instance {}", listed.id)).collect()
             }
-            // A launch request got no answer, so it may have created a machine. `UNSURE` says so.
+            // None is listed, but a launch request got no answer, and may have created a machine.
             (Ok(_), None) if record.is_launching => vec![format!("perhaps an instance ({UNSURE})")],
-            // A new machine may be missing from the list.
+            // None is listed, but the cloud may list a new machine late. Report the first one, if
+            // any.
             (Ok(_), first) => Vec::from_iter(first.map(|id| format!("instance {id}"))),
             (Err(_), _) => vec![
                 "each instance that was launched (the cloud does not list them now)".to_owned(),
@@ -485,11 +494,12 @@ impl ProviderBackend for Script {
         }
     }
 
-    /// Makes new machines download the `discod` binaries in `programs`, which are pairs of
-    /// architecture and digest. Only architectures that already have a digest are updated.
+    /// Updates the stored launch parameters, so that new machines download the `discod` binaries in
+    /// `programs`. These are pairs of architecture and digest. Only architectures that already have
+    /// a digest are updated.
     ///
-    /// Returns all launch parameters, for the caller to send to the cluster. Other providers return
-    /// `None` if they have none.
+    /// Returns all launch parameters, for the caller to send to the cluster. The result is never
+    /// `None` for this provider.
     fn launches_with(
         &self,
         context: &Context,
@@ -513,13 +523,16 @@ async fn confirmed_access_changes(
     project: &mut Project,
     options: &Options,
 ) -> Result<AccessChanges, Failure> {
-    // If client.js now names another provider, the caller's next step fails with a clear message.
+    // `settled()` returns the folder's existing cluster. If client.js now names another provider,
+    // do nothing: the caller's next step fails with a clear message.
     let current_provider = &project.settled()?.cluster.provider;
     if options.provider != *current_provider {
         return Ok(AccessChanges::default());
     }
+    // `Script` is the unit struct that implements this provider.
     let changes = Script.access_changes(&project.context, options)?;
     if !changes.close.is_empty() {
+        // Load the provider script with the new options, without storing them yet.
         let (old_cloud, old_record) = cloud(project)?;
         let new_record = old_record.with(&project.context, options)?;
         let cloud = Cloud::new(&new_record, old_cloud.cluster);
@@ -619,6 +632,7 @@ fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
 /// many machines, so that none is left behind.
 fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
     let (old_cloud, record) = cloud(project)?;
+    // `given.module` is the script's path as client.js gives it, and `text` is the stored copy.
     let script_path = &record.given.module;
     let Ok(text) = cloud::read_script(&project.context, script_path) else { return Ok(()) };
     if text == record.text {
@@ -631,7 +645,8 @@ fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
     let old_count = count_machines(&old_cloud).unwrap_or(0);
     if new_count.is_ok_and(|new_count| new_count >= old_count) {
         CloudRecord::change(&project.context, |record| record.text = text)?;
-        // Use the new script for the rest of this command too.
+        // Replace the open cluster's provider, so that the rest of this command uses the new
+        // script.
         project.settled()?.provider = Box::new(new_cloud.machines());
     }
     Ok(())
@@ -647,7 +662,7 @@ async fn send_launch_settings(
     // `disco restore` can load a backup only into a cluster without secrets. So a restore sends the
     // secret later: this function runs again when the restored cluster is scaled.
     let is_restore_pending = project.backup.is_some();
-    // The parameters include the user's `setup` script, which prepares each new machine.
+    // Add the shell script that prepares each new machine, if client.js names one in `setup`.
     let launch = setup::added_to(&project.context, record.parameters)?;
     let client = project.cluster_client()?;
     let configure =
@@ -657,8 +672,9 @@ async fn send_launch_settings(
         .await
         .context("the cluster does not accept the options from client.js")?;
     if !is_restore_pending {
-        // `cloud.module` contains the script and the token. Every secret belongs to a project, so
-        // store this secret in the cluster's first project.
+        // `cloud.module` contains the provider script and the token. A cluster can host several
+        // apps, also called projects, and each secret must belong to one. Use `FIRST`, the default
+        // one.
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
         let change = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
         let sent = client.change(&disco_model::projects::project::ProjectName::FIRST, change).await;
@@ -697,14 +713,15 @@ async fn start_again(
 /// Terminates the machines, and then removes what they shared. Polls until nothing is left, and
 /// gives up after several failed rounds in a row, or after ten minutes.
 async fn destroy(project: &mut Project) -> Result<(), Failure> {
-    // `failures` counts the failed rounds in a row, and `reported` has the machines whose
-    // termination was already printed.
+    // Set up the provider script, the start time for the timeout, the number of failed rounds in a
+    // row, and the set of machines whose termination was already printed.
     let ((cloud, _), started, mut failures, mut reported) =
         (cloud(project)?, Instant::now(), 0, BTreeSet::new());
     // Counts the rounds in a row that found no machine. One is not enough, because the cloud may
     // list a new machine late.
     let mut empty_lists = 0;
     loop {
+        // Run one round of deletions. It returns true once nothing is left.
         match remove_more(project, &cloud, &mut reported, &mut empty_lists) {
             Ok(true) => return Ok(()),
             Ok(false) => failures = 0,
@@ -737,7 +754,8 @@ fn remove_more(
     let instances = project.list_instances()?;
     let mut outcome = Ok(false);
     for InstanceObservation { id, .. } in &instances {
-        // One machine that cannot be ended must not keep the others running.
+        // Ask the provider of the folder's cluster (`settled`) to terminate the machine. Go on
+        // after an error, so that the other machines are not left running.
         match project.settled()?.provider.terminate(id) {
             Ok(()) if reported.insert(id.clone()) => {
                 project.progress.line(format!("terminated instance {id}"))
@@ -749,7 +767,8 @@ fn remove_more(
             }
         }
     }
-    // `is_launching` marks a launch request whose answer was lost. Clear it once a machine appears.
+    // `is_launching` makes Disco warn that an unanswered launch request may have created an
+    // unlisted machine. Once a machine is listed, that warning is no longer needed.
     if !instances.is_empty() {
         CloudRecord::change(&project.context, |record| record.is_launching = false)?;
     }
@@ -760,8 +779,8 @@ fn remove_more(
         return outcome;
     }
 
-    // Record that the machines are gone. Otherwise a later run, finding nothing of the cluster in
-    // the cloud, would conclude that it has the API token of the wrong account.
+    // Record that the machines are gone. If a later run finds nothing of the cluster, it normally
+    // stops, because it suspects an API token for another account. `ended` prevents that.
     CloudRecord::change(&project.context, |record| record.ended = true)?;
     // `clean_up` returns whether it has finished. A script without it has nothing to remove.
     Ok(cloud
