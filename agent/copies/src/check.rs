@@ -36,11 +36,11 @@ impl CheckSample {
         u32::from(u16::from_be_bytes(bytes).wrapping_sub(self.first)) < self.count
     }
 
-    /// Lists the repository's files that are in this sample, with their lengths. For example, a
-    /// sample may have all files whose ids begin with `12f0` to `1310`.
+    /// Lists the repository files that this check reads in full, as names and lengths.
     ///
-    /// The files that the backup has just written are always included. So are those that `journal`
-    /// lists as uploaded by an earlier attempt, if they still exist.
+    /// A sample is a range of the first two bytes of the ids, such as `12f0` to `1310`. The files
+    /// that the backup has just written are added to it. So are the files that an interrupted run
+    /// of the backup has uploaded, which `journal` lists.
     fn files(
         &self,
         storage: &mut dyn RepositoryStorage,
@@ -52,6 +52,7 @@ impl CheckSample {
         for folder in ["index", "snapshots"] {
             files.extend(storage.list(folder).map_err(storage_error("list", folder))?);
         }
+        // `has` tests whether the first two bytes of the id are in the sample's range.
         let is_selected = |id: Id| self.has([id.0[0], id.0[1]]) || journal.has_upload(&id);
         files.retain(|(name, _)| id_of(name).is_some_and(is_selected));
 
@@ -168,11 +169,13 @@ impl Check<'_, '_> {
         Ok(())
     }
 
-    /// Verifies the chunks that are marked as needed, one pack at a time. Skips those that
-    /// `journal` lists as verified.
+    /// Verifies the chunks of the snapshot's files, one pack at a time. The walk through the
+    /// snapshot's trees has collected them in `self.needed`. `journal` records what has been
+    /// verified, so that an interrupted check can skip it next time.
     ///
-    /// `files` lists the repository files that must be verified as a whole. If a chunk's pack is
-    /// among them, one read does both checks, and the pack is removed from `files`.
+    /// `files` has the names and lengths of the repository files that must be verified in full. If
+    /// a chunk's pack is among them, one read does both checks, and the pack is removed from
+    /// `files`.
     fn chunks(
         mut self,
         files: &mut BTreeMap<String, u64>,
@@ -180,6 +183,8 @@ impl Check<'_, '_> {
     ) -> Result<(), Error> {
         // All trees have been read, so free their cache.
         self.repository.release_buffers();
+        // Each chunk is identified by its position in the repository's index. The result is sorted
+        // by pack, so the loop can take one pack's chunks at a time.
         let positions = self.take_unverified_chunks(files, journal)?;
 
         let mut remaining = &positions[..];
@@ -196,9 +201,9 @@ impl Check<'_, '_> {
         Ok(())
     }
 
-    /// Returns the index positions of the needed chunks that `journal` does not list yet, sorted by
-    /// pack and offset. Adds their sizes to the total for progress reports, except in the packs in
-    /// `files`, which that total includes already.
+    /// Returns the snapshot's chunks that remain to be verified, as positions in the repository's
+    /// index, sorted by pack and offset. `journal` lists the chunks that are verified already.
+    /// `files` lists the repository files that will be read in full anyway.
     fn take_unverified_chunks(
         &mut self,
         files: &BTreeMap<String, u64>,
@@ -214,7 +219,9 @@ impl Check<'_, '_> {
                 continue;
             }
             positions.push(position as u32);
+            // Count the uncompressed size for the final summary.
             self.checked.bytes += blob.plain_length();
+            // Add the download to the progress total. Packs in `files` are counted there already.
             if !files.contains_key(&pack_name(&pack)) {
                 self.repository.storage.will_process(blob.length.into());
             }
@@ -224,8 +231,11 @@ impl Check<'_, '_> {
         Ok(positions)
     }
 
-    /// Verifies the chunks of `pack` at these index `positions`, and records them in `journal`. If
-    /// the pack is in `files`, also verifies it as a whole, and removes it from `files`.
+    /// Verifies some chunks of `pack`, and records them in `journal`, the list of what has been
+    /// verified. `positions` identifies the chunks in the repository's index.
+    ///
+    /// `files` has the names and lengths of the files that must still be verified in full. If the
+    /// pack is one of them, this reads the whole pack, and removes it from `files`.
     fn verify_in_pack(
         &mut self,
         pack: Id,
@@ -244,7 +254,9 @@ impl Check<'_, '_> {
         for position in positions {
             let (_, blob) = repository.locate(*position as usize)?;
             if whole_file.is_none() {
+                // Reading a chunk verifies it, so its content can be discarded.
                 repository.stream(pack, &[blob], Prefetch::Chunks, &mut |_| ())?;
+                // Report the progress.
                 repository.storage.has_processed(blob.length.into());
             }
             journal.add_chunk(&pack, blob.offset);

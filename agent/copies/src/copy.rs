@@ -139,6 +139,7 @@ fn store_remaining_data<'a>(
     held: HeldChanges<'a>,
     draft: Draft<'a>,
 ) -> Result<(Id, FileCounts), Error> {
+    // `packs` collects data in large files for upload. Send those that are full already.
     packs.upload(repository.storage)?;
     let mut finisher = SnapshotFinisher {
         repository,
@@ -146,12 +147,15 @@ fn store_remaining_data<'a>(
         chunker,
         held,
         draft,
+        // No chunk of zeros is cached yet.
         zeros: None,
         counts: FileCounts::default(),
     };
+    // Store all folders recursively, starting with the root (depth 0, empty path).
     let tree = finisher.tree(0, Path::new(""))?;
     let counts = finisher.counts;
     drop(finisher);
+    // Upload the rest, including the files that are not full.
     packs.flush(repository)?;
     Ok((tree, counts))
 }

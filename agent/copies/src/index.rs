@@ -99,9 +99,11 @@ impl Index {
         }
     }
 
-    /// Moves the ids in the set `fresh` into the list `sorted`, in place. Fills the enlarged list
-    /// from its end, so that each entry moves only once.
+    /// Merges the recently added chunk ids (the ordered set `fresh`) into the list `sorted`, in
+    /// place. Fills the enlarged list from its end, so that each entry moves only once.
     fn merge_fresh(&mut self) {
+        // Only a `prefix` of each id is stored. For a new chunk, the index records only that it
+        // exists, so its location is a dummy.
         let without_location =
             |prefix| Blob { prefix, pack: u32::MAX, offset: 0, length: 0, uncompressed_length: 0 };
         let mut unmoved_end = self.sorted.len();

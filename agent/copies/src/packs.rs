@@ -191,17 +191,20 @@ impl<'a> Packs<'a> {
     /// Adds a chunk that is too long to be kept in memory to the open pack. Its file was read once
     /// to compute the chunk's id, and is now read again.
     ///
-    /// If the file has changed in between, a second attempt stores the bytes that are there now,
-    /// and gives the chunk their id.
+    /// The file may have changed in between. The first attempt then finds that the bytes no longer
+    /// match the id. The second attempt accepts whatever bytes it reads, and computes a new id from
+    /// them.
     fn add_from_file(&mut self, index: &mut Index, chunk: &mut Chunk<'_>) -> Result<(), Error> {
         for attempt in 1..=2 {
             let recomputes_id = attempt == 2;
+            // `CHUNKS` selects the open pack for file content, as opposed to the one for trees.
             let mut blob = self.begin_blob(CHUNKS)?;
             let mut push = |part: &[u8]| self.push(&mut blob, part, Compression::Always);
             let matches_id = chunk.read_again(recomputes_id, &mut push)?;
 
-            // After a change, the chunk may be empty or already stored. A blob that is not
-            // committed is simply overwritten by the next one.
+            // Keep the blob only if it is valid, not empty, and not stored already. Otherwise the
+            // next blob simply overwrites it. An empty or known chunk needs no storing, so ending
+            // the loop without a commit is not an error.
             if matches_id && chunk.length > 0 && !index.has(&chunk.id) {
                 self.commit(blob, chunk.id)?;
                 index.add(&chunk.id);
@@ -247,9 +250,11 @@ impl<'a> Packs<'a> {
         self.commit(blob, id)
     }
 
-    /// Starts a new blob at the end of one of the open packs. `slot` selects the pack, as an index
-    /// into `self.open`. Creates the pack's temporary file if necessary, and puts the blob's random
-    /// nonce into the buffer.
+    /// Starts a new encrypted blob at the end of a pack that is being built.
+    ///
+    /// Chunks and trees go into separate packs, so several packs are open at once. `slot` is the
+    /// index of one of them in `self.open`. If that slot is empty, this starts a pack in a new
+    /// temporary file.
     fn begin_blob(&mut self, slot: usize) -> Result<NewBlob, Error> {
         let pack = match &mut self.open[slot] {
             Some(pack) => pack,
@@ -261,6 +266,7 @@ impl<'a> Packs<'a> {
             }),
         };
 
+        // A stored blob begins with a random nonce. Put it at the start of the write buffer.
         let nonce = self.buffer.first_chunk_mut().expect("the buffer has room for a nonce");
         random(nonce);
         let cipher = self.key.cipher(nonce);
@@ -339,10 +345,12 @@ impl<'a> Packs<'a> {
         self.write_buffer(blob)
     }
 
-    /// Completes `blob`, whose bytes were written after the end of its pack, and extends the pack
-    /// to include the blob under this `id`. Queues the pack for upload if it is full.
+    /// Makes `blob` part of its pack, under this `id`. Until now, its bytes were only written past
+    /// the pack's recorded end. Queues the pack for upload if it is full.
     fn commit(&mut self, mut blob: NewBlob, id: Id) -> Result<(), Error> {
+        // Write the buffered bytes and the authentication tag.
         self.write_end(&mut blob)?;
+        // Chunks and trees have separate open packs. `slot` says which one the blob is in.
         let pack = self.open[blob.slot].as_mut().expect("`begin_blob` has opened it");
         let length = blob.end - pack.length;
         pack.blobs.push(IndexBlob {
@@ -353,7 +361,8 @@ impl<'a> Packs<'a> {
             uncompressed_length: blob.uncompressed_length,
         });
 
-        // The blob has tracked what the pack's digest and length are with the blob included.
+        // While the blob was written, it updated copies of the pack's digest and length. Adopt
+        // those copies now.
         pack.digest = blob.digest;
         pack.length = blob.end;
         self.new_bytes += length;
@@ -418,7 +427,9 @@ impl<'a> Packs<'a> {
 
         let blobs: usize = self.unlisted.packs.iter().map(|pack| pack.blobs.len()).sum();
         if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= self.packs_per_index {
+            // Write the first index files early, and the later ones less and less often.
             self.packs_per_index = INDEX_PACKS.min(2 * self.packs_per_index);
+            // Write an index file for the packs in `self.unlisted`.
             self.list(storage)
         } else {
             Ok(())
@@ -454,11 +465,13 @@ impl<'a> Packs<'a> {
         folder: &str,
         content: &impl Serialize,
     ) -> Result<Id, Error> {
-        // Such a file is encrypted exactly like one blob, so reuse the code that writes blobs.
+        // Such a file is encrypted exactly like one blob. So build it as a pack with a single blob,
+        // in the slot of `self.open` that is reserved for this (`JSON_FILE`).
         let mut blob = self.begin_blob(JSON_FILE)?;
-        // A first byte of 2 means that the rest is compressed.
+        // The first byte is stored uncompressed. Its value 2 announces compressed JSON.
         self.push(&mut blob, &[2], Compression::Never)?;
         self.push_json(&mut blob, content)?;
+        // Write the buffered bytes and the authentication tag.
         self.write_end(&mut blob)?;
 
         let mut file = self.open[JSON_FILE].take().expect("`begin_blob` has opened it").file;

@@ -164,6 +164,8 @@ impl RepositoryStorage for FolderStorage {
         Ok(())
     }
 
+    /// Returns the name and the length of each repository file in `folder`. A missing folder counts
+    /// as empty.
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
         // The name may come from another machine, so it must not lead out of the repository.
         if !Path::new(folder).components().all(|part| matches!(part, Component::Normal(_))) {
@@ -182,9 +184,11 @@ impl RepositoryStorage for FolderStorage {
         for entry in entries {
             let entry = entry?;
             let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
+            // Accept only the names that restic's format defines, like `index/DIGEST`.
             if is_name(&name) {
                 files.push((name, entry.metadata()?.len()));
             } else if folder == "data" && entry.file_type()?.is_dir() {
+                // Data files lie one level deeper, at `data/XX/DIGEST`.
                 files.extend(self.list(&name)?);
             }
         }

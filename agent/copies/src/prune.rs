@@ -59,7 +59,8 @@ pub fn prune<P: RepositoryStorage>(
 ) -> Result<u64, Error> {
     let remaining_trees = delete_snapshots(&mut Repository::open(storage, secret)?, expired)?;
 
-    // The first pass may copy 0 bytes, so it only deletes. That frees space for the later passes.
+    // Give the first pass a copy budget of 0 bytes, so that it only deletes. That frees space for
+    // the later passes, which copy the needed data out of partly used packs.
     let mut result = pass(storage, secret, &remaining_trees, 0)?;
     let mut freed = result.freed;
     while result.needs_another_pass {
@@ -80,8 +81,8 @@ pub fn prune<P: RepositoryStorage>(
 /// Deletes old snapshots, and returns the root folder listings (trees) of the remaining ones.
 ///
 /// Suppose that there are the snapshots 1 to 5, and `expired.up_to` names 3. Then 1, 2 and 3 are
-/// deleted. The other fields of `expired` make exceptions. If a snapshot that must be kept is
-/// missing, nothing is deleted, because the listing may be incomplete.
+/// deleted. If a snapshot that must be kept is missing, nothing is deleted, because the storage's
+/// listing may be incomplete.
 fn delete_snapshots(
     repository: &mut Repository<'_>,
     expired: ExpiredSnapshots<'_>,
@@ -93,10 +94,10 @@ fn delete_snapshots(
     let require = |prefix: &str| {
         find(prefix).ok_or_else(|| damaged(&format!("snapshots/{prefix}"), "it is missing"))
     };
-    // The request also names exceptions (`kept`), which are never deleted.
+    // The snapshots in `kept` are never deleted.
     let protected =
         expired.kept.iter().map(|prefix| require(prefix)).collect::<Result<Vec<_>, _>>()?;
-    // Snapshots from before a volume suddenly lost most of its data are kept longer.
+    // If the volume suddenly lost most of its data, `held` is the last snapshot before that.
     let last_before_data_loss = expired.held.map(require).transpose()?;
     let newest_expired = expired.up_to.and_then(find);
     // `thinned` names single snapshots to delete early, although they are not too old yet.
@@ -106,6 +107,8 @@ fn delete_snapshots(
     let mut trees = Vec::new();
     // Delete the oldest first, so that a repeated call still finds `newest_expired` after a crash.
     for (index, (id, SnapshotFile { tree, tags, .. })) in snapshots.iter().enumerate() {
+        // `newest_expired` is too old. So is each older snapshot, unless it predates the data loss:
+        // the user may need it to get the data back.
         let is_too_old = has_expired(index, newest_expired, last_before_data_loss);
         // A single snapshot is deleted early only if it was tagged for that when it was made, so
         // that a wrong id cannot delete just any backup.
@@ -344,6 +347,7 @@ impl PrunePass<'_> {
     ) -> Result<(), Error> {
         for blob in &pack.blobs {
             let position = self.repository.position(&blob.id)?;
+            // `used` has an entry for each blob that a snapshot needs and that is not copied yet.
             if self.used[position].is_none() {
                 continue;
             }
@@ -353,8 +357,8 @@ impl PrunePass<'_> {
             if indexed_pack == pack.id {
                 let plain = self.repository.blob(position, blob.kind)?;
                 new_packs.store_again(self.repository.storage, blob.kind, blob.id, &plain)?;
-                // The blob is safe now. Clear its mark, so that it is skipped in later packs. The
-                // index still points to this pack, which is about to be deleted.
+                // The blob is copied, so skip it if another pack has it too. Reading it again could
+                // fail, because the index still points to this pack, which is about to be deleted.
                 self.used[position] = None;
             } else if self.repository.fits_in_memory(&[position]) {
                 // Verify the duplicate in the other pack by reading it, unless it is too large.

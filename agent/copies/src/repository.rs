@@ -326,8 +326,9 @@ impl<'a> Repository<'a> {
         let (Some(first), Some(last)) = (blobs.first(), blobs.last()) else { return Ok(()) };
         let Repository { storage, key, read_caches, buffers, has_large_buffers, .. } = self;
 
-        // A read uses either the cache or large buffers. To save memory, free the large buffers of
-        // the previous read if this one uses the cache.
+        // A short blob is read together with its neighbours, through a cache. Other reads bypass
+        // the cache, and may enlarge the decryption buffers. To save memory, free those buffers
+        // when a cached read follows.
         let uses_cache = nearby != Prefetch::Nothing && first.length as usize <= SHORT_BYTES;
         if uses_cache && *has_large_buffers {
             *buffers = Buffers::default();
@@ -340,6 +341,7 @@ impl<'a> Repository<'a> {
 
         let mut unpacker = Unpacker::new(key, buffers, blobs.iter().copied(), first.start());
         let mut push = |bytes: &[u8]| unpacker.push(bytes, sink);
+        // `read` also fetches the ranges that are not to be cached.
         cache.read(*storage, pack, first.start()..last.end(), nearby, &mut push)?;
         unpacker.finish().map_err(|reason| damaged(&pack_name(&pack), reason))
     }

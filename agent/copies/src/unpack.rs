@@ -115,8 +115,9 @@ impl OpenBlob {
         sink: Sink<'_>,
     ) -> Result<(), &'static str> {
         while !bytes.is_empty() && self.encrypted_left > 0 {
-            // The blob ends with an authentication tag, which must not be split between batches.
-            // So the last batch may be longer: `SHORT_BYTES` is a batch plus a nonce and a tag.
+            // A batch normally has `BATCH_BYTES`. But the authentication tag at the blob's end must
+            // not be split. So a rest of up to `SHORT_BYTES`, which is slightly more than a batch,
+            // is taken whole. `buffers.sealed` collects the batch's encrypted bytes.
             let batch_length =
                 if self.encrypted_left <= SHORT_BYTES { self.encrypted_left } else { BATCH_BYTES };
             let (taken, rest) =

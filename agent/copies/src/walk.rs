@@ -1,9 +1,9 @@
 //! One pass over the folders that are being backed up. It writes a *draft*, a list of the files
-//! that it finds, and reads only the files that have changed since the draft of the earlier pass.
-//! For the last pass, the services that use the folders are paused for a limited time.
+//! that it finds, and reads only the files that have changed since the old draft. That comes from
+//! the previous pass or, in the first pass, from the previous backup. The last pass pauses the
+//! services.
 //!
-//! A file's content is a list of *pieces*: holes, stored chunks, and ranges that are not stored
-//! yet.
+//! A file's content is a list of *pieces*: holes, stored chunks, and ranges not stored yet.
 
 use crate::{
     Error,
@@ -79,7 +79,8 @@ impl Walk<'_, '_> {
     }
 
     /// Adds the open `folder`, which has this `name` and `depth`, and everything in it to the new
-    /// draft. `old` is the folder's entry from the earlier pass.
+    /// draft. `old` is the folder's entry in the old draft, and `self.old` reads the rest of that
+    /// draft.
     fn add_folder(
         &mut self,
         folder: BorrowedFd<'_>,
@@ -103,8 +104,9 @@ impl Walk<'_, '_> {
         entry.attributes = attributes(folder).map_err(|error| self.failed(error))?;
         self.new.add(&entry)?;
 
-        // An unchanged folder has the same names as before, so it need not be listed. That does not
-        // hold in the first pass, because the previous backup may have skipped different names.
+        // If the folder is unchanged, take its names from the old draft instead of listing it. The
+        // first pass always lists it, because the previous backup may have excluded other names
+        // than this one.
         if !self.is_first_pass
             && old.is_some_and(|old| self.is_unchanged(&old.metadata, &entry.metadata))
         {
@@ -114,6 +116,7 @@ impl Walk<'_, '_> {
             return Ok(());
         }
 
+        // All names share the buffer `name_bytes`. `names` has the byte range of each.
         let (name_bytes, names) = names(folder).map_err(|error| self.failed(error))?;
         for name in names.into_iter().map(|name| &name_bytes[name]) {
             let old = self.old.find(depth + 1, name)?;
@@ -215,7 +218,7 @@ impl Walk<'_, '_> {
     }
 
     /// Backs up the content of a new or changed `file` in `folder`, and returns the pieces that
-    /// describe it. `old` is the file's entry from the earlier pass.
+    /// describe it. `old` is the file's entry in the old draft.
     ///
     /// Also records in `entry` the average chunk length, and whether a reflink copy of the file was
     /// made to be read later.
@@ -241,9 +244,10 @@ impl Walk<'_, '_> {
         )
         .map_err(|source| self.top.failed(&self.path, source))?;
 
-        // Later passes keep the unchanged chunks, and cut only the gaps between them. Each time,
-        // that leaves short chunks at the edges. So that these do not pile up from backup to
-        // backup, the first pass cuts the whole file anew.
+        // Reusing the old chunks means that only the changed ranges between them are split into
+        // chunks, which leaves short chunks at the edges. These would pile up from backup to
+        // backup. So the first pass ignores the previous backup's chunks, and splits the whole
+        // file.
         let old_pieces =
             if self.is_first_pass { Vec::new() } else { old_pieces.unwrap_or_default() };
 
@@ -278,7 +282,8 @@ impl Walk<'_, '_> {
         // Add the file's full path to a read error. `top` is the top-level folder being backed up.
         let failed = |source| top.failed(path, source);
 
-        // Find the changed ranges. There is no time limit to watch, so the callback does nothing.
+        // Compare the file with the checksums of its old chunks, to find the changed ranges. The
+        // closure is a progress callback, which is not needed here.
         let pieces = chunker
             .fingerprints
             .compare(file, entry.metadata.size, old_pieces, &mut || ())
@@ -289,6 +294,7 @@ impl Walk<'_, '_> {
             packs.add(&mut repository.index, chunk)?;
             packs.upload(repository.storage)
         };
+        // Split the changed ranges into chunks, and call `upload` for each.
         chunker.read(file, entry.average_chunk_length, &pieces, &mut upload, &failed)
     }
 
@@ -302,6 +308,8 @@ impl Walk<'_, '_> {
         entry: &mut DraftEntry,
         old_pieces: Vec<FilePiece>,
     ) -> Result<Vec<FilePiece>, Error> {
+        // `captured` stores the changes until the upload. `source_folder` only adds the full path
+        // to errors.
         let Walk {
             repository,
             packs,
@@ -321,8 +329,8 @@ impl Walk<'_, '_> {
             return Ok(old_pieces);
         }
 
-        // Otherwise find the changed parts, and copy them to a temporary file. Slow steps call
-        // `tick`, which resumes the services if the pause has lasted too long.
+        // Otherwise compare the file with the checksums of its old chunks, and copy the changed
+        // ranges to a temporary file. `tick` resumes the services if the pause has lasted too long.
         let mut pieces = chunker
             .fingerprints
             .compare(file, entry.metadata.size, &old_pieces, &mut || pause.tick())
@@ -331,9 +339,9 @@ impl Walk<'_, '_> {
             return Ok(pieces);
         }
 
-        // If the temporary file would exceed its size limit, cut the changed data into chunks now.
-        // This is slower, but needs less space: it compresses, and it finds data that has only
-        // moved.
+        // The temporary file would exceed its size limit, so split the changed data into chunks
+        // now. This is slower, but needs less space: chunks are compressed, and those that the
+        // repository already has are not stored again.
         let mut add = |chunk: &mut Chunk<'_>| {
             pause.tick();
             packs.add(&mut repository.index, chunk)

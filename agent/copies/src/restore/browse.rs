@@ -81,6 +81,7 @@ pub fn browse(
 ) -> Result<(), Error> {
     // `folder` is a top-level folder of the snapshot, such as a volume. `path` lies inside it.
     let Selection { snapshot, folder, path, follows_link } = selection;
+    // Do not read the repository's file `config`, so that damage to it does not matter.
     let mut repository = Repository::without_config(storage, secret);
     let id = match snapshot {
         "latest" => Some(latest(&mut repository)?.to_string()),
@@ -91,12 +92,14 @@ pub fn browse(
     let id = id.ok_or_else(|| Error::Missing(format!("snapshot {snapshot}")))?;
     let tree = repository.snapshot(&id)?.tree;
 
-    // Tolerate damaged index files. If the index then lacks something, the browser completes it
-    // once, from the headers of the files that hold the data (packs).
+    // The index says where each piece of data is stored. Skip damaged index files: at the first
+    // failed lookup, `Browser` fills the gaps from the headers of the data files. `first_names`
+    // will hold the first path of each file with several hard links.
     repository.load_index(OnDamage::Skip)?;
     let mut browser =
         Browser { repository, is_index_completed: false, first_names: HashMap::new() };
-    // Look up the root tree only to trigger that repair, if it is needed.
+    // The next step bypasses `Browser`, so look up the root listing through it first. That repairs
+    // the index if the listing is missing from it.
     browser.position(&tree)?;
     let root = find_top_level_folder(&mut browser.repository, &tree, folder)?
         .ok_or_else(|| Error::Missing(format!("folder `{folder}` in snapshot {id}")))?;

@@ -1,4 +1,5 @@
-//! Writes the chunks that a file lacks. Each block that has only zeros becomes a hole.
+//! Fetches the chunks that a restored file lacks, and writes them. Each block that has only zeros
+//! becomes a hole. The repository stores many chunks together in one large file, called a *pack*.
 
 use super::list::{Chunk, Entry};
 use crate::{
@@ -119,8 +120,9 @@ fn has_chunk_at(file: &File, offset: u64, chunk: &Chunk) -> io::Result<bool> {
     Ok(digest_at(file, offset, chunk.length as usize, &mut buffer)? == chunk.id)
 }
 
-/// Moves the next `chunks` to `run`, as long as they directly follow the run in its pack, and the
-/// run is short enough for one request. Returns how many bytes of the file the added chunks cover.
+/// Extends `run`, a list of chunks that lie back to back in one pack and are fetched with a single
+/// request. Takes from `chunks` for as long as the next one directly follows the run. Returns how
+/// many bytes of the restored file the added chunks cover.
 fn extend_run<'c>(
     repository: &Repository<'_>,
     chunks: &mut Peekable<impl Iterator<Item = (u64, &'c Chunk)>>,
@@ -128,6 +130,8 @@ fn extend_run<'c>(
 ) -> Result<u64, Error> {
     let run_start = run[0].start();
     let mut added_bytes = 0;
+    // A request should fetch about `ROW_BYTES`. Its last chunk may cross that mark, as long as the
+    // total stays below twice as much.
     while let Some((_, next)) = chunks.peek()
         && let (_, blob) = locate(repository, next)?
         && blob.follows(&run[run.len() - 1])

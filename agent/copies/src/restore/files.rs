@@ -1,8 +1,8 @@
 //! The step of a restore that writes files, links and folders.
 //!
-//! It follows the *list*, which an earlier step has made. The list has one entry for each file of
-//! the snapshot, and each folder's entry is followed by its content. Entries that a previous
-//! restore into the same folder has already written are marked as present, and are skipped.
+//! It follows the *list*, which has one entry for each file of the snapshot. Each folder's entry is
+//! followed by its content. An entry's `node` is the file's metadata. Its flag `is_there` says that
+//! a previous restore has already written the file, which is then skipped.
 
 use super::{
     attributes::{
@@ -102,8 +102,8 @@ impl Files<'_, '_, '_> {
         let has_attributes = folder_entry.is_there
             && fstat(folder).is_ok_and(|stat| is_untouched(&stat, &folder_entry.node));
         if !has_attributes {
-            // Without root, setting the owner or an extended attribute may be refused. That is
-            // counted for the summary, and is not an error.
+            // Without root, setting the owner or an extended attribute may be refused. That is not
+            // an error. The summary counts both cases as `without_owner`.
             let could_set_all = set_attributes(folder, &folder_entry.node).map_err(failed(path))?;
             if !could_set_all {
                 self.restored.without_owner += 1;
@@ -168,15 +168,15 @@ impl Files<'_, '_, '_> {
         let name = &*entry.name.0;
         let node = &entry.node;
 
-        // Write the file's content, or create the link, pipe or whiteout. Both branches also set
-        // the attributes, and return whether that was permitted.
+        // Write the file's content, or create the link, pipe or whiteout. Both branches then set
+        // the attributes. `Ok(false)` means that this was not permitted.
         let could_set_attributes = if node.kind == NodeKind::File {
-            // Even root may not open another user's file with `CREATE` in a sticky folder
-            // (fs.protected_regular).
+            // Omit `CREATE` for an existing file. In a sticky folder, Linux refuses that flag on
+            // another user's file, even for root (fs.protected_regular).
             let create_flags =
                 if is_reused { OFlags::empty() } else { OFlags::CREATE | OFlags::EXCL };
             let file = File::from(open(folder, name, OFlags::RDWR | create_flags).map_err(failed)?);
-            // `self.zeros` remembers which chunk consists only of zeros.
+            // `self.zeros` caches the id of an all-zero chunk, so that it is not fetched again.
             content::write(self.repository, &mut self.zeros, &file, entry, failed)?;
             set_attributes(file.as_fd(), node)
         } else {

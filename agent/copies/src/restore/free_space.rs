@@ -1,8 +1,7 @@
 //! Finds out whether a snapshot fits on the disk, before a restore writes anything.
 //!
-//! Files are restored in chunks, and an earlier restore may have written some of them. A chunk's
-//! *span* is its length in whole disk blocks, counted in bytes. The chunk may need less space than
-//! that, because blocks of zeros become holes.
+//! Files are restored in chunks. A chunk's *span* is the most disk space that it can take, in
+//! bytes. It may take less, because blocks of zeros become holes.
 
 use super::{
     content::{BLOCK, blocks, is_zero},
@@ -30,8 +29,9 @@ pub(super) fn missing_bytes_max(entry: &Entry) -> u64 {
 /// Checks, before anything is written, that restoring the files in `list` makes the folder `data`
 /// grow by at most `free_bytes`. Fails with `NoRoom` otherwise.
 ///
-/// A snapshot does not say where the holes of its files are, so the need is known only within
-/// bounds. Chunks are fetched and measured only as long as the available space lies between these.
+/// A snapshot does not say where the holes of its files are. So this starts with a lower and an
+/// upper bound for the size. If the upper bound fits, or the lower bound does not, the answer is
+/// clear. Otherwise it downloads and measures chunks until the answer is clear.
 pub(super) fn check(
     repository: &mut Repository<'_>,
     list: &List,
@@ -51,6 +51,7 @@ pub(super) fn check(
     while (lower_bound..upper_bound).contains(&available)
         && let Some(entry) = entries.next_entry()?
     {
+        // Go through the file's chunks that no earlier restore has written.
         for (offset, id, span) in missing_spans(&entry) {
             // So far, this chunk adds `assumed` to the lower bound, and `span` to the upper bound.
             let assumed = estimated_minimum(repository, id, span);

@@ -57,19 +57,17 @@ impl UnfinishedRestore<'_> {
         if self.data.exists() { reached } else { None }
     }
 
-    /// Updates the target folder, `self.data`, to match the folder named `folder` in a snapshot.
-    /// Fetches only the data that is not in place yet. The snapshot may be older than the last
-    /// restored snapshot, or from another repository. `snapshot` is an id, or `latest` for the
-    /// newest snapshot.
+    /// Makes the local folder `self.data` equal to `folder`, a top-level folder in a snapshot.
+    /// Fetches only the data that is not in place yet, even if that came from a newer snapshot or
+    /// another repository. `snapshot` is an id, or `latest`.
     ///
-    /// Only the snapshot and the packs need to be intact. With `on_unreadable`, files and folders
-    /// whose data is damaged are left out, and that callback gets the relative path of each. No
-    /// file is restored in part.
+    /// Damaged file data is normally an error. If the callback `on_unreadable` is given, each
+    /// damaged file or subfolder is left out whole instead, and its relative path is passed to the
+    /// callback. It is still an error if `folder` itself cannot be listed.
     ///
     /// # Errors
-    /// After [`Error::NoRoom`], the folder is unchanged. After other errors, and after a crash, the
-    /// next call continues the work. With `on_unreadable`, damage is an error only if the
-    /// entries of `folder` itself cannot be read.
+    /// After [`Error::NoRoom`], `self.data` is unchanged. After other errors, and after a crash,
+    /// the next call continues the work.
     pub fn catch_up(
         &self,
         storage: &mut dyn RepositoryStorage,
@@ -82,8 +80,9 @@ impl UnfinishedRestore<'_> {
         let tree = repository.snapshot(&snapshot)?.tree;
         repository.load_index(OnDamage::Skip)?;
 
-        // Index files say which data file (pack) has which chunk. First rely on them alone. After
-        // damage, or if files may be left out, also read the header of each unindexed pack.
+        // Data is stored in large files (packs), and index files say which pack has which chunk. If
+        // an index file is lost, its content can be rebuilt from the packs' headers, which is slow.
+        // So try without that first, unless a lost index would make us leave files out.
         if on_unreadable.is_none() {
             match self.attempt(&mut repository, &tree, (&snapshot, folder), None) {
                 // Perhaps only an index file is lost.
@@ -112,8 +111,8 @@ impl UnfinishedRestore<'_> {
         let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
         let source = find_top_level_folder(repository, tree, folder)?.ok_or_else(missing)?;
 
-        // Write the new list of files into `self.notes`, the folder for such lists. The list of an
-        // earlier restore tells which files are already there.
+        // `self.notes` is the folder that stores the lists. Write a new list there, beside the one
+        // from the previous restore, which tells which files exist already.
         let lists = Lists(self.notes);
         let is_new = !self.data.try_exists().map_err(failed)?;
         let earlier = if is_new { None } else { lists.earlier() };
@@ -125,11 +124,13 @@ impl UnfinishedRestore<'_> {
             free_space::check(repository, &list, self.data, self.room)?;
         }
 
-        // Retire the old list before changing the folder, so that a crash cannot leave it outdated.
+        // The previous list becomes wrong as soon as the target folder changes. So delete or
+        // replace it first, in case of a crash.
         if on_unreadable.is_some() {
-            // Files may be left out, so no later restore must rely on the new list either.
+            // Delete it, and do not keep the new list either, because files may be left out.
             lists.forget()?;
         } else {
+            // Replace it with the new list.
             lists.adopt()?;
         }
 
@@ -179,8 +180,8 @@ pub fn restore(
     let disk = statvfs(parent_folder).map_err(|error| failed(error.into()))?;
     let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
 
-    // Run an incremental restore that starts from an empty folder. `None` means that a damaged file
-    // is an error, instead of being left out.
+    // Reuse the code that brings a partly restored folder up to date, starting from an empty one.
+    // `None` makes a damaged file an error, instead of leaving it out.
     let unfinished =
         UnfinishedRestore { data: data.path(), notes: list_folder.path(), room: free_bytes };
     let restored = unfinished.catch_up(storage, secret, (snapshot, folder), None)?;

@@ -110,12 +110,13 @@ impl Plan<'_, '_, '_> {
             ));
         }
 
-        // `first` is set only for a hard link, to the path at which the same file was first seen.
+        // Start with a file that is not on the disk (`is_there`), and is not a hard link to an
+        // earlier path (`first`). `push` detects hard links later.
         let mut entry =
             Entry { depth, name: Base64(name), node, chunks, first: None, is_there: false };
 
-        // Mark what is on the disk already. If the old entry was a hard link to another path, its
-        // content belongs to that path and cannot be reused here.
+        // Compare with the old entry, and set `is_there` on the file and the chunks that are
+        // unchanged. An old hard link does not count: its content belongs to another path.
         let old = old.filter(|old| {
             let is_hard_link = old.first.is_some();
             old.node.kind == entry.node.kind && !is_hard_link
@@ -201,8 +202,8 @@ impl Plan<'_, '_, '_> {
     /// Appends one entry to the list of the files to restore, and adds its missing parts to the
     /// disk space needed and to the total for progress reports.
     fn push(&mut self, mut entry: Entry) -> Result<(), Error> {
-        // If `a` and `b` are hard links to one file, the content is written to `a`, and the entry
-        // `b` gets `first = a`. An entry that comes from the earlier list has its old value here.
+        // `first` is the path to which this file must be hard-linked, if any. An entry that was
+        // copied from the previous restore's list still has that restore's value, so recompute it.
         let was_hard_link = entry.first.is_some();
         entry.first = self.hard_link_target(&entry.node);
         let is_hard_link = entry.first.is_some();

@@ -48,10 +48,12 @@ fn folder(
     // Among a million names, an old file is overlooked with a chance of 1 in 10^13.
     let hasher = RandomState::new();
     let mut names_to_keep = Vec::new();
+    // Go through the folder's direct children. `next_at` skips the entries of deeper levels.
     while let Some(entry) = list.next_at(folder_entry.depth + 1)? {
         let name = &*entry.name.0;
         let is_already_restored = entry.is_there;
         if !is_already_restored {
+            // Get the metadata of whatever has this name on the disk now.
             let existing = look(open_folder, name).map_err(failed)?;
             let has_right_kind = existing.is_some_and(|stat| kind(&stat) == entry.node.kind);
             if !has_right_kind {
